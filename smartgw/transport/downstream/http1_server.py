@@ -1,7 +1,11 @@
 """One HTTP/1.1 connection from a client.
 
 It handles pipelining, keep-alive and timeouts. Before it closes, it reads and drops the rest of a
-request, so that the client can read the response.
+request, so that the client can read the response. This is called lingering.
+
+An exchange is one request and its response. The handler routes it, and responds through the `send_`
+methods. `handler.run(exchange, callback, ...)` calls the callback, and confines a crash to that
+exchange. `handler.reject` and `handler.fail` end an exchange with an error response.
 """
 
 import asyncio
@@ -54,26 +58,49 @@ _FIRST_REQUEST_SECONDS: Final = 2.0
 class Http1Downstream(TimedDownstream, asyncio.Protocol):
     """A connection from a client, a proxy or a peer's gateway.
 
+    Memory: the bytes that the connection buffers are charged to its client's address in
+    `listener.unread`. `count_buffered` updates the charge. `limit_buffered` also enforces the
+    limit, which may evict (end) any request, so it is always called last.
+
+    Throttling: a new connection over a limit, or one whose last request was refused because of
+    load, "waits for its turn" in the queue `listener.throttled`, which later calls `run_step`.
+
+    Deferred chunks: only a limited number of request body chunks is decoded in one event loop
+    iteration, so that tiny chunks cannot starve other connections. The undecoded rest waits in
+    `_deferred_chunks`, with reading paused.
+
+    Timeouts: there is one `deadline`, which each phase moves. The inherited `await_body`,
+    `await_response` and `await_progress` do not wait: they set it for the next part of the request
+    body, for the response head, and for the next part of the response.
+
     Attributes:
+        exchange: the request in progress, or None between requests. Its `request_done` means that
+            the whole request has arrived, and `ended` that the client will get nothing more.
+        charged: the bytes that are currently charged to the client's address.
+        paused: reading from the socket is paused, for any reason.
+        _buffer: received bytes that are not parsed yet: an incomplete head, or pipelined requests.
+        _closing: no further request is parsed.
+        _write_paused: the write buffer is full, because the client is not reading its responses.
+        _body_paused: reading is paused because the receiver of the request body is not keeping up.
         nonce: the value that a host must sign to open a tunnel on this connection, or None. It is
             stored on the connection so that an unauthenticated client cannot evict it.
     """
 
     __slots__ = (
-        "_body",
         "_body_left",
         "_body_paused",
         "_buffer",
-        "_chunked_out",
+        "_chunk_decoder",
         "_closing",
         "_deferred_chunks",
-        "_handed_over",
-        "_has_length",
         "_is_new",
         "_linger_end",
         "_listener",
         "_must_await_turn",
-        "_processing",
+        "_parsing",
+        "_response_chunked",
+        "_response_has_length",
+        "_transport_gone",
         "_write_paused",
         "nonce",
         "transport",
@@ -88,22 +115,27 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         client: str | None = None,
         untrusted: bool = False,
     ) -> None:
-        """For the arguments, see `ClientAddress`."""
+        """Create the protocol for a new connection.
+
+        Args:
+            client: the IP address that a load balancer reported, or None to use the socket's.
+            untrusted: ignore forwarding headers, even from the address of a trusted proxy.
+        """
         super().__init__(listener.address(scheme, client, untrusted), listener.handler, listener)
         self.nonce: object = None
         self._listener = listener
         self._buffer = b""  # an incomplete head, or pipelined requests
-        self._body: ChunkedBody | None = None  # the decoder of a chunked request body
+        self._chunk_decoder: ChunkedBody | None = None  # set during a chunked request body
         self._body_left = 0  # the bytes still to come of a body with a Content-Length
-        self._chunked_out = False  # the response is sent in chunks
+        self._response_chunked = False
         self._write_paused = False  # the client is not reading its responses
         self._closing = False  # no further request is parsed
         self._body_paused = False  # the receiver of the body has paused reading
         self._deferred_chunks = b""  # body chunks that wait for the next loop iteration
         self._linger_end = 0.0  # the latest time at which a closing connection is aborted
-        self._processing = False  # `_parse_requests` is running
-        self._has_length = True  # the response has a known length
-        self._handed_over = False  # the transport has closed, or has another protocol
+        self._parsing = False  # `_parse_requests` is running
+        self._response_has_length = True
+        self._transport_gone = False  # the transport has closed, or has another protocol
         self._is_new = True  # no request has begun to arrive
         self._must_await_turn = False  # the next request has to wait for its turn
 
@@ -114,11 +146,12 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport = BufferedWriter(
             cast("asyncio.Transport", transport),
             self._handler.flush_queue,
-            buffered=isinstance(transport, TlsLayer),
+            buffered=isinstance(transport, TlsLayer),  # TLS already batches small writes
         )
         listener = self._listener
         if not self.client_address.connected(transport):
-            # The client's address is unknown, and the client is no longer waiting for a response.
+            # The client has already disconnected, or its address may not use this listener.
+            # `admit` is never reached, so count the connection here.
             self._handler.counters.connections_total += 1
             self._closing = True
             self.transport.abort()
@@ -144,7 +177,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is None:
             if self._closing:
-                self._extend_linger()
+                self._extend_linger()  # and drop the data
                 return
             if self._write_paused:
                 # The client is not reading its responses, so stop processing its requests.
@@ -187,7 +220,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def eof_received(self) -> bool | None:
         """Handle the end of the client's input, which may cut a request short."""
-        # First process the input that was put off, to see whether the request is complete.
+        # First process deferred and throttled input, to see whether the request is complete.
         while self._deferred_chunks:
             self._process_deferred_chunks()
         if self._must_await_turn:
@@ -200,6 +233,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     exchange, Reason.BAD_REQUEST, "the connection ended within the body"
                 )
             else:
+                # After a complete request, EOF is taken to mean that the client has given up.
                 self._client_disconnected(exchange)
         elif self._buffer and not self._closing:
             self._refuse(Reason.BAD_REQUEST, "the connection ended within the head")
@@ -211,8 +245,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
             self._handler.run(exchange, self._client_disconnected)
-        self._hand_over_buffers()
-        self._listener.refused.discard(connection_key(self.client_address.peer), self)
+        self._stop_charging()
+        self._listener.throttled.discard(connection_key(self.client_address.peer), self)
         self._listener.remove(self)
 
     def pause_writing(self) -> None:
@@ -220,12 +254,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._write_paused = True
         self.count_buffered()
         if self._listener.unread.is_over_share(self):
-            # Eviction waits, because the caller is in the middle of a response.
+            # `make_room` may end this request, so it must not run inside the current write.
             self._listener.loop.call_soon(self._listener.unread.make_room, self)
         exchange = self.exchange
         if exchange is None or exchange.upstream is None:
             return
-        # The head of an API response is always read, because it says whose allowance applies.
+        # A request without an app goes to the gateway's own API. That response is paused only after
+        # its head, which identifies the API caller whose limits apply to it.
         awaits_api_head = not exchange.status and not exchange.app_id
         if not awaits_api_head:
             exchange.pause_response()
@@ -247,12 +282,15 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     # ---- reading requests ----
 
     def _parse_requests(self, data: bytes) -> None:
-        """Parse requests from `data` until one has to wait for its response."""
-        if self._processing:
+        """Start the requests in `data`, until one has to wait for its response. Buffer the rest.
+
+        No exchange may be in progress, and `_buffer` must be empty, because it is overwritten.
+        """
+        if self._parsing:
             # A response that finished at once has called us again. Do not recurse.
             self._buffer = data
             return
-        self._processing = True
+        self._parsing = True
         try:
             start = 0
             parsed = 0
@@ -273,12 +311,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                     continue  # the request was answered at once, so the next one can start
                 self._buffer_pipelined(data[start:])
                 return
-        except Exception as error:  # the caller may be handling the previous request
+        except Exception as error:
+            # Blame the new exchange. The caller may be finishing the previous one.
             if self.exchange is None:
                 raise
             self._handler.crashed(self.exchange, error)
         finally:
-            self._processing = False
+            self._parsing = False
             exchange = self.exchange
             # Apply the memory limit if the connection holds any bytes, or held some before.
             has_body = exchange is not None and exchange.request.length != 0
@@ -286,15 +325,15 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self.limit_buffered()
 
     def _await_turn(self, data: bytes) -> None:
-        """Hold the bytes that follow a refused request, and stop reading until `run_step`."""
+        """Throttle the connection: keep `data`, all its unparsed input, until `run_step`."""
         self._buffer = data
         self._pause()
-        self._listener.refused.add(connection_key(self.client_address.peer), self)
+        self._listener.throttled.add(connection_key(self.client_address.peer), self)
 
     def run_step(self) -> None:
-        """Process the connection or request that has waited for its turn."""
+        """Continue a throttled connection, because its turn has come."""
         if self in self._listener.postponed:
-            self._admit()
+            self._admit()  # sets `_closing` if the new connection still exceeds a limit
         if self._must_await_turn and not self._closing:
             self._must_await_turn = False
             self.deadline = self._listener.loop.time() + self._listener.timeouts.head
@@ -307,9 +346,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._pause()
 
     def _next_request(self, data: bytes, start: int) -> int:
-        """Start the exchange of the first request in `data`.
+        """Parse the request at `data[start:]`, and pass its exchange to the handler.
 
-        Return the index after the request, or -1 if nothing more can be parsed now.
+        Return the index after the consumed bytes, or -1 if the head is incomplete (and has been
+        buffered) or is not valid HTTP/1.
         """
         listener = self._listener
         request_start = start
@@ -326,6 +366,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 self._buffer = data[request_start:]
                 return -1
             head = data[start:end]
+            # The header names select what the parser copies to `request.captured` or drops.
+            # They differ because only peers and trusted proxies may report the client.
             if from_peer:
                 request = parse_forward(head, handler.trusted_request_names, bounds)
             elif self.client_address.trusted:
@@ -338,21 +380,22 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         end += 4  # the empty line that ends the head
         now = listener.loop.time()
         if request.captured and PEER_HELLO in request.captured:
-            # Another gateway is opening a peer connection. That request has no exchange.
+            # Another gateway is opening a peer connection. A valid handshake needs no exchange,
+            # and an invalid one is treated as an ordinary request.
             body = self.client_address.accept_peer_handshake(request, listener.timeouts.keepalive)
             if body is not None:
                 self._confirm_peer_handshake(body, now)
                 return end
         exchange = Exchange(self, request, now, listener.timeouts.response_head)
         self.exchange = exchange
-        self._chunked_out = False
+        self._response_chunked = False
         self.deadline = exchange.response_deadline
         length = request.length
         if length == 0:
             exchange.end_request()
         else:
             if length == CHUNKED:
-                self._body = ChunkedBody(listener.bounds)
+                self._chunk_decoder = ChunkedBody(listener.bounds)
             self._body_left = length
             end = self._buffer_initial_body(exchange, data, end)
             if exchange.ended:
@@ -391,24 +434,27 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         from smartgw.transport.downstream.http2_server import Http2Connection
 
         successor = Http2Connection(self._listener, self.client_address)
-        self._closing = True
-        self._hand_over_buffers()
+        self._closing = True  # only this object is done: the socket stays open
+        self._stop_charging()
         self._listener.replace(self, successor)
         successor.take_over(self.transport.release(successor), data)
 
     def _buffer_initial_body(self, exchange: Exchange, data: bytes, start: int) -> int:
-        """Buffer the part of the body that arrived with the head. Return the index after it."""
-        if self._body is not None:  # the body is chunked
+        """Store the body bytes that came with the head in the exchange, which has no upstream yet.
+
+        Return the index in `data` after the consumed bytes. A malformed body ends the exchange.
+        """
+        if self._chunk_decoder is not None:  # the body is chunked
             try:
-                payload, end, deferred = scheduling.feed_chunks(self._body, data, start)
+                payload, end, undecoded = scheduling.feed_chunks(self._chunk_decoder, data, start)
             except MessageRefused as refused:
-                exchange.request.keep_alive = False
+                exchange.request.keep_alive = False  # the next request's start is unknown
                 self._handler.reject(exchange, PARSE_ERROR_REASONS[refused.status], refused.reason)
                 return len(data)
-            if deferred:
-                self._defer_chunks(deferred)
-            if self._body.done:
-                self._handler.body_end(exchange, self._body.trailers)
+            if undecoded:  # there are too many chunks for one event loop iteration
+                self._defer_chunks(undecoded)
+            if self._chunk_decoder.done:
+                self._handler.body_end(exchange, self._chunk_decoder.trailers)
         else:
             payload = data[start : start + self._body_left]
             end = start + len(payload)
@@ -419,16 +465,16 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             exchange.received = len(payload)
             exchange.buffer_body(payload)
             if exchange.pending_size > PENDING_LIMIT:
-                self._pause()
+                self._pause()  # leave the rest in the socket until an upstream takes the body
         if not exchange.request_done:
             self.await_body(exchange)
         else:
-            self._body = None
+            self._chunk_decoder = None
         return end
 
-    def _defer_chunks(self, deferred: bytes) -> None:
-        """Defer the remaining chunks to the next event loop iteration."""
-        self._deferred_chunks = deferred
+    def _defer_chunks(self, undecoded: bytes) -> None:
+        """Leave the rest of a chunked body for the next loop iteration, and pause until then."""
+        self._deferred_chunks = undecoded
         self._pause()
         self._listener.loop.call_soon(self._process_deferred_chunks)
 
@@ -437,28 +483,28 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         deferred, self._deferred_chunks = self._deferred_chunks, b""
         exchange = self.exchange
         if not deferred or exchange is None or exchange.request_done or exchange.ended:
-            return
+            return  # they have been processed already, or are no longer needed
         if not self._body_paused:
-            self._resume()
+            self._resume()  # undo the pause of `_defer_chunks`
         self._handler.run(exchange, self._process_body, deferred)
         self.limit_buffered()
 
     def _process_body(self, exchange: Exchange, data: bytes) -> None:
         """Pass the body bytes in `data` to the handler, and buffer what follows the body."""
         handler = self._handler
-        body = self._body
-        if body is not None:  # the body is chunked
+        decoder = self._chunk_decoder
+        if decoder is not None:  # the body is chunked
             try:
-                payload, end, deferred = scheduling.feed_chunks(body, data, 0)
+                payload, end, undecoded = scheduling.feed_chunks(decoder, data, 0)
             except MessageRefused as refused:
-                exchange.request.keep_alive = False
+                exchange.request.keep_alive = False  # the next request's start is unknown
                 handler.fail(exchange, PARSE_ERROR_REASONS[refused.status], refused.reason)
                 return
-            if deferred:
-                self._defer_chunks(deferred)
-            done = body.done
-            trailers = body.trailers
-        else:
+            if undecoded:  # there are too many chunks for one event loop iteration
+                self._defer_chunks(undecoded)
+            done = decoder.done
+            trailers = decoder.trailers
+        else:  # `_body_left` bytes of the Content-Length are still to come
             payload = data[: self._body_left] if len(data) > self._body_left else data
             self._body_left -= len(payload)
             end = len(payload)
@@ -467,7 +513,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if payload:
             handler.body(exchange, payload)
         if done:
-            self._body = None
+            self._chunk_decoder = None
             if end < len(data):
                 self._buffer_pipelined(data[end:])
             handler.body_end(exchange, trailers)
@@ -476,18 +522,21 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.await_body(exchange)
 
     def _refuse(self, reason: Reason, detail: str) -> None:
-        """Refuse a malformed request, and stop parsing this connection."""
+        """Respond with an error to a head that is malformed or incomplete, and then close."""
+        # An error response needs an exchange, but there is no parsed request to put in it.
         exchange = Exchange(self, placeholder_request(), self._listener.loop.time(), timeout=0.0)
         self.exchange = exchange
         self._handler.reject(exchange, reason, detail)
 
     def unsent(self) -> int:
+        """Return the number of written bytes that the client has not acknowledged."""
         return unsent(self.transport)
 
     def own_buffered_bytes(self) -> int:
         """Return the bytes that the connection holds in memory, apart from the exchange's body."""
-        if self._handed_over:
-            return 0
+        if self._transport_gone:
+            return 0  # the transport has closed, or belongs to another protocol
+        # Below its high-water mark, the write buffer is too small to be worth counting.
         unwritten = self.transport.get_write_buffer_size() if self._write_paused else 0
         return len(self._buffer) + len(self._deferred_chunks) + unwritten
 
@@ -497,7 +546,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def expired(self) -> None:
         """Handle a timeout between requests: send 408 if part of a head has arrived, or abort."""
         if self._closing or not self._buffer:
-            self.transport.abort()
+            self.transport.abort()  # closing has taken too long, or the connection is idle
         else:
             self._refuse(Reason.REQUEST_TIMEOUT, "the head did not arrive in time")
 
@@ -524,17 +573,25 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         done: bool,
         close: bool = False,
     ) -> None:
-        """Add the framing and connection headers, and send the head (see `Downstream`)."""
+        """Add the framing and connection headers, and send the head with the first body bytes.
+
+        Args:
+            phrase: the reason phrase with a leading space, or empty for the default.
+            lines: the header lines, including any Content-Length. The list is modified.
+            length: the length of the body, or a negative number if it is unknown.
+            done: `payload` is the complete body.
+            close: close the connection after this response.
+        """
         request = exchange.request
         # After an early response, the rest of the request body would precede the next request.
         if close or not exchange.request_done or self._closing or self._listener.retiring:
             request.keep_alive = False
         if self.client_address.hsts is not None:
             add_hsts(lines, self.client_address.hsts)
-        self._has_length = length >= 0
-        if not self._has_length:
+        self._response_has_length = length >= 0
+        if not self._response_has_length:
             if request.version > HTTP_10:
-                self._chunked_out = True
+                self._response_chunked = True
                 lines.append(b"Transfer-Encoding: chunked")
                 if payload:
                     payload = chunk(payload)
@@ -548,7 +605,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         header_block = b"\r\n".join(lines)
         phrase = phrase or _PHRASES.get(status, b" ")
         if len(payload) <= JOIN_LIMIT:
-            # Copying a small body is cheaper than a second write.
+            # Copying a small body is cheaper than a second write. `post` sends it by the end of
+            # this event loop iteration.
             self.transport.post(
                 b"HTTP/1.1 %d%b\r\n%b\r\n\r\n%b" % (status, phrase, header_block, payload)
             )
@@ -560,14 +618,15 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         else:
             self.await_progress(written=True)
             if self.charged:
-                self.count_buffered()
+                self.count_buffered()  # the request body may no longer be kept for a retry
             if self._write_paused:
-                self.pause_writing()  # the buffer may have filled before this upstream was attached
+                # The buffer may have filled before this upstream was attached, so pause it now.
+                self.pause_writing()
 
     def send_body(self, payload: bytes) -> None:
         """Send more of the response body, as a chunk if the response is chunked."""
         self.await_progress(written=True)
-        if not self._chunked_out:
+        if not self._response_chunked:
             self.transport.write(payload)
         elif len(payload) <= JOIN_LIMIT:
             self.transport.write(chunk(payload))
@@ -576,13 +635,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.writelines((b"%x\r\n" % len(payload), payload, b"\r\n"))
 
     def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
-        if self._chunked_out:
+        if self._response_chunked:
             self.transport.write(last_chunk(trailers))
         self._end(exchange)
 
     def _signal_truncation(self) -> None:
-        if not self._chunked_out and not self._has_length:
-            # Without a length, only a reset tells the client that the response is incomplete.
+        """Make the coming abort a TCP reset, if a normal close would look like the body's end."""
+        if not self._response_chunked and not self._response_has_length:
             reset_on_close(self.transport)
 
     def reset(self) -> None:
@@ -593,7 +652,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self.transport.abort()
 
     def upgrade(self, exchange: Exchange, head: ResponseHead, upstream: UpstreamStream) -> None:
-        """Send the 101 response, and hand both connections to a relay that copies their bytes."""
+        """Send the 101 response, and hand both connections to a relay that copies their bytes.
+
+        `relay.down` becomes the protocol of the client's socket, and `relay.up` the upstream's.
+        """
         listener = self._listener
         protocol = exchange.upgrade or b""
         relay = listener.new_relay(self, upstream, exchange)
@@ -603,11 +665,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         from_client, self._buffer = self._buffer, b""
         self.exchange = None
         self._closing = True
-        self._hand_over_buffers()
+        self._stop_charging()
         # Resume first, because writing the early data may pause reading again.
         self._resume()
         if self._write_paused:
-            relay.down.pause_writing()
+            relay.down.pause_writing()  # the transport does not repeat this for a new protocol
         # Either side may already have sent bytes of the new protocol.
         if from_upstream:
             relay.up.data_received(from_upstream)
@@ -633,14 +695,14 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         )
         self.exchange = None
         self._closing = True
-        self._hand_over_buffers()
-        self._resume()
+        self._stop_charging()
+        self._resume()  # the new protocol expects a transport that is reading
         self._listener.remove(self)
         return self.transport.release(protocol)
 
-    def _hand_over_buffers(self) -> None:
-        """Stop counting for good, because the transport has closed or has another protocol."""
-        self._handed_over = True
+    def _stop_charging(self) -> None:
+        """End the memory charge for good, because the transport closed or changed protocol."""
+        self._transport_gone = True
         if self.charged:
             self.release_buffered()
 
@@ -660,7 +722,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if self.exchange is not None and self.exchange.request_done:
             return  # this pause holds back pipelined requests, not a body
         self._body_paused = False
-        if not self._deferred_chunks:
+        if not self._deferred_chunks:  # otherwise, reading resumes when they are processed
             self._resume()
         if self.exchange is not None:
             self.await_body(self.exchange)
@@ -670,10 +732,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def _end(self, exchange: Exchange) -> None:
         """Continue with the next request after a response, or close the connection."""
         self.exchange = None
-        self._body = None
+        self._chunk_decoder = None
         self._deferred_chunks = b""
         if self.charged:
-            self.count_buffered()
+            self.count_buffered()  # the exchange's body no longer counts
         listener = self._listener
         if exchange.upgrade is not None and self._buffer:
             # Bytes after a rejected upgrade request are in the new protocol, and must not be
@@ -684,24 +746,26 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._must_await_turn = slows_connection(exchange)
             self._process_next()
             return
+        # This was the last response. Close now, or linger if the client may still be sending.
         self._closing = True
-        unread, self._buffer = bool(self._buffer), b""
-        if unread:
+        had_unparsed_input = bool(self._buffer)
+        self._buffer = b""
+        if had_unparsed_input:
             self.count_buffered()
         now = listener.loop.time()
-        self.deadline = now + listener.timeouts.response_body
+        self.deadline = now + listener.timeouts.response_body  # the time to read the response
         client_is_done = (
             exchange.request_done
-            and not unread
+            and not had_unparsed_input
             and exchange.reason not in _REASONS_WITH_UNREAD_DATA
         )
         if client_is_done:
-            # Close together with the other writes of this iteration.
-            self._linger_end = self.deadline
+            self._linger_end = self.deadline  # unexpected input cannot extend the deadline
+            # Close at the end of this event loop iteration, when its writes are flushed.
             self._handler.flush_queue.call_before_flush(self.transport.close)
             return
-        # The client may still be sending. Closing now could cause a reset that discards the
-        # response.
+        # Closing with unread input causes a TCP reset, which may discard the response. So close
+        # only the sending side, and drop input until the client stops or `_linger_end` is reached.
         self.deadline = now + listener.timeouts.linger
         self._linger_end = now + _LINGER_ROUNDS * listener.timeouts.linger
         if self.paused:
@@ -717,7 +781,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             return
         if self.paused:
             self._resume()
-        if self._buffer and not self._processing:
+        # If `_parse_requests` is further up the stack, its loop continues with the next request.
+        if self._buffer and not self._parsing:
             data, self._buffer = self._buffer, b""
             self._parse_requests(data)
 
@@ -737,7 +802,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def abort(self) -> None:
         """Abort the connection and its exchange."""
         if self.exchange is not None or self.transport.get_write_buffer_size():
-            self._signal_truncation()
+            self._signal_truncation()  # a response is being cut short
         self.transport.abort()
 
     def exchanges(self) -> list[Exchange]:
@@ -764,6 +829,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.transport.pause_reading()
 
     def _resume(self) -> None:
+        """Resume reading from the socket, whatever the reason for the pause was."""
         self.paused = False
         self._body_paused = False
         if not self.transport.is_closing():

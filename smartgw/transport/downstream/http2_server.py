@@ -1,4 +1,14 @@
-"""One HTTP/2 connection from a client. Each stream carries one exchange (RFC 9113)."""
+"""One HTTP/2 connection from a client (RFC 9113).
+
+Each stream carries one exchange, which is a request and its response. The handler routes it, and
+responds through the stream's `send_` methods. `handler.run(exchange, callback, ...)` calls the
+callback, and confines a crash to that exchange. `_h2` is the HTTP/2 library's connection, which
+encodes frames and queues response data until flow control lets it be sent.
+
+Buffered bytes are "charged" to the client's address in `listener.unread`. Its `make_room` evicts
+(ends) requests or connections when an address holds more than its share of that memory. A stream
+is charged for its request. The connection is charged for unsent responses and unprocessed frames.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -53,28 +63,41 @@ def _head_size(request: RequestHead) -> int:
 class Http2Connection(Http2ServerSession["Http2Stream"]):
     """An HTTP/2 connection from a client or a proxy.
 
+    To contain floods, only a limited batch of frames and new requests is processed at a time. The
+    rest is kept in `_deferred_frames`, and the connection "waits for its turn" in one of the
+    listener's round-robin queues, which later calls `run_step`.
+
+    From the base class, `_terminate` sends GOAWAY with an error and closes at once. `leave` sends
+    GOAWAY, sets `_draining`, and lets open streams finish. `_closing` means that nothing more is
+    processed.
+
     Attributes:
-        progressed: a request or body data has arrived since this connection was last scheduled.
-        refused: a request was refused, so the next frames have to wait for their turn.
-        finished: bytes in the largest chunks of complete responses that are still unsent. The
-            library retains a whole chunk until its last byte is sent.
+        deadline: when the listener calls `expire`. Streams have deadlines of their own.
+        progressed: a request or body data has arrived since the end of the last turn.
+        throttled: the connection is over a limit, or a request was refused because of load, so
+            even its next batch of frames has to wait for a turn.
+        retained_bytes: the sum of the largest body chunk of each response that is complete, but
+            whose stream is still open. The library retains a whole chunk until its last byte is
+            sent, so the number of unsent bytes alone would understate the memory.
+        _frames: scans incoming frames ahead of the library, to decide where a batch ends.
+        _head_deadline: when a partly received head must be complete, or NEVER if there is none.
     """
 
     __slots__ = (
+        "_charged",
         "_client_key",
-        "_deferred",
+        "_deferred_frames",
         "_frames",
         "_head_deadline",
-        "_unread",
         "_unsent_bytes",
         "_window",
         "client_address",
         "deadline",
-        "finished",
         "handler",
         "listener",
         "progressed",
-        "refused",
+        "retained_bytes",
+        "throttled",
     )
 
     def __init__(self, listener: Listener, address: ClientAddress) -> None:
@@ -90,15 +113,15 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.client_address = address
         self.deadline = 0.0
         self.progressed = False
-        self.refused = False
+        self.throttled = False
         self._frames = ReceivedFrames()
         self._head_deadline = NEVER  # set while a request head is incomplete
-        self._deferred = b""  # received frames that wait for their turn
+        self._deferred_frames = b""
         self._client_key = ""  # the address whose memory is charged, computed on first use
-        self._window = _CONNECTION_WINDOW
-        self._unread = 0  # the bytes that are charged to that address
+        self._window = _CONNECTION_WINDOW  # the size of the receive window
+        self._charged = 0  # the bytes that are charged to that address
         self._unsent_bytes = 0  # what was unsent at the last deadline, to detect progress
-        self.finished = 0
+        self.retained_bytes = 0
 
     # ---- asyncio.Protocol ----
 
@@ -107,33 +130,34 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.transport = BufferedWriter(
             cast("asyncio.Transport", transport),
             self.handler.flush_queue,
-            buffered=isinstance(transport, TlsLayer),
+            buffered=isinstance(transport, TlsLayer),  # TLS already batches small writes
         )
-        self._await_head(begun=True)
+        self._set_head_deadline(incomplete=True)  # the preface has the same timeout as a head
         if not self.client_address.connected(transport):
-            # The client's address is unknown, because it has already disconnected.
+            # The client has already disconnected, or its address may not use this listener.
+            # `admit` is never reached, so count the connection here.
             self.handler.counters.connections_total += 1
             self._end()
         elif self.listener.postpone(self):
-            self.refused = True
+            self.throttled = True  # `run_step` admits or rejects it later
         elif not self.listener.admit(self):
             self._terminate()
 
     def take_over(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Continue an accepted connection, starting with the bytes in `data`."""
+        """Take over a connection admitted as HTTP/1, whose `data` starts with our preface."""
         self.transport = BufferedWriter(transport, self.handler.flush_queue)
-        self._await_head(begun=True)
+        self._set_head_deadline(incomplete=True)  # the preface has the same timeout as a head
         self.data_received(data)
 
     def data_received(self, data: bytes) -> None:
         """Process frames now, unless this connection is waiting for its turn."""
-        if self._deferred:
+        if self._deferred_frames:
             # Earlier frames are still waiting, so queue these behind them and read no more.
-            self._deferred += data
+            self._deferred_frames += data
             self.transport.pause_reading()
             self._account_deferred()
-        elif self.refused:
-            self._deferred = data
+        elif self.throttled:
+            self._deferred_frames = data
             self._await_turn()
         elif not self._closing:
             self._process(data)
@@ -145,44 +169,50 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if frames.error:
             self._terminate(frames.error)
             return
+        # Start the timeout when a head begins, and stop it when the head is complete. More bytes
+        # of the same head must not restart it.
         head_deadline_is_set = self._head_deadline < NEVER
         if frames.incomplete != head_deadline_is_set:
-            self._await_head(begun=frames.incomplete)
-        self._deferred = data[size:]
+            self._set_head_deadline(incomplete=frames.incomplete)
+        self._deferred_frames = data[size:]
         super().data_received(data[:size])
-        if self._deferred:
+        if self._deferred_frames:
             self._await_turn()
 
     def _await_turn(self) -> None:
-        """Queue the connection for `run_step`, in the slower queue if a request was refused."""
-        scheduler = self.listener.refused if self.refused else self.listener.scheduler
+        """Queue the connection for `run_step`. Throttled connections have a separate queue."""
+        scheduler = self.listener.throttled if self.throttled else self.listener.scheduler
         scheduler.add(connection_key(self.client_address.peer), self)
         self._account_deferred()
 
     def credit(self) -> None:
-        """Allow one more request without delay, because a response has finished."""
-        if not self.refused:
+        """Allow one more new request in the next batch, because a response has ended."""
+        if not self.throttled:
             self._frames.credit()
 
     def run_step(self) -> None:
-        """Process the next batch of deferred frames."""
-        deferred, self._deferred = self._deferred, b""
-        self.refused = False
+        """Take a turn: admit a postponed connection, and process the next batch of frames."""
+        deferred, self._deferred_frames = self._deferred_frames, b""
+        self.throttled = False
         if self in self.listener.postponed and not self.listener.admit(self):
             self._terminate()
         if deferred and not self._closing:
             self._process(deferred)
         if self.progressed and not self._closing and self._reads_responses():
-            # The frames were real work and not a flood, so they do not count against the address.
+            # The scheduler slows down an address that takes many turns. Offset that, because these
+            # frames were real work and not a flood.
             self.listener.scheduler.credit(connection_key(self.client_address.peer))
         self.progressed = False
-        if self._unread:
-            self._count_unread()
-        if not self._deferred and not self.transport.is_closing():
+        if self._charged:
+            self._update_charge()  # the processed frames no longer count
+        if not self._deferred_frames and not self.transport.is_closing():
             self.transport.resume_reading()
 
     def _reads_responses(self) -> bool:
-        """Return whether the client's flow control window is large enough to read responses."""
+        """Return whether the client's initial stream window is large enough to read responses.
+
+        A client that has not announced one has the protocol's default, which is large enough.
+        """
         window = self._h2.remote_settings.get(
             http2_library.Setting.INITIAL_WINDOW_SIZE, _MIN_INITIAL_WINDOW
         )
@@ -191,10 +221,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def connection_lost(self, exc: Exception | None) -> None:
         """Remove the connection from the listener and its queues, and end all streams."""
         self.listener.remove(self)
-        self._unread = 0
+        self._charged = 0
         self.listener.unread.forget(self)
-        if self._deferred:
-            for scheduler in (self.listener.scheduler, self.listener.refused):
+        if self._deferred_frames:  # the connection is waiting in one of the two queues
+            for scheduler in (self.listener.scheduler, self.listener.throttled):
                 scheduler.discard(connection_key(self.client_address.peer), self)
         self._end()
 
@@ -207,6 +237,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         stream = self._streams[number] = Http2Stream(self, self._h2, number)
         self.progressed = True
         trusted = self.client_address.trusted
+        # The headers to capture or drop differ, because a trusted proxy may report the client.
         names = handler.trusted_request_names if trusted else handler.request_names
         now = listener.loop.time()
         rejection: MessageRefused | None = None
@@ -214,7 +245,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             request = read_request(headers, done, names, listener.bounds)
         except MessageRefused as error:
             rejection = error
-            request = placeholder_request()
+            request = placeholder_request()  # the error response needs an exchange
             request.version = HTTP_2
         exchange = Exchange(stream, request, now, listener.timeouts.response_head)
         if done:
@@ -223,7 +254,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if rejection is None and request.length == 0 and body_may_follow:
             # The request declares no body, but its stream is still open.
             stream.await_end(exchange)
-            stream.charge_head(_head_size(request))  # `limits.requests` does not count it yet
+            # The limit on concurrent requests does not cover it yet, so charge even a small head.
+            stream.charge_head(_head_size(request))
             return
         stream.begin(exchange)
         if rejection is not None:
@@ -234,10 +266,11 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             exchange.detail = listener.exceeded_limit(self.client_address).detail
             handler.reject(exchange, Reason.OVERLOADED, exchange.detail)
             return
-        try:
-            handler.accept(exchange)  # called directly, because `run` costs more than a filter
+        try:  # this is `handler.run`, inlined because it is on the path of every request
+            handler.accept(exchange)
         except Exception as error:
             handler.crashed(exchange, error)
+        # Small heads are not charged, because the limit on concurrent requests bounds them.
         still_in_progress = stream.exchange is not None
         if still_in_progress and (size := _head_size(request)) > _FREE_HEAD_BYTES:
             stream.charge_head(size)
@@ -259,9 +292,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def account_buffered(self) -> None:
         """Account for unread responses, and make room if the client's address is over its share."""
         memory = self.listener.unread
-        has_grown = self._count_unread()
+        has_grown = self._update_charge()
         if has_grown and memory.is_over_share(self):
-            # Eviction waits, because the caller is in the middle of a response.
+            # `make_room` may abort this connection, so it must not run inside the current write.
             self.listener.loop.call_soon(memory.make_room, self)
 
     def _account_deferred(self) -> None:
@@ -271,23 +304,24 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         processed, the excess requests can be refused one by one.
         """
         memory = self.listener.unread
-        has_grown = self._count_unread()
+        has_grown = self._update_charge()
         if has_grown and memory.used > memory.limit:
             self.listener.loop.call_soon(memory.make_room, self)
 
-    def _count_unread(self) -> bool:
+    def _update_charge(self) -> bool:
         """Count this connection's buffers toward its client's memory. Return whether they grew."""
-        unsent_responses = max(self._h2.queued_body_size(), self.finished)
-        size = unsent_responses + len(self._deferred)
+        # Both numbers are lower bounds for the same buffers, so they are not added.
+        unsent_responses = max(self._h2.queued_body_size(), self.retained_bytes)
+        size = unsent_responses + len(self._deferred_frames)
         if self._write_paused:
             size += self.transport.get_write_buffer_size()
         if size <= _FREE_UNREAD_BYTES:
-            size = 0
-        previous = self._unread
+            size = 0  # small amounts are not worth the cost of accounting
+        previous = self._charged
         # A trusted proxy carries many clients, so it has no share of its own.
         if size == previous or self.client_address.trusted or self.transport.is_closing():
             return False
-        self._unread = size
+        self._charged = size
         self._client_key = self._client_key or client_ip_key(self.client_address.peer)
         self.listener.unread.hold(self, self._client_key, size)
         return size > previous
@@ -298,24 +332,29 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.transport.abort()
 
     def apply_backpressure(self, stream: SessionStream) -> None:
+        """Pause the stream's upstream if too much is unsent, and charge for the unsent data."""
         super().apply_backpressure(stream)
         self.account_buffered()
 
     def _flush(self) -> None:
+        """Write the pending frames, and update the charge for what remains unsent."""
         super()._flush()
-        if self._unread:
+        if self._charged:
             self.account_buffered()
 
     # ---- closing ----
 
-    def _await_head(self, begun: bool) -> None:
+    def _set_head_deadline(self, incomplete: bool) -> None:
         """Set the deadline for a partly received head, or clear it when the head is complete."""
         listener = self.listener
-        self._head_deadline = listener.loop.time() + listener.timeouts.head if begun else NEVER
+        self._head_deadline = listener.loop.time() + listener.timeouts.head if incomplete else NEVER
         self._on_idle()
 
     def _on_idle(self) -> None:
-        """Set the deadline for an idle connection or an incomplete head."""
+        """Restart the keep-alive timeout. An incomplete head's deadline applies if it is earlier.
+
+        The base class calls this when the last stream closes.
+        """
         listener = self.listener
         idle = listener.loop.time() + listener.timeouts.keepalive
         self.deadline = min(idle, self._head_deadline)
@@ -330,6 +369,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self._close_streams()
 
     def count_flood(self) -> None:
+        """Count a connection that is closed because its client sent or held too much."""
         self.handler.counters.http2_floods += 1
 
     # ---- called by the listener ----
@@ -347,13 +387,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.transport.abort()
 
     def expire(self, now: float) -> None:
-        """Close an idle connection, or one with an incomplete head.
-
-        Streams have their own deadlines.
-        """
+        """Handle the connection's deadline: close it if it is idle or stuck, or else renew it."""
         timeouts = self.listener.timeouts
         unsent_before = self._unsent_bytes
-        self._unsent_bytes = 0
+        self._unsent_bytes = 0  # only the last branch measures it, for the next call to compare
         if self._closing or (self._draining and not self._streams):
             self.transport.abort()  # a graceful close has not finished in time
         elif self.deadline >= self._head_deadline:
@@ -375,7 +412,30 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 class Http2Stream(TimedDownstream):
     """A stream that carries one exchange or one WebSocket (RFC 8441).
 
-    `response_done` means that the response is complete, but the client has not read all of it.
+    A response ends in `_finish` or `_reset`. The stream stays open until its last frame is sent,
+    and then the connection calls `lost`.
+
+    The inherited `count_buffered` updates the stream's memory charge. `limit_buffered` also
+    enforces the limit, which may end any request, so it is always called last. The inherited
+    `await_body`, `await_response` and `await_progress` do not wait: they move `deadline` for the
+    next part of the request body, for the response head, and for the next part of the response.
+
+    Attributes:
+        number: the stream ID.
+        exchange: the request in progress. None before it starts, after its response has ended, and
+            after an upgrade. Its `request_done` means that the whole request has arrived.
+        response_done: the response is complete or was reset, although frames may still be unsent.
+        charged: the bytes that are currently charged to the client's address for this stream.
+        paused: the receiver of the client's data is not keeping up. Data is still passed on, but
+            is not acknowledged, so that the flow control window closes.
+        held: the bytes that have been received while `paused`, and are not acknowledged yet.
+        _relay: the protocol that copies a WebSocket's bytes to the upstream, or None.
+        _bodyless_exchange: a request with a declared length of 0 whose stream is still open. It is
+            not started until the client ends the stream (see `await_end`).
+        _largest_chunk: the largest part of the response body. The library retains a whole part
+            until its last byte is sent, so `_finish` adds this size to the connection's
+            `retained_bytes`, and `lost` subtracts it.
+        _window: decides when the receive window grows. It is created when an upload needs it.
     """
 
     __slots__ = (
@@ -401,12 +461,12 @@ class Http2Stream(TimedDownstream):
         self.deadline = NEVER
         self._connection = connection
         self._h2 = h2
-        self._bodyless_exchange: Exchange | None = None  # held back by `await_end`
-        self.held = 0  # the bytes received while reading is paused
-        self._largest_chunk = 0  # see `Http2Connection.finished`
+        self._bodyless_exchange: Exchange | None = None
+        self.held = 0
+        self._largest_chunk = 0
         self._head_bytes = 0  # the memory charged for the request head
         self._on_closed: Callable[[], None] | None = None  # set by `when_flushed`
-        self._relay: asyncio.Protocol | None = None  # receives the bytes of a WebSocket
+        self._relay: asyncio.Protocol | None = None
         self._window: GrowingWindow | None = None
 
     def begin(self, exchange: Exchange) -> None:
@@ -418,7 +478,7 @@ class Http2Stream(TimedDownstream):
             self.await_body(exchange)
 
     def await_end(self, exchange: Exchange) -> None:
-        """Accept a request with a declared length of 0 only after its stream has ended.
+        """Hold back a request with a declared length of 0, until `take_end` starts it.
 
         A body would make the request malformed, and a host must not process it before that is
         known.
@@ -457,8 +517,8 @@ class Http2Stream(TimedDownstream):
         if exchange is not None and not exchange.ended:
             handler = self._connection.handler
             if payload and not exchange.request.length:
-                # The WebSocket is not open yet, so the host would parse this data as another
-                # request.
+                # Only a WebSocket handshake gets here with a length of 0. Until the upgrade, the
+                # host would parse this data as another request.
                 detail = "the request must not have a body"
                 handler.run(exchange, handler.fail, Reason.BAD_REQUEST, detail)
             elif payload:
@@ -467,7 +527,7 @@ class Http2Stream(TimedDownstream):
             relay.data_received(payload)
         if payload:
             self._connection.progressed = True
-        self._connection.consume(self, len(payload))  # for flow control
+        self._connection.consume(self, len(payload))  # acknowledges the bytes, unless paused
         if not done and not self.response_done and self._connection.is_stream_open(self):
             self._grow_window(len(payload))
         if done:
@@ -479,9 +539,10 @@ class Http2Stream(TimedDownstream):
     def own_buffered_bytes(self) -> int:
         """Return the bytes that the stream holds in memory, apart from the exchange's body."""
         if self.response_done:
-            return 0
-        # A WebSocket has no exchange, and what it receives while paused waits for the upstream.
-        return self._head_bytes if self._relay is None else self.held
+            return 0  # the request is released, and the connection is charged for the response
+        if self._relay is not None:
+            return self.held  # WebSocket data that is still waiting for the upstream
+        return self._head_bytes
 
     @property
     def upgraded(self) -> bool:
@@ -494,13 +555,17 @@ class Http2Stream(TimedDownstream):
         return 0 if self._window is None else self._window.size - _STREAM_WINDOW
 
     def _grow_window(self, received: int) -> None:
-        """Grow the stream's receive window, while the upstream keeps up and memory is ample."""
+        """Record `received` body bytes, and grow the receive window if it limits the upload.
+
+        The window grows only while the upstream keeps up and the client's address has memory left.
+        """
         listener = self._connection.listener
         client = self.charged_client()
         window = self._window
         if window is None:
             window = GrowingWindow(listener.windows, client, _STREAM_WINDOW)
             self._window = window
+        # The client could fill all the window growth it has been granted, so count that as used.
         growth_so_far = listener.windows.grown.get(client, 0)
         held_back = self.paused or listener.unread.is_tight(client, growth_so_far)
         if window.record_received(received, paused=held_back, now=listener.loop.time()):
@@ -527,15 +592,15 @@ class Http2Stream(TimedDownstream):
             self.await_response(exchange)
 
     def lost(self) -> None:
-        """Handle the end of the stream. If the exchange is not over, the client has aborted it."""
+        """Clean up after the stream has closed. An unfinished exchange is cancelled."""
         if self._window is not None:
-            self._window.close()
+            self._window.close()  # returns the window's growth to the listener's budget
         exchange = self.exchange
         relay = self._relay
         if self.response_done:
-            # The client has read the response, or never will, so its last chunk is freed.
-            self._connection.credit()
-            self._connection.finished -= self._largest_chunk
+            self._connection.credit()  # the client may start another request without delay
+            # The response has been sent or dropped, so the library has freed its chunks.
+            self._connection.retained_bytes -= self._largest_chunk
         else:
             self._release()
         # Break the reference cycles with this stream, which would keep the connection and its
@@ -560,6 +625,7 @@ class Http2Stream(TimedDownstream):
             callback()
 
     def pause_reading(self) -> None:
+        """Stop acknowledging the client's data, so that flow control stops the client."""
         self.paused = True
         self.count_buffered()
 
@@ -590,7 +656,7 @@ class Http2Stream(TimedDownstream):
         done: bool,
         close: bool = False,
     ) -> None:
-        """Send the head and the first bytes of the body (see `Downstream.send_head`).
+        """Send the head, and `payload` as the start of the body, or as all of it if `done`.
 
         HTTP/2 frames the body itself and has no reason phrases, so `phrase`, `length` and `close`
         are not used.
@@ -611,9 +677,9 @@ class Http2Stream(TimedDownstream):
             self._finish(exchange)
         else:
             self.await_progress(written=True)
-            connection.account_buffered()
+            connection.account_buffered()  # the unsent response has grown
             if self.charged:
-                self.count_buffered()
+                self.count_buffered()  # the request body may no longer be kept for a retry
 
     def send_body(self, payload: bytes) -> None:
         """Send more of the response body, and pause the upstream if the client falls behind."""
@@ -634,16 +700,19 @@ class Http2Stream(TimedDownstream):
         self._finish(exchange)
 
     def reset(self) -> None:
+        """Abort the stream, so that the client sees that the response is incomplete."""
         self._reset(INTERNAL_ERROR)
 
     def refuse_unprocessed(self) -> None:
+        """Tell the client that it can safely send the request again (RFC 9113 8.7)."""
         self._reset(REFUSED_STREAM)
 
     def _reset(self, error: int) -> None:
         """Reset the stream with the HTTP/2 error code `error`."""
         if not self.response_done:
             self.response_done = True
-            # The chunk was never added to `finished`, so `lost` must not subtract it.
+            # Once `response_done` is set, `lost` subtracts this size from the connection's
+            # `retained_bytes`. Only `_finish` adds it, and that has not run.
             self._largest_chunk = 0
         self._release()
         self._h2.reset_stream(self.number, error)
@@ -668,8 +737,11 @@ class Http2Stream(TimedDownstream):
         """End an exchange whose response is complete, although the client may not have read it."""
         self.response_done = True
         if slows_connection(exchange):
-            self._connection.refused = True
-        self._connection.finished += self._largest_chunk
+            # This response refused the request because of load. Delay the client's next frames,
+            # so that immediate retries cannot keep the process busy.
+            self._connection.throttled = True
+        # From now until `lost`, the library may still hold the largest chunk in full.
+        self._connection.retained_bytes += self._largest_chunk
         self._connection.account_buffered()
         self._release()
         if not exchange.request_done:
@@ -682,20 +754,26 @@ class Http2Stream(TimedDownstream):
         if self.charged:
             self.release_buffered()
         if self.paused:
+            # Unacknowledged bytes would otherwise shrink the connection's window for good.
             self._connection.resume(self)
+        # The listener watches the stream's deadline, and counts a WebSocket as a connection.
         self._connection.listener.remove(self)
 
     # ---- WebSockets ----
 
     def upgrade(self, exchange: Exchange, head: ResponseHead, upstream: UpstreamStream) -> None:
-        """Accept a WebSocket with status 200 (RFC 8441 5), and relay its bytes."""
+        """Accept a WebSocket with status 200 (RFC 8441 5), and relay its bytes.
+
+        `relay.down` receives the client's bytes, and `relay.up` the upstream's.
+        """
         connection = self._connection
         relay = connection.listener.new_relay(self, upstream, exchange)
         # HTTP/2 has no Sec-WebSocket-Accept. The gateway itself has checked the host's.
         lines = [line for line in head.lines if not line.lower().startswith(_ACCEPT)]
         self._h2.send_response(self.number, response_fields(200, lines))
         connection.flush_soon()
-        self.charged_client()  # remember the original client, which only the exchange knows
+        # This call caches the address to charge. Behind a proxy, only the exchange knows it.
+        self.charged_client()
         self.exchange = None
         self._relay = relay.down
         self.count_buffered()
@@ -720,12 +798,14 @@ class Http2Stream(TimedDownstream):
     # ---- deadlines ----
 
     def unsent(self) -> int:
+        """Return the stream's queued bytes, plus all that the shared socket has yet to deliver."""
         return self._h2.queued_body_size(self.number) + unsent(self._connection.transport)
 
     def is_write_blocked(self) -> bool:
         return self.unsent() > 0
 
     def expired(self) -> None:
+        """Handle a timeout without an exchange: reset a held-back request that never ended."""
         if self._bodyless_exchange is not None:
             self.reset()
 

@@ -1,6 +1,10 @@
 """Limits client connections, in total and for each address.
 
 It also keeps the set of open connections, to close them when the gateway stops.
+
+A connection is "admitted" once it counts toward these limits. An address's "fair share" lets it
+open a connection only while it holds fewer than remain free. In `ClientAddress`, `peer` is the
+remote IP address, whereas a "peer connection" comes from another cluster's gateway.
 """
 
 import asyncio
@@ -52,14 +56,16 @@ _log = logging.getLogger(__name__)
 
 
 def slows_connection(exchange: Exchange) -> bool:
-    """Return whether a finished exchange makes its connection wait for a turn in `refused`.
+    """Return whether to delay a connection's next request, because load caused a refusal.
 
     A client that retries at once would otherwise keep the process busy with refusals. Proxies and
-    peers are not slowed, because their next request may be another client's.
+    peers are not slowed, because their next request may be another client's. `exchange.reason` is
+    the error that the gateway responded with, if any.
     """
     if exchange.reason is None or exchange.reason not in _LOAD_REASONS:
         return False
     address = exchange.downstream.client_address
+    # `edge` is set on the listener that only configured front proxies may connect to.
     serves_many_clients = (
         address.edge is not None or address.trusted or address.cdn or address.verified_peer
     )
@@ -91,23 +97,39 @@ class _NewConnection(ClientConnection, Protocol):
 
 
 class Listener(Timing):
-    """The state that all client connections of a process share."""
+    """The state that all client connections of a process share.
+
+    A new connection is in `prefaces` (or `peer_prefaces`) during its PROXY header and TLS
+    handshake. If it then exceeds a limit, it may wait in `postponed`. Once admitted, it is in
+    `_open`. A timer runs `_check_resources` to measure memory usage.
+
+    Attributes:
+        handler: processes requests, and holds the process's counters.
+        checker: calls `expire` on each connection that was added to it, when its deadline passes.
+        unread: counts the bytes buffered for each client address, and evicts buffers over a limit.
+        scheduler: a queue of connections with more input than one event loop iteration should
+            process. It calls their `run_step` round-robin by address, which is called a "turn".
+        throttled: a second such queue, for postponed connections and those whose last request was
+            refused because of load. It is separate so that they do not delay the other connections
+            of their address.
+        bounds: the size limits for request heads. `peer_bounds` applies on peer connections.
+        token_verifier: authenticates peer connections and the requests that they forward.
+        forwarded: reads and writes forwarding headers, and knows the trusted proxies and CDNs.
+        relays: the upgraded connections, such as WebSockets, whose bytes are copied both ways.
+    """
 
     def __init__(
         self,
         settings: "Settings",
         handler: ExchangeHandler,
         loop: asyncio.AbstractEventLoop,
-        watch: DeadlineChecker,
+        checker: DeadlineChecker,
         bounds: HeadLimits,
     ) -> None:
-        super().__init__(loop, watch, Timeouts(settings.timeouts))
+        super().__init__(loop, checker, Timeouts(settings.timeouts))
         self.handler = handler
         self.scheduler = FairScheduler(loop)
-        self.refused = FairScheduler(loop)
-        """Paces the connections whose last request was refused. It is separate from `scheduler`,
-        so that they do not delay the other connections of their address.
-        """
+        self.throttled = FairScheduler(loop)
         self.bounds = bounds
         self.peer_bounds = bounds_for_peers(bounds)
         self.token_verifier = ForwardVerifier(loop, handler.counters, self.release_address)
@@ -115,25 +137,25 @@ class Listener(Timing):
         self.hsts: int | None = None
         """The Strict-Transport-Security max-age of all HTTPS ports, in seconds."""
         self.retiring = False
-        """Whether every response has `Connection: close`."""
+        """Whether the gateway is draining, so that every response closes its connection."""
         self.relays: set[UpgradeRelay] = set()
         self.peer_connections: set[ClientConnection] = set()
         """Connections that gateways of other clusters have opened."""
         self.windows = WindowBudget()
         """Limits the growth of flow control windows for uploads, by address."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._idle = False
-        """Whether resources are checked rarely, because there were no connections."""
-        self._reclaiming = memory.MemoryReclaimer()
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._checks_slowed = False
+        """Whether the timer is on its long interval, because there were no connections."""
+        self._reclaimer = memory.MemoryReclaimer()
         self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
         """Connections that have not finished their PROXY header or TLS handshake."""
         self.peer_prefaces: set[asyncio.Transport | BufferedWriter] = set()
         """Unfinished handshakes on the peer listener. They do not count toward the client limits.
         """
-        self._count_by_client: dict[str, int] = {}
+        self._count_by_client: dict[str, int] = {}  # admitted connections by `connection_key`
         self._open: set[ClientConnection] = set()
         self.postponed: set[ClientConnection] = set()
-        """New connections that exceed a limit, and wait for their turn in `refused`."""
+        """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
         self._acceptor = Acceptor(loop, shared=settings.processes.workers > 1)
         self.configure(settings)
@@ -142,7 +164,8 @@ class Listener(Timing):
         """Apply settings. Requests in progress keep their deadlines."""
         self.timeouts = Timeouts(settings.timeouts)
         self.forwarded.trust(settings.proxy.trusted_proxies, expand_cdns(settings.proxy.cdns))
-        self._per_address = settings.limits.connections_per_address
+        self._max_per_address = settings.limits.connections_per_address
+        # The file descriptors are divided between client and upstream connections.
         self._max_connections, _ = connection_limits(
             descriptors.open_file_limit(), settings.limits.connections
         )
@@ -153,7 +176,7 @@ class Listener(Timing):
         mib = settings.limits.memory_mib
         memory_limit = mib << 20 if mib is not None else memory.limit()
         self._pressure = MemoryPressure(memory_limit)
-        self.unread.follow(memory_limit)
+        self.unread.follow(memory_limit)  # the buffer limit is derived from the memory limit
 
     async def listen(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
@@ -163,8 +186,8 @@ class Listener(Timing):
         `protocol_factory` creates the protocol for each connection. The protocol calls `admit` once
         it knows the client's address.
         """
-        if self._timer is None:
-            self._check_resources()
+        if self._check_timer is None:
+            self._check_resources()  # the first call starts the periodic checks
         await self._acceptor.add(sockets, protocol_factory)
 
     def update_keyring(self, keyring: Keyring) -> None:
@@ -181,6 +204,7 @@ class Listener(Timing):
             self.loop.call_later(_PEER_GRACE_SECONDS, self._abort_peer_connections, removed)
 
     def _abort_peer_connections(self, removed: Iterable[ClientConnection]) -> None:
+        """Abort those connections from removed clusters that have outlasted the grace period."""
         for connection in self.peer_connections.intersection(removed):
             connection.abort()
 
@@ -193,22 +217,27 @@ class Listener(Timing):
         self._acceptor.pause_port(port, seconds)
 
     def has_capacity(self, count: int = 0) -> bool:
-        """Return whether there is capacity for a client that already has `count` connections."""
-        if self._idle and self._timer is not None:
-            # Connections are arriving again, so go back to checking the memory often.
-            self._idle = False
-            self._timer.cancel()
-            self._timer = self.loop.call_later(_MEMORY_NEAR_INTERVAL, self._check_resources)
+        """Return whether there is capacity for a client that already has `count` connections.
+
+        Every new connection leads to a call, so this also restores the frequent memory checks.
+        """
+        if self._checks_slowed and self._check_timer is not None:
+            self._checks_slowed = False
+            self._check_timer.cancel()
+            self._check_timer = self.loop.call_later(_MEMORY_NEAR_INTERVAL, self._check_resources)
         in_use = len(self._open) + len(self.prefaces)
         return can_acquire_share(self._max_connections, in_use, count) and not self._pressure.high
 
     def exceeded_limit(self, address: ClientAddress | None = None) -> CapacityLimit:
-        """Return the limit that caused the last connection to be rejected."""
+        """Return the limit to report for a connection from `address` that was just rejected.
+
+        Trusted proxies and CDNs are exempt from the limit for one address.
+        """
         if self._pressure.high:
             return CapacityLimit.MEMORY
         if address is not None and not address.trusted and not address.cdn:
             count = self._count_by_client.get(connection_key(address.peer), 0)
-            if count >= self._per_address:
+            if count >= self._max_per_address:
                 return CapacityLimit.CONNECTIONS_PER_ADDRESS
         return self._total_limit
 
@@ -216,17 +245,21 @@ class Listener(Timing):
         """Return whether to admit a connection from an address that already has `count`."""
         # A CDN carries many clients, so only its fair share applies. A trusted proxy is exempt
         # from both that and the limit for one address.
-        within_address_limit = count < self._per_address or address.cdn
+        within_address_limit = count < self._max_per_address or address.cdn
         within_share = within_address_limit and can_acquire_share(
             self._max_connections, len(self._open), count
         )
         return self.has_capacity() and (within_share or address.trusted)
 
     def postpone(self, connection: _NewConnection) -> bool:
-        """Return whether a new connection has to wait for `run_step` before it calls `admit`.
+        """Queue a new connection that exceeds a limit, instead of rejecting it at once.
 
         Another connection may close in the meantime. If none does, the wait keeps a client that
         reconnects at once from occupying the process with refusals.
+
+        Returns:
+            True if the connection must wait for `run_step` before it calls `admit`. False if it
+            should call `admit` now, which accepts or rejects it.
         """
         address = connection.client_address
         client_key = connection_key(address.peer)
@@ -236,7 +269,7 @@ class Listener(Timing):
         if self._pressure.high or len(self.postponed) >= self._max_postponed:
             return False
         self.postponed.add(connection)
-        self.refused.add(client_key, connection)
+        self.throttled.add(client_key, connection)
         return True
 
     def admit(self, connection: ClientConnection) -> bool:
@@ -260,11 +293,16 @@ class Listener(Timing):
         return True
 
     def address(self, scheme: bytes, client: str | None, untrusted: bool) -> ClientAddress:
-        """Create the `ClientAddress` for a new connection. See that class for the arguments."""
+        """Create the `ClientAddress` for a new connection.
+
+        Args:
+            client: the IP address that a load balancer reported, or None to use the socket's.
+            untrusted: ignore forwarding headers, even from the address of a trusted proxy.
+        """
         return ClientAddress(self.forwarded, self.token_verifier, scheme, client, untrusted)
 
     def replace(self, connection: ClientConnection, successor: ClientConnection) -> None:
-        """Replace the protocol of an admitted connection."""
+        """Let `successor` take the place of an admitted connection that switches to HTTP/2."""
         self._open.discard(connection)
         self._open.add(successor)
         self.checker.discard(connection)
@@ -273,18 +311,24 @@ class Listener(Timing):
     def new_relay(
         self, connection: ClientConnection, upstream: UpstreamStream, exchange: Exchange
     ) -> UpgradeRelay:
-        """Return a relay between two connections. The listener watches and closes it."""
+        """Create and register the relay that copies bytes both ways after a protocol upgrade.
+
+        The caller attaches the two transports. The client's connection keeps counting toward the
+        limits until the relay loses it.
+        """
         relay = UpgradeRelay(
             self.loop,
             checker=self.checker,
             idle=self.timeouts.websocket,
+            # One callback for each side: the client's, and then the upstream's.
             on_lost=(lambda: self.remove(connection), upstream.transport_closed),
             on_closed=self._relay_ended,
             websocket=exchange.upgrade == b"websocket",
         )
         exchange.relay = relay
         if exchange.target is not None and not exchange.target.external:
-            # The write fence needs the app, so that it can close the relay when the app moves.
+            # A relay to one of the app's hosts can carry writes, so it has to be found and closed
+            # when another cluster becomes the app's owner.
             relay.app_id = exchange.app_id
         if exchange.tenant:
             # The connection counts toward its tenant's share until the relay releases it.
@@ -302,7 +346,7 @@ class Listener(Timing):
     def remove(self, connection: ClientConnection) -> None:
         """Remove a closed connection from the count. Unknown connections are ignored."""
         self.checker.discard(connection)
-        if connection.client_address.cluster:
+        if connection.client_address.cluster:  # only a peer connection has a cluster
             self.peer_connections.discard(connection)
         if connection not in self._open:
             self.postponed.discard(connection)
@@ -356,9 +400,10 @@ class Listener(Timing):
 
     def close(self) -> None:
         """Stop accepting, and abort all connections."""
-        self._idle = False
-        if self._timer is not None:
-            self._timer.cancel()
+        # While this flag is set, a late call of `has_capacity` would restart the timer.
+        self._checks_slowed = False
+        if self._check_timer is not None:
+            self._check_timer.cancel()
         self.stop_accepting()
         self.abort_all()
 
@@ -369,23 +414,37 @@ class Listener(Timing):
         """
         pressure = self._pressure
         interval = _MEMORY_NEAR_INTERVAL if pressure.near_limit else _MEMORY_INTERVAL
-        self._idle = not (self._open or self.prefaces or self.peer_prefaces or pressure.near_limit)
-        if self._idle:
+        has_connections = bool(self._open or self.prefaces or self.peer_prefaces)
+        self._checks_slowed = not has_connections and not pressure.near_limit
+        if self._checks_slowed:
+            # Align with the other periodic timers, so that an idle process wakes up less often.
             interval = until_tick(_MEMORY_IDLE_INTERVAL, self.loop.time())
         # Schedule the next check first, so that it runs even if the code below runs out of memory.
-        self._timer = self.loop.call_later(interval, self._check_resources)
-        has_headroom = (
-            self._max_connections - len(self._open) >= _BATCH_HEADROOM and not pressure.near_limit
-        )
+        self._check_timer = self.loop.call_later(interval, self._check_resources)
+        self._accept_backlog()
+        self._check_memory()
+
+    def _accept_backlog(self) -> None:
+        """Accept connections in batches if they are queuing in the kernel, and there is room."""
+        free_connections = self._max_connections - len(self._open)
+        has_headroom = free_connections >= _BATCH_HEADROOM and not self._pressure.near_limit
         # Handshakes are processed a few at a time, so accepting more would only lengthen each
         # iteration.
         handshakes = len(self.prefaces) + len(self.peer_prefaces)
         if has_headroom and handshakes < ACCEPT_BATCH_SIZE:
             self._acceptor.batch_if_queued()
+
+    def _check_memory(self) -> None:
+        """Measure memory usage, and start or stop shedding load.
+
+        While usage is `high`, new connections are rejected. While it is `critical`, so are new
+        requests on existing connections.
+        """
+        pressure = self._pressure
         was_high = pressure.high
         high = pressure.limit is not None and pressure.update(memory.used(pressure.limit))
         if high:
-            self._reclaiming.step(self.loop.time())
+            self._reclaimer.step(self.loop.time())  # try to free unused memory
         self.handler.shedding = pressure.critical
         if high and not was_high:
             _log.warning("Memory usage is near the limit; rejecting new connections with 503")

@@ -2,6 +2,11 @@
 
 Requests are not counted as they pass. While some are waiting, a periodic review looks at who holds
 the pool's places, so a pool with room pays nothing. A place is a connection or a stream.
+
+A request is "stalled" while it waits for its client to send the body or read the response. A review
+may evict (end) a stalled request, the "victim", to free its place for a waiting one, the
+"claimant". An `Exchange` is one request and its response, and its `downstream` is the client's
+connection or stream.
 """
 
 from collections import Counter
@@ -72,9 +77,10 @@ class _Stall(NamedTuple):
 def choose_victim(holders: list[Holder], claimant: Holder) -> int | None:
     """Return the index of the request that must give up its place to `claimant`, or None.
 
-    Only the address with the most places can lose one, and only if it is left with no fewer than
-    the claimant. A place never moves to an app or a tenant that would then hold more than the one
-    that lost it, so a busy app cannot harm the clients of another.
+    A place never moves to an app or a tenant that would then hold more than the one that lost it,
+    so a busy app cannot harm the clients of another. Among the remaining holders, only the address
+    with the most places can lose one, and only if it is left with no fewer than the claimant. The
+    victim is that address's longest-stalled request, which must have stalled for long enough.
     """
     held_by_tenant = Counter([holder.tenant for holder in holders])
     held_by_app = Counter([holder.app_id for holder in holders])
@@ -95,19 +101,24 @@ def choose_victim(holders: list[Holder], claimant: Holder) -> int | None:
             victim = index
             highest_rank = rank
     held, stalled = highest_rank
+    # An address never loses its first few places. A small pool protects fewer of them.
     protected = min(_MAX_PROTECTED, len(holders) // _MIN_ADDRESSES)
     holds_too_many = held > max(protected, held_by_address[claimant.address] + 1)
     return victim if holds_too_many and stalled >= MIN_STALL_SECONDS else None
 
 
 def waits_for_client(exchange: Exchange, response_paused: bool, now: float) -> bool:
-    """Return whether a request that has a place is held up by its client, and not by the app."""
+    """Return whether a request that has a place is held up by its client, and not by the app.
+
+    `response_paused` means that the gateway has stopped reading the response from the upstream.
+    """
     downstream = exchange.downstream
     if exchange.stopped or not isinstance(downstream, TimedDownstream):
-        return False
+        return False  # it has ended, a plugin is holding it, or it has no client connection
     if response_paused and downstream.is_write_blocked():
         return True  # the client is not reading the response
-    # Otherwise, the client can be at fault only while we are trying to read a request body.
+    # Otherwise, the client can be at fault only if more of the request body is due, and the
+    # gateway has not paused reading it.
     if exchange.request_done or not exchange.request.length or downstream.paused:
         return False
     # A client that expects 100 Continue is waiting for the app, at least for a while.
@@ -120,6 +131,7 @@ class ClientShares:
 
     Attributes:
         dominant: the address that held more than half of the places at the last review, or empty.
+        _stalls: the requests that were stalled at the last review.
     """
 
     __slots__ = ("_stalls", "dominant")
@@ -131,17 +143,19 @@ class ClientShares:
     def review(
         self, places: list[Place], waiting: FairQueue[Exchange], opening: int, now: float
     ) -> list[Exchange]:
-        """Move the addresses with the fewest places forward, and return the requests to evict.
+        """Reorder `waiting` to favor addresses with few places, and return the requests to evict.
 
         Args:
+            places: the connections or streams of the full pool.
             opening: the number of places that are about to become available.
         """
         exchanges: list[Exchange] = []
-        holders: list[Holder] = []
+        holders: list[Holder] = []  # parallel to `exchanges`
         stalls: dict[Exchange, _Stall] = {}
         for place in places:
             exchange = place.exchange
-            # Skip idle places and requests to the gateway's own API, whose callers have allowances.
+            # Skip idle places. Requests without an app go to the gateway's own API, which limits
+            # each of its callers separately.
             if exchange is None or not exchange.app_id:
                 continue
             stalled_since = now
@@ -180,8 +194,10 @@ class ClientShares:
 def _choose_victims(
     holders: list[Holder], waiting: FairQueue[Exchange], opening: int, now: float
 ) -> list[int]:
-    """Return the indexes of the holders to evict, and put their claimants in their place.
+    """Return the indexes in `holders` of the requests to evict for the waiting requests.
 
+    Each victim is replaced by its claimant in `holders`, so that later decisions see the new
+    distribution. Within each app, `waiting` must list the addresses with the fewest places first.
     `opening` is the number of places that are about to become available anyway.
     """
     victims: list[int] = []
@@ -190,7 +206,7 @@ def _choose_victims(
         for exchange in requests:
             has_just_arrived = now < exchange.started + _GRACE_SECONDS
             if has_just_arrived:
-                continue
+                continue  # a place may yet become free without an eviction
             if opening > 0:
                 opening -= 1  # this request gets one of the new places
                 continue
@@ -200,7 +216,7 @@ def _choose_victims(
             claimant = Holder(exchange.tenant, exchange.app_id, address_of(exchange.client))
             index = choose_victim(holders, claimant)
             if index is None:
-                break  # the app's other addresses hold at least as many places
+                break  # the app's later claimants hold at least as many places, so would fail too
             holders[index] = claimant
             victims.append(index)
     return victims
@@ -213,7 +229,8 @@ class AddressShares:
     would be refused before they reach a pool.
 
     Attributes:
-        requests: the app and the address of each request that is counted.
+        requests: the app and the address of each request that is counted, as one key.
+        _held: the number of requests for each of those keys.
     """
 
     __slots__ = ("_held", "requests")
@@ -225,7 +242,8 @@ class AddressShares:
     def admit(self, exchange: Exchange, app_id: str, free: int) -> bool:
         """Count a request, or return False if its address already has too many for this app.
 
-        An address may hold as many requests as the app still has `free`, and always a minimum.
+        `free` is the number of further requests that the app may have. An address may hold that
+        many, or `_MIN_REQUESTS` if that is more, so it always leaves room for other addresses.
         """
         holder = f"{app_id} {address_of(exchange.client)}"
         if self._held.member_usage(holder) >= max(free, _MIN_REQUESTS):
@@ -242,7 +260,7 @@ class AddressShares:
 
 
 class RecentCauses:
-    """The addresses that have filled a pool in the last minute, for the status.
+    """The addresses that have filled a pool in the last minute, which `smartgw status` reports.
 
     The empty address stands for a pool that was full although no single address filled it.
     """

@@ -1,6 +1,16 @@
 """Keep-alive connections to hosts, and the queues of requests that wait for them.
 
-The pools also verify hosts, because a verification opens a connection just as a request does.
+The pools also verify hosts, because a verification opens a connection just as a request does. To
+verify a host is to have it prove, on a new connection, that it holds its key. A `Verdict` is the
+result of that or of any other connection attempt, and its `reason` is a `Proof`.
+
+An exchange is one request and its response. The handler drives exchanges: `stream_ready` gives it
+a connection for one, and `attempt_failed` lets it retry elsewhere or respond with an error.
+
+A "slot" is room for one connection under a limit. There is a limit for each endpoint (address), and
+a total limit for the process. A "suspect" endpoint has failed recently, and is chosen last. A
+"retired" one gets no new requests. The gateway's own API is reached through a pool too, as a host
+that has a Unix socket and no key.
 """
 
 import asyncio
@@ -90,12 +100,14 @@ class PoolEndpoint(ConnectionOwner):
     Attributes:
         pool: the pool that this endpoint belongs to.
         connections: all connections, including the `idle` ones.
+        idle: the connections without a request, longest idle first.
         long_lived: the connections that carry a WebSocket or another long-lived stream. They do not
             count toward the limit of the pool, which is sized for short requests.
         dialing: the number of connections being opened for waiting requests.
         last_response: monotonic time of the last response.
         retired: connections are closed after their exchange.
-        shares: the connections that each app holds, tracked once half of the pool is in use.
+        shares: the connections that each app holds, tracked once half of the pool is in use. An
+            app's share shrinks with the number of `free` connections, so some remain for others.
     """
 
     __slots__ = (
@@ -134,6 +146,7 @@ class PoolEndpoint(ConnectionOwner):
         ):
             return None
         while idle:
+            # A dead connection is just skipped. `lost` does the rest when it has closed.
             connection = idle.pop()
             if connection.alive(exchange.request.method, now):
                 if crowded:
@@ -173,18 +186,19 @@ class PoolEndpoint(ConnectionOwner):
         connection.owner = self
         connection.idle_timeout = idle_timeout
         self.connections.add(connection)
-        self.pool.pools.checker.add(connection)
+        self.pool.pools.checker.add(connection)  # this enforces its timeouts
         self.release(connection)  # this makes it available, as if it had just finished a request
 
     def release(self, connection: UpstreamConnection) -> None:
         """Take back a connection after its exchange, and give it to the next waiting request."""
-        self.last_response = connection.idle_since
-        if self.shares.apps:
+        self.last_response = connection.idle_since  # it became idle when its response ended
+        if self.shares.apps:  # usually empty, which saves the call
             self.shares.release(connection)
         if self.retired:
             connection.close()
             return
         if connection in self.long_lived:
+            # It was exempt from the pool's limit, and needs a slot again to be reused.
             if not self.has_room():
                 connection.close()  # another connection has taken its slot
                 return
@@ -192,7 +206,8 @@ class PoolEndpoint(ConnectionOwner):
         connection.deadline = connection.idle_since + connection.idle_timeout
         pool = self.pool
         if not self.idle:
-            pool.pools.with_idle[self] = None  # the dictionary serves as an ordered set
+            # Register in this ordered set, so that other pools can close our idle connections.
+            pool.pools.with_idle[self] = None
         self.idle.append(connection)
         if pool.waiting and (exchange := self.next_waiting()) is not None:
             pool.serve(exchange, self.take(exchange, pool.pools.loop.time()))
@@ -217,7 +232,8 @@ class PoolEndpoint(ConnectionOwner):
         self.connections.discard(connection)
         if connection in self.idle:
             self.idle.remove(connection)
-        # An app that was at its share may now have an idle connection, ahead of new requests.
+        # Requests can wait despite idle connections if their app has used up its share. The closed
+        # connection may have freed some of that share, so serve them before new requests arrive.
         if self.idle and (exchange := self.next_waiting()) is not None:
             self.pool.serve(exchange, self.take(exchange, self.pool.pools.loop.time()))
         self.pool.lost()
@@ -227,13 +243,16 @@ class PoolEndpoint(ConnectionOwner):
         # A peer gateway closes the connection when its app's response breaks off, so an error after
         # the response head is not held against that gateway.
         is_host = self.pool.host_id != ""
-        if is_host or connection.head is None:
+        got_response_head = connection.head is not None
+        if is_host or not got_response_head:
             self.pool.mark_suspect(self, "it closed a connection right after the handshake")
 
     def count_relay(self, change: int) -> None:
+        """Count an upgraded connection as load on the pool: +1 when it starts, -1 when it ends."""
         self.pool.outstanding += change
 
     def unanswered(self, connection: UpstreamConnection, now: float) -> float:
+        """Handle a request whose response is overdue. Return when to call this again."""
         return self.pool.unanswered(self, connection, now)
 
     def check_liveness(self, now: float) -> float:
@@ -256,11 +275,15 @@ class PoolEndpoint(ConnectionOwner):
         return True
 
     def on_unresponsive(self) -> bool:
-        """Retry waiting requests elsewhere if that is safe. Return whether any remain."""
+        """Handle a failed health check: retry requests elsewhere, if that is safe.
+
+        Return whether any request is still waiting for a response from this endpoint.
+        """
         self.pool.mark_suspect(self, "it has stopped responding")
         # Idle connections lead to the same unresponsive server, so force a new verification.
         self.pool.close_idle(self)
         if self.pool.all_suspect():
+            # No endpoint is left to serve the requests that are queued for a connection.
             self.pool.fail_waiting(Reason.CONNECT_TIMEOUT)
         return self.pool.pools.retry_elsewhere(self.pool.streams(self))
 
@@ -276,7 +299,7 @@ class PoolEndpoint(ConnectionOwner):
         if not self.idle:
             return False
         connection = self.idle.pop(0)
-        self.connections.discard(connection)
+        self.connections.discard(connection)  # free its slot now, because closing is asynchronous
         connection.close()
         return True
 
@@ -289,6 +312,8 @@ class ExchangePool(ConnectionPool):
         endpoints: the addresses to connect to. A host has exactly one.
         waiting: the exchanges that are waiting for a connection.
         paused: this machine has run out of ports, so no connection is opened for a moment.
+        outstanding: the requests and upgraded connections in progress. The router increments it.
+        _client_shares: the state of the periodic `_review`, or None if no review is scheduled.
     """
 
     __slots__ = ("_client_shares", "endpoints", "paused", "pools", "waiting")
@@ -315,7 +340,10 @@ class ExchangePool(ConnectionPool):
 
     @abstractmethod
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a connection. `prove` marks a health check. Raises ConnectFailed."""
+        """Open and verify a connection, or raise ConnectFailed.
+
+        `prove` is True if the connection is for a health check, and not for a waiting request.
+        """
 
     @abstractmethod
     def adopt(self, endpoint: PoolEndpoint, connection: UpstreamConnection) -> None:
@@ -333,13 +361,13 @@ class ExchangePool(ConnectionPool):
     def unanswered(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection, now: float
     ) -> float:
-        """See `ConnectionOwner.unanswered`."""
+        """Handle a request whose response is overdue. Return when to call this again."""
 
     def answered(self) -> None:
         """Record that an endpoint responded to a health check."""
 
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
-        """Return the streams of an endpoint."""
+        """Return what carries an endpoint's requests: in HTTP/1.1, the connections themselves."""
         return list(endpoint.connections)
 
     def usable_endpoints(self) -> list[PoolEndpoint]:
@@ -361,7 +389,7 @@ class ExchangePool(ConnectionPool):
         """Count a connection failure."""
 
     def lost(self) -> None:
-        """Handle a closed connection."""
+        """Replace a closed connection, if requests are waiting for one."""
         if self.waiting:
             self.dial()
 
@@ -378,6 +406,7 @@ class ExchangePool(ConnectionPool):
         """Queue an exchange until a connection is free and it is next in the fair queue."""
         self.waiting.add(exchange, address_of(exchange.client))
         if self._client_shares is None:
+            # Start the periodic reviews, which keep one client from holding the whole pool.
             self._client_shares = ClientShares()
             self.pools.loop.call_later(REVIEW_SECONDS, self._review, self._client_shares)
         self.dial()
@@ -394,8 +423,10 @@ class ExchangePool(ConnectionPool):
             self._client_shares = None
             return
         pools = self.pools
+        # A lack of local ports is no client's fault, so a paused pool evicts nothing.
         is_full = not self.paused and self.reached_limit() is not None
         places = self.places() if is_full else []
+        # A review is O(n) in connections and waiting requests, so large pools get fewer of them.
         delay = max(REVIEW_SECONDS, (len(places) + len(self.waiting)) / PLACES_PER_SECOND)
         pools.loop.call_later(delay, self._review, shares)
         if not is_full:
@@ -403,7 +434,7 @@ class ExchangePool(ConnectionPool):
         now = pools.loop.time()
         opening = sum([endpoint.dialing for endpoint in self.endpoints])
         to_evict = shares.review(places, self.waiting, opening, now)
-        pools.causes.add(shares.dominant, now)
+        pools.causes.add(shares.dominant, now)  # the address that holds most of the pool, if any
         for exchange in to_evict:
             if not exchange.ended:
                 pools.handler.run(exchange, pools.handler.evict)
@@ -415,10 +446,11 @@ class ExchangePool(ConnectionPool):
         if self.paused:
             return CapacityLimit.LOCAL_SOCKETS
         if self in self.pools.blocked_pools:
-            return CapacityLimit.OPEN_FILES
+            return CapacityLimit.OPEN_FILES  # the process is at its total limit of connections
         if not self.is_full():
             return None
-        # Only the gateway's own API has another limit, which comes from the open file limit.
+        # A limit other than the configured one is that of the gateway's own API, which is derived
+        # from the open file limit.
         if self.limit != self.pools.limit:
             return CapacityLimit.OPEN_FILES
         return CapacityLimit.CONNECTIONS_PER_HOST
@@ -429,10 +461,11 @@ class ExchangePool(ConnectionPool):
         pooled = 0
         for endpoint in self.usable_endpoints():
             if endpoint.needs_connection():
-                return False
+                return False  # another connection can still be opened
             dialing += endpoint.dialing
             pooled += endpoint.pooled
-        # Each connection that is being opened will serve one of the waiting requests.
+        # Each connection that is being opened will serve one of the waiting requests. Without any
+        # open connection, the requests are waiting for a connect, and not for each other.
         return pooled > 0 and len(self.waiting) > dialing
 
     def serve(self, exchange: Exchange, connection: UpstreamConnection | None) -> None:
@@ -447,10 +480,12 @@ class ExchangePool(ConnectionPool):
             self.pools.handler.stream_ready(exchange, connection)
 
     def withdraw(self, exchange: Exchange) -> None:
+        """Remove an exchange from the queue, if it is still waiting for a connection."""
         if self.waiting:
             self.waiting.discard(exchange)
 
     def done(self, exchange: Exchange) -> None:
+        """Stop counting an exchange that has ended, or that moves to another pool."""
         self.outstanding -= 1
         self.withdraw(exchange)
 
@@ -461,6 +496,7 @@ class ExchangePool(ConnectionPool):
             self.pools.handler.attempt_failed(exchange, reason)
 
     def _reject_waiting(self, limit: CapacityLimit) -> None:
+        """Fail all waiting requests as overloaded, and record `limit` as the cause."""
         for exchange in self.waiting:
             exchange.exceeded_limit = limit
         self.fail_waiting(Reason.OVERLOADED)
@@ -479,8 +515,9 @@ class ExchangePool(ConnectionPool):
             self.open_connection()
         elif self.is_open():
             # The process is at its total limit. Wait for a slot, or for one of our own connections.
-            self.pools.blocked_pools[self] = None
+            self.pools.blocked_pools[self] = None  # the dictionary serves as an ordered set
         else:
+            # The pool has no connection of its own to wait for, so fail fast.
             self._reject_waiting(CapacityLimit.OPEN_FILES)
 
     def needs_connection(self) -> bool:
@@ -521,7 +558,7 @@ class ExchangePool(ConnectionPool):
             endpoint_failed = self.opened(endpoint, connection, verdict)
             if endpoint_failed:
                 self.handle_failure(endpoint, verdict)
-            self.pools.assign_free_slots()
+            self.pools.assign_free_slots()  # a failed attempt frees its slot for another pool
 
     def opened(
         self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
@@ -544,7 +581,11 @@ class ExchangePool(ConnectionPool):
         return False
 
     def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
-        """After a connection failure, try another endpoint, or fail the request if none is left."""
+        """Count a failed connection attempt against the next waiting request, and dial again.
+
+        That request fails once it has seen as many failures as there are endpoints, and all of
+        them are suspect.
+        """
         exchange = endpoint.next_waiting()
         if exchange is not None:
             failures = self.waiting.count_failure(exchange)
@@ -559,10 +600,15 @@ class ExchangePool(ConnectionPool):
 class HostPool(ExchangePool):
     """The connections to one host, for one address and one key.
 
+    Subclasses serve hosts that use HTTP/2 or tunnels, and upstream URLs. They override the methods
+    that do nothing or return a constant here.
+
     Attributes:
         weight: the host's share of traffic.
         retired: the host gets no new requests. The pool is removed once it is unused.
-        entries: the keys of this pool in `Pools`.
+        entries: the routing table entries under which `Pools.pool_for` has cached this pool.
+        key: the host's public key. None for a URL and for the gateway's own API.
+        failures: for each app, the number of consecutive 5xx or missing responses.
         http2: the host's app speaks HTTP/2, so this is an `Http2HostPool`.
         url: the upstream URL, if the pool serves a URL instead of a host.
         last_error: why the last connection to that URL failed, or empty.
@@ -596,17 +642,19 @@ class HostPool(ExchangePool):
     @property
     def limit(self) -> int:
         """The maximum number of connections to the host."""
-        is_gateway_api = self.key is None  # hosts have a key, and URL pools have their own limit
+        is_gateway_api = self.key is None  # URL pools have no key either, but override this
         if is_gateway_api:
-            # Connections to the gateway's own API use two file descriptors in this process.
-            # The callers' allowances are fractions of this number.
+            # Both ends of these connections take a file descriptor in the gateway, so they get a
+            # small part of the open file limit. Each API caller may use a fraction of that part.
             return descriptors.auxiliary_file_limit()
         return self.pools.limit
 
     @property
     def exempts_streams(self) -> bool:
+        """Whether connections with long-lived streams are exempt from `limit`."""
         # The limit for the gateway's own API protects file descriptors, which streams use too.
-        return self.key is not None or self.url is not None
+        is_gateway_api = self.key is None and self.url is None
+        return not is_gateway_api
 
     @property
     def retired(self) -> bool:
@@ -623,13 +671,14 @@ class HostPool(ExchangePool):
         return bool(self.outstanding or self.is_open())
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a connection. Over TCP, the host always has to prove that it holds its key."""
+        """Open a connection. Over TCP, the host always proves its key, so `prove` is unused."""
         if self.address.startswith(UNIX):
             return await self.pools.dialer.dial_unix(self.address.removeprefix(UNIX))
         assert self.key is not None
         return await self.pools.dialer.dial(self.host_id, self.address, self.key)
 
     def adopt(self, endpoint: PoolEndpoint, connection: UpstreamConnection) -> None:
+        """Add a new verified connection, which also shows that the host works again."""
         self.suspect = False
         endpoint.adopt(connection, self.pools.idle)
 
@@ -649,6 +698,7 @@ class HostPool(ExchangePool):
             super().enqueue(exchange)
 
     def done(self, exchange: Exchange) -> None:
+        """Stop counting an exchange, which may have been the last one of a retired pool."""
         super().done(exchange)
         if self._endpoint.retired:
             self.pools.forget_if_unused(self)
@@ -686,6 +736,7 @@ class HostPool(ExchangePool):
         self.pools.handler.counters.upstream_connection_failures += 1
 
     def mark_suspect(self, endpoint: PoolEndpoint, error: str) -> None:
+        """Deprioritize the host after a failure, and report it unless it was already suspect."""
         if self.deprioritize():
             self.pools.on_suspect(self.host_id)
 
@@ -729,7 +780,7 @@ class HostPool(ExchangePool):
         return (self.address, self.key, self.http2) == (host.address, host.key, host.http2)
 
     def revive(self) -> None:
-        """Reset earlier failures, because the host has been verified again."""
+        """Put a retired pool back into service, without the failures from before."""
         if self._endpoint.retired:
             self._endpoint.retired = False
             self.failures.clear()
@@ -752,6 +803,7 @@ class HostPool(ExchangePool):
 
     def restrict(self, may_serve: Callable[[str], bool]) -> None:
         """Abort the requests of apps that the host may no longer serve."""
+        # Failure counts are kept only for the apps that the host serves.
         forbidden_apps = [app_id for app_id in self.failures if not may_serve(app_id)]
         for app_id in forbidden_apps:
             del self.failures[app_id]
@@ -781,7 +833,25 @@ def _buffer_limit(memory_mib: int | None) -> int:
 
 
 class Pools:
-    """The pools of all hosts, and the limit on their connections."""
+    """The pools of all hosts, and the total limit on this process's upstream connections.
+
+    A host usually has one pool. When its address, key or protocol changes, it gets a new one, and
+    the retired pool remains until its requests have finished.
+
+    Attributes:
+        limit: the maximum number of connections to one host.
+        idle: seconds for which an idle connection is kept.
+        probe_after: seconds without a response after which a host is health-checked.
+        silence: seconds without an answer to that check after which the host is unresponsive.
+        connect_seconds: the timeout for opening and verifying a connection.
+        reconnect_seconds: how long requests wait for a host to reopen a lost tunnel.
+        check_budget: limits the rate at which health checks start.
+        causes: the client addresses that have recently filled a pool, for `smartgw status`.
+        blocked_pools: the pools that wait for a slot under the total limit. Like `with_idle`, it is
+            a dictionary that serves as an ordered set.
+        _by_host: the pools of each host ID, oldest first.
+        _by_entry: a cache that finds the pool for a routing table entry in one lookup.
+    """
 
     def __init__(
         self,
@@ -795,7 +865,16 @@ class Pools:
         url_pool: Callable[[HostEntry], HostPool] | None = None,
         challenge: ChallengeFields | None = None,
     ) -> None:
-        """`make_pool` creates the pool for a host, and `url_pool` returns the pool for a URL."""
+        """Create the state without any pool. Set `handler` before the first request.
+
+        Args:
+            checker: enforces the timeouts of the connections.
+            bounds: the size limits for response heads.
+            on_suspect: is called with a host's ID when a failure makes that host suspect.
+            make_pool: creates the pool for a host.
+            url_pool: returns the pool for an upstream URL. Those pools are stored elsewhere.
+            challenge: supplies additional fields for the request that verifies a host.
+        """
         self.dialer = Dialer(settings, loop, checker, bounds, self.assign_free_slots, challenge)
         self.loop = loop
         self.checker = checker
@@ -808,18 +887,19 @@ class Pools:
             WORKER_RECONNECT_SECONDS if settings.processes.workers > 1 else RECONNECT_SECONDS
         )
         self.tunnels_due = 0.0
-        """Loop time until which requests wait for a host's first tunnel after a handover."""
+        """Loop time until which requests wait for a host's first tunnel, because this process has
+        just taken over from another and the hosts are still reconnecting.
+        """
         buffer_limit = _buffer_limit(settings.limits.memory_mib)
         self.windows = WindowBudget(unread=buffer_limit, unsent=buffer_limit)
         """Limits the flow control windows and buffers of tunnels and hosts that speak HTTP/2."""
         self.check_budget = TokenBucket(CHECK_RATE, CHECK_BURST)
         self.blocked_pools: dict[ExchangePool, None] = {}
-        """The pools that are waiting for capacity to open a connection, longest waiting first."""
         self.causes = RecentCauses()
         self._make_pool = make_pool
         self._url_pool = url_pool
         self.with_idle: dict[HasIdleConnections, None] = {}
-        """The pools with idle connections. Entries may be stale."""
+        """The endpoints whose idle connections can be closed for room. Some may have none left."""
         self._by_entry: dict[HostEntry, HostPool] = {}
         self._by_host: dict[str, list[HostPool]] = {}
         self._moving: set[str] = set()
@@ -841,12 +921,12 @@ class Pools:
         self.idle = settings.upstream.idle_timeout
         self.limit = settings.upstream.max_connections_per_host
         self.probe_after = self.checker.probe_after = probe_after(settings)
-        # A host that takes longer than this to answer a health check is unresponsive.
         self.silence = settings.upstream.challenge_timeout
         self.url_check_interval = settings.upstream.url_check_interval
         self.url_ejection_time = settings.upstream.url_ejection_time
         self.connect_seconds = settings.upstream.connect_timeout + self.silence
         self.dialer.configure(settings)
+        # The file descriptors are divided between client and upstream connections.
         _, max_connections = connection_limits(
             descriptors.open_file_limit(), settings.limits.connections
         )
@@ -914,7 +994,7 @@ class Pools:
             needed = pool.needs_connection()
             if needed and not self.make_room():
                 return
-            del blocked_pools[pool]
+            del blocked_pools[pool]  # it gets a slot now, or no longer needs one
             if needed:
                 pool.open_connection()
                 if pool.needs_connection():
@@ -973,9 +1053,10 @@ class Pools:
                 self._by_host.pop(pool.host_id, None)
 
     def recent_cutoff(self, now: float) -> float:
-        """Return the earliest last-response time that qualifies a host as a fallback.
+        """Return the time since which a host must have responded to replace an unresponsive one.
 
-        The fallback and the unresponsive host were health-checked at the same time.
+        A host is declared unresponsive `silence` seconds after its health check began. A healthy
+        host that was checked at the same time responded about that long ago, so allow a margin.
         """
         return now - _RECENT_FACTOR * self.silence
 
@@ -983,7 +1064,7 @@ class Pools:
         """Retry the requests of unresponsive connections elsewhere. Return whether any remain."""
         remaining = False
         for stream in streams:
-            exchange = stream.unanswered
+            exchange = stream.unanswered  # the request that awaits its response head, if any
             if exchange is not None:
                 self.handler.run(exchange, self.handler.host_unresponsive)
                 # A request that could not be retried is still waiting on its stream.
@@ -993,8 +1074,9 @@ class Pools:
     def move_reads(self, host_id: str) -> None:
         """Retry elsewhere the reads that are waiting at a host whose app is frozen.
 
-        This repeats until the host recovers or no request is waiting, because the retry budget may
-        not cover all reads at once, and another host may appear later.
+        The host's pools must have been retired. This repeats until the host recovers or no request
+        is waiting, because the retry budget may not cover all reads at once, and another host may
+        appear later.
         """
         if host_id not in self._moving:
             self._moving.add(host_id)
@@ -1033,6 +1115,7 @@ class Pools:
             return failed.verdict
         adopted = False
         try:
+            # A host without keep-alive closes right after the handshake, so give it time to do so.
             await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
             if not _is_still_open(connection):
                 return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)

@@ -51,7 +51,7 @@ async def test_a_waiting_connection_takes_the_place_of_one_that_closes(
     counters = gateway.proxy.counters
     listener = Listener(gateway.settings, gateway.proxy, loop, Mock(), HeadLimits())
     turns: list[Callable[[], None]] = []
-    listener.refused = FairScheduler(Mock(call_soon=turns.append), clock=lambda: 0.0)
+    listener.throttled = FairScheduler(Mock(call_soon=turns.append), clock=lambda: 0.0)
 
     async def connect(data: bytes) -> socket:
         client, server = socketpair()
