@@ -2,6 +2,18 @@
 
 The router has no access to the pools, so every attempt, even one at the same host, is chosen here.
 A `Selector` balances among the local hosts, and a `RetryPlan` orders the clusters.
+
+A pool holds the connections to one host, to the siblings, or to the gateways of another cluster.
+An `Attempt` is a request's turn at one cluster. These attributes of `Exchange` recur:
+
+- `target`: the app, or the part of it, whose hosts should serve the request.
+- `pool`: where the current attempt was sent.
+- `forward`: set while we send the request to another gateway, and None for a local host.
+- `forward_token`: set if another gateway sent the request to us. It is not forwarded again.
+- `attempts`: the retry history, with the local hosts (`tried`) and the URLs of the `siblings` that
+  have failed the request. It is None until `track_attempts` creates it.
+- `view`: the list of clusters by which the request is routed.
+- `deployed`: the deployment chosen for a call to a model catalog, and None for other requests.
 """
 
 import logging
@@ -68,7 +80,8 @@ class Chooser:
     def next_pool(self, exchange: Exchange, attempt: Attempt | None) -> ConnectionPool | None:
         """Return the next pool in the cluster of `attempt`, or None if none is left there.
 
-        In this cluster, which is also meant if `attempt` is None, hosts come before siblings.
+        An `attempt` of None means this cluster, where hosts come before siblings. The caller has
+        already set `exchange.forward` if `attempt` is at another cluster.
         """
         to_other_cluster = exchange.forward is not None
         if to_other_cluster:
@@ -78,26 +91,31 @@ class Chooser:
         pool = self._next_host(exchange)
         if pool is not None and not pool.suspect:
             return pool
-        # There is no good local host. A suspect one is the last resort, after the siblings.
+        # No host is left, or only a suspect one, to which a connection has recently failed.
         sibling = self._sibling_pool(exchange)
         token = exchange.forward_token
         from_sibling = token is not None and token.kind is TokenKind.SIBLING
         if sibling is None or from_sibling:
             return pool
+        # If another cluster sent the request, the router does not forward it to this sibling. It
+        # reports that there is no host, so that the sender tries our other gateways itself.
         return sibling
 
     def retry_pool(self, exchange: Exchange, failure: AttemptFailure) -> ConnectionPool | None:
-        """Return the pool for a retry in the same cluster, which may be the pool that failed."""
+        """Return the pool for a retry in the same cluster, or None if there is none.
+
+        The current attempt must still have its pool, which may be chosen again.
+        """
         pool = exchange.pool
         assert pool is not None
         if failure is AttemptFailure.SILENT:
             return self._responsive_pool(exchange, pool)
         if failure is AttemptFailure.UNPROCESSED:
-            # Another gateway in the peer's cluster may have a host for the app.
+            # A peer's gateway had no host for the app, but the peer's other gateways may have one.
             peer = None if self._peers is None else self._peers.get(pool.cluster_id)
             return None if peer is None else peer.had_no_host(exchange)
         if failure is AttemptFailure.CAP_REFUSED:
-            # The same server gets the call again, without the cap that it refused.
+            # A model server refused the output limit that we added, and gets the call without it.
             return pool if self._still_serves(exchange, pool) else None
         if failure is AttemptFailure.CLOSED:
             # One closed connection is no reason to take a caller away from its session.
@@ -105,7 +123,7 @@ class Chooser:
             if is_sticky and self._still_serves(exchange, pool):
                 return None
             return self._other_host(exchange, pool)
-        # A tunnel has failed. Keep the host if it has another tunnel or is opening one.
+        # The remaining failures are those of a tunnel. A host without a working one is ejected.
         host = cast("HostPool", pool)
         has_or_expects_tunnel = not host.is_ejected() or host.is_reconnecting()
         if has_or_expects_tunnel and self._still_serves(exchange, host):
@@ -113,7 +131,7 @@ class Chooser:
         return self._other_host(exchange, host)
 
     def retry_sibling(self, exchange: Exchange) -> ConnectionPool | None:
-        """Return the siblings that may get a request whose tunnel or sibling has failed it."""
+        """Return the pool of siblings for a retry after a tunnel or a sibling failed, or None."""
         if exchange.forward is TokenKind.SIBLING:
             attempts = exchange.track_attempts()
             attempts.siblings |= {attempts.peer_url}  # do not choose this sibling again
@@ -124,7 +142,8 @@ class Chooser:
     def exclude_siblings(self, exchange: Exchange) -> None:
         """Record that no sibling accepts connections, so that none is chosen again."""
         assert self._peers is not None
-        exchange.track_attempts().siblings = frozenset(self._peers.siblings.apps)
+        all_sibling_urls = frozenset(self._peers.siblings.apps)
+        exchange.track_attempts().siblings = all_sibling_urls
 
     def has_usable_host(self, exchange: Exchange) -> bool:
         """Return whether a host or a sibling could take the request, even one that failed it."""
@@ -136,7 +155,8 @@ class Chooser:
     def probe_other_host(self, exchange: Exchange, now: float) -> None:
         """Probe a second host while the first is slow to respond.
 
-        If both are unresponsive, a retry can then skip the second host without waiting.
+        If both are unresponsive, a retry can then skip the second host without waiting. Only reads
+        are retried after such a failure, so a write causes no probe.
         """
         target = self._targets.refresh(exchange)
         hosts = () if target is None else target.hosts
@@ -153,22 +173,25 @@ class Chooser:
         selector = self._targets.selector(exchange)
         shortlist = selector.shortlist(exchange)
         if shortlist is not None:
+            # The selector has already decided which hosts this attempt may use.
             return selector.choose(exchange, shortlist)
         attempts = exchange.attempts
         target = exchange.target
         if attempts is not None:
             failed_hosts = attempts.tried
             if failed_hosts is not None:
+                # This is a retry after a local failure.
                 if len(failed_hosts) >= MAX_HOSTS_TRIED:
                     return None
                 hosts = selector.untried(exchange, failed_hosts)
                 if hosts and self._should_fail_over(exchange):
                     # Try the other clusters first, and come back to these hosts if they fail too.
-                    assert attempts.plan is not None
+                    assert attempts.plan is not None  # `_should_fail_over` has created it
                     attempts.plan.postpone_local()
                     return None
                 return selector.choose(exchange, hosts)
-            # The target may have changed while a peer, a sibling or an upstream had the request.
+            # No local host has failed, but the request has been elsewhere or has waited, so its
+            # target may be out of date.
             target = self._targets.refresh(exchange)
             selector = self._targets.selector(exchange)
         return None if target is None else selector.first(exchange, target)
@@ -180,13 +203,19 @@ class Chooser:
         return selector.choose(exchange, others) if others else None
 
     def _still_serves(self, exchange: Exchange, pool: ConnectionPool) -> bool:
-        """Return whether a host that has had the request is still in the request's target."""
+        """Return whether a host that has had the request is still in the request's target.
+
+        A drained host counts, because it is closed only to new callers.
+        """
         target = self._targets.refresh(exchange)
         hosts = () if target is None else (*target.hosts, *target.drained)
         return any(self._pools.pool_for(host) is pool for host in hosts)
 
     def _responsive_pool(self, exchange: Exchange, silent: ConnectionPool) -> ConnectionPool | None:
-        """Return an untried host that has responded recently, or a peer with such a gateway."""
+        """Return where to retry a request that `silent` has stopped responding to, or None.
+
+        Only a host or a peer's gateway that has responded recently is worth the retry.
+        """
         since = self._pools.recent_cutoff(self._loop.time())
         at_peer = exchange.forward is not None
         if at_peer:
@@ -200,10 +229,11 @@ class Chooser:
     def _sibling_pool(self, exchange: Exchange) -> ConnectionPool | None:
         """Return the pool of the untried siblings that reach hosts which this process cannot.
 
-        A host that is busy or whose app is down would be no better through another gateway.
+        Returns None unless this process is cut off from all of the target's hosts, because a host
+        that is busy or whose app is down would be no better through another gateway.
         """
         if self._peers is None or not self._peers.siblings.apps:
-            return None
+            return None  # no sibling has announced which apps it reaches
         target = exchange.target
         deployed = exchange.deployed
         tried = exchange.track_attempts().siblings
@@ -263,26 +293,30 @@ class Chooser:
             peer_itself_failed = exchange.forward is not None and not peer_replied
             attempts.failure = PEER_REASONS.get(reason, reason) if peer_itself_failed else reason
             if reason is Reason.NO_UPSTREAM:
-                exchange.detail = _owner_has_no_host(exchange, plan, peer_replied=peer_replied)
+                exchange.detail = _no_host_detail(exchange, plan, peer_replied=peer_replied)
         if plan.next_action(outcome) is not NextAction.NEXT:
             return None
+        # Only a request that may have reached a host counts as a retry and costs retry budget.
         peer_had_no_host = peer_replied and reason in NO_HOST
-        sent = exchange.sent is not Sent.NONE and not peer_had_no_host
+        may_have_reached_host = exchange.sent is not Sent.NONE and not peer_had_no_host
+        # A cluster that had no host or refused the connection ran nothing, so a write may move on.
         unserved = outcome in (AttemptOutcome.NOTHING, AttemptOutcome.REFUSED)
         retryable = exchange.may_retry(
             AttemptFailure.NOT_SERVED if unserved else AttemptFailure.CLUSTER_FAILED
         )
-        attempt = plan.next(self._loop.time(), replayable=retryable, sent=sent)
-        if attempt is not None and sent:
+        attempt = plan.next(self._loop.time(), replayable=retryable, sent=may_have_reached_host)
+        if attempt is not None and may_have_reached_host:
             self._counters.retries += 1
         return attempt
 
     def skip_cluster(self, exchange: Exchange) -> Attempt | None:
-        """Return the attempt after a peer that a selector gave up on. It costs no retry budget."""
+        """Return the attempt at the next cluster, or None, without charging the retry budget."""
         return None if exchange.plan is None else exchange.plan.next(self._loop.time())
 
     def failover_plan(self, exchange: Exchange) -> RetryPlan | None:
-        """Return the request's plan, or start one after the local hosts.
+        """Return the request's plan for other clusters, and create it on first use.
+
+        A request without a plan began in this cluster, so a new plan has that as its first attempt.
 
         Returns:
             None if the request may not go to other clusters.
@@ -292,7 +326,8 @@ class Chooser:
         if attempts.plan is not None:
             return attempts.plan
         already_forwarded = exchange.forward_token is not None
-        if view is None or view.mode is Mode.NONE or already_forwarded:
+        is_only_cluster = view is not None and view.mode is Mode.NONE
+        if view is None or is_only_cluster or already_forwarded:
             return None
         plan = self._targets.failover_plan(exchange, view)
         attempts.plan = plan
@@ -336,20 +371,22 @@ class Chooser:
             )
 
 
-def _owner_has_no_host(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) -> str:
-    """Return the error detail if the app's owner reported having no host, or "".
+def _no_host_detail(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) -> str:
+    """Return the error detail after the plan's current attempt has failed with `NO_UPSTREAM`.
 
-    A peer that was merely removed from the cluster list does not count as having reported this.
+    The detail is empty unless that attempt was at the app's owner, and the owner itself found that
+    it has no host. An attempt at a peer that has left the cluster list fails in the same way.
     """
     attempt = plan.attempt
     view = exchange.view
     pinned_owner = None if exchange.target is None else exchange.target.policy.owner
     if attempt is None or view is None:
         return ""
+    # An app's record can name its owner. With affinity on, the directory assigns one to the rest.
     app_has_owner = pinned_owner is not None or view.affinity
     if not app_has_owner:
         return ""
-    reported = peer_replied or attempt.target is AttemptTarget.LOCAL
-    if not reported or view.owner(exchange.app_id, pinned_owner) != attempt.cluster:
+    cluster_confirmed = peer_replied or attempt.target is AttemptTarget.LOCAL
+    if not cluster_confirmed or view.owner(exchange.app_id, pinned_owner) != attempt.cluster:
         return ""
     return f"cluster {attempt.cluster} owns this app and has no healthy host for it"

@@ -5,6 +5,22 @@ that needs I/O returns `FilterAction.WAIT` and later calls `ExchangeHandler.resu
 exchange is `stopped`. `Limits.charge` is an example.
 
 Features add their filters with `Filters.add` before the first request.
+
+The snapshot is the routing table, and a virtual host is an app's entry in it. The gateway's own API
+is the virtual host `own_vhost`, whose app ID is empty. A request head's `captured` holds the values
+of the headers that the gateway reads. The filters set these attributes of `Exchange`:
+
+- `forward_token`: set if another gateway forwarded the request, after running its own filters.
+- `vhost`: the app that the client called.
+- `tenant`: whose share of capacity the request uses. It is empty if there is only one tenant.
+- `variant`: the old or the new rules during a staged rollout, and otherwise None.
+- `routed`: what routes and plugins have decided for the request, or None if none apply.
+- `deployed`: the deployment chosen for a call to a model catalog, and None for other requests.
+
+`ClientAddress` describes the connection. `listener` names an additional listener with its own apps.
+`edge` is set on the listener for an operator's edge proxy, and `private` on the listener for
+clients inside the platform. `peer_port` marks a connection that is meant for peers and hosts, and
+`cluster` names the peer on a peer's connection.
 """
 
 import random
@@ -74,6 +90,8 @@ class Filters:
         select_variant: chooses the old or new rules for a request. None if no rollout is active.
         rollout_sign_ins: returns the `sign_in` entries that active rollouts give to an app.
         sign_in_gate: returns the plugin that runs first for apps with `sign_in`. A feature sets it.
+        _in_flight: the admitted requests by tenant and app. Each of them holds one slot.
+        _address_shares: the requests by app and client address, counted only under high load.
     """
 
     sign_in_gate: Callable[[], PluginEntry]
@@ -137,7 +155,7 @@ class Filters:
         )
 
     def _configuration(self) -> object:
-        """Return the state whose change means that requests in progress must be checked again."""
+        """Return a value that changes whenever requests in progress must be authorized again."""
         return [self._targets.snapshot, self.platform, self.select_variant]
 
     def add(self, entry: Filter, *, before: str | None = None) -> None:
@@ -157,7 +175,11 @@ class Filters:
         self.add(Filter("secure", self.redirect_to_https), before="limit")
 
     def set_tracer(self, tracer: "Tracer | None") -> None:
-        """Turn tracing on or off. No filter moves, because waiting requests have a position."""
+        """Turn tracing on or off.
+
+        This replaces the first filter instead of adding one, because a waiting request remembers
+        its position in the table.
+        """
         self.tracer = tracer
         self.entries[0] = Filter("identify", self.identify if tracer is None else self.trace)
         self.table = tuple(entry.run for entry in self.entries)
@@ -182,7 +204,8 @@ class Filters:
             exchange.forwarding = forwarding
             peer_sent_bad_token = token_header is not None and address.cluster != ""
             if peer_sent_bad_token and not is_reserved(request.target):
-                return Reason.FORWARD_REFUSED  # the app is unknown, but it is not the gateway API
+                # A peer needs no token for the gateway's reserved paths, but it does for an app.
+                return Reason.FORWARD_REFUSED
         else:
             exchange.forward_token = forward_token
             exchange.client = forward_token.client
@@ -204,7 +227,11 @@ class Filters:
         return Reason.LOOP_DETECTED if self._is_loop(via) else None
 
     def _is_loop(self, via: bytes) -> bool:
-        """Return whether a request already passed through this cluster or a tenant's URL."""
+        """Return whether a Via header shows that the request has come back to us.
+
+        Either it has passed through this cluster, or one of the installation's gateways has sent
+        it to a tenant's URL upstream, which must not lead back to the installation.
+        """
         if headers.via_includes(via, self._pseudonym):
             return True
         targets = self._targets
@@ -269,8 +296,7 @@ class Filters:
         hostname = exchange.hostname or exchange.request.authority
         vhost = snapshot.lookup_exact(hostname) if forward_token is None else None
         if vhost is not None:
-            # The table contains only normalized hostnames, so a match means that the hostname is
-            # already normalized.
+            # The table contains only normalized hostnames, so this one needs no normalizing.
             exchange.hostname = hostname
         elif not self.normalize_hostname(exchange):
             return _tunnel_or_default(exchange, Reason.BAD_HOSTNAME)
@@ -291,9 +317,11 @@ class Filters:
         elif _is_for_api(exchange, snapshot) or (
             vhost is None and is_download(exchange.request.target)
         ):
+            # The API also serves the installer's files, on any hostname that no app matched above.
             exchange.vhost = gateway_vhost
             if exchange.request.target.startswith(PROBE_PATH):
-                return Reason.RESERVED_PATH  # the proxy answers probes when it rejects them
+                # Rejections are checked for probes, so this one may still get its answer.
+                return Reason.RESERVED_PATH
             # Tell the API which client to charge. The forwarding headers also list proxies, so they
             # are ambiguous.
             client_line = b"X-Smartgw-Client: " + exchange.client.encode()
@@ -310,6 +338,7 @@ class Filters:
                 vhost = snapshot.lookup_internal(exchange.hostname)
             if vhost is None and self._default_catalog is not None:
                 vhost = _default_catalog(exchange, snapshot, self._default_catalog)
+            # A wildcard domain must not capture the tunnel handshakes of hosts.
             if vhost is None and exchange.request.target != TUNNEL_PATH:
                 vhost = snapshot.lookup_wildcard(exchange.hostname, client_address.private)
             if vhost is None:
@@ -357,6 +386,7 @@ class Filters:
         assert self.https is not None
         if not self.normalize_hostname(exchange):
             return None  # `match` deals with invalid hostnames
+        # The installer's files are served on any hostname.
         if self.https.is_misdirected(exchange) and not is_download(exchange.request.target):
             return Reason.MISDIRECTED
         on_named_listener = bool(exchange.downstream.client_address.listener)
@@ -419,14 +449,16 @@ class Filters:
             return FilterAction.PREFLIGHT
         vhost = exchange.vhost
         assert vhost is not None
-        others = self._counters.requests_in_flight - 1  # without this request
-        reason = self.admission_refusal(vhost, exchange.tenant, others)
-        # One app's share is at most half of the limit, so from a quarter on, it may have used half
-        # of its share. The rest is then shared between client addresses, except for the API.
-        is_crowded = 4 * others >= self._max_requests
+        other_requests = self._counters.requests_in_flight - 1
+        reason = self.admission_refusal(vhost, exchange.tenant, other_requests)
+        # One client address must not use up an app's share, which is at most half of the limit.
+        # Counting by address starts at a quarter of the limit, when half of a share may be in use.
+        # The gateway's API, which has no app ID, is exempt.
+        is_crowded = 4 * other_requests >= self._max_requests
         if reason is None and is_crowded and vhost.app_id:
             app_usage = self._in_flight.usage(exchange.tenant, vhost.app_id)
-            left_for_app = self._max_requests - others - app_usage
+            # An app is admitted only while it holds fewer slots than are free.
+            left_for_app = self._max_requests - other_requests - app_usage
             if not self._address_shares.admit(exchange, vhost.app_id, left_for_app):
                 exchange.exceeded_limit = CapacityLimit.CLIENT_SHARE
                 return Reason.OVERLOADED
@@ -434,54 +466,61 @@ class Filters:
             self._in_flight.add(exchange.tenant, vhost.app_id)
             exchange.admitted = True
         elif reason is Reason.OVERLOADED:
-            exchange.exceeded_limit = self._reached_limit(vhost, exchange.tenant, others)
-        elif reason is Reason.NOT_READY:
+            exchange.exceeded_limit = self._reached_limit(vhost, exchange.tenant, other_requests)
+        elif reason is Reason.NOT_READY:  # only an unreadable app gets this reason here
             exchange.detail = "The app's record cannot be read by this version of the gateway."
         return reason
 
-    def admission_refusal(self, vhost: VirtualHost, tenant: str, others: int) -> Reason | None:
-        """Return why an app cannot accept another request, or None if it can.
+    def admission_refusal(
+        self, vhost: VirtualHost, tenant: str, other_requests: int
+    ) -> Reason | None:
+        """Return why an app cannot accept a new request, or None if it can.
 
-        `tenant` is as in `Exchange.tenant`. `others` is the number of other requests in flight.
+        `other_requests` counts all requests in flight in this process, except the new one.
         """
         if vhost.policy.state is not _ACTIVE:
             return INACTIVE_REASONS[vhost.policy.state]
-        return None if self._reached_limit(vhost, tenant, others) is None else Reason.OVERLOADED
+        has_room = self._reached_limit(vhost, tenant, other_requests) is None
+        return None if has_room else Reason.OVERLOADED
 
-    def _reached_limit(self, vhost: VirtualHost, tenant: str, others: int) -> CapacityLimit | None:
-        """Return the capacity limit that blocks another request for the app, or None.
+    def _reached_limit(
+        self, vhost: VirtualHost, tenant: str, other_requests: int
+    ) -> CapacityLimit | None:
+        """Return the capacity limit that blocks a new request for the app, or None.
 
-        `others` is the number of other requests in flight. `tenant` is empty if there is only one.
+        `other_requests` counts all requests in flight in this process, except the new one.
         """
         if self._handler.shedding:
             return CapacityLimit.MEMORY
         app_usage = self._in_flight.usage(tenant, vhost.app_id)
-        if not can_acquire_share(self._max_requests, others, app_usage):
+        if not can_acquire_share(self._max_requests, other_requests, app_usage):
             return CapacityLimit.REQUESTS
-        if tenant and not self._is_within_connection_share(tenant, others):
+        if tenant and not self._is_within_connection_share(tenant, other_requests):
             return CapacityLimit.TENANT_CONNECTIONS
         return None
 
-    def _is_within_connection_share(self, tenant: str, others: int) -> bool:
+    def _is_within_connection_share(self, tenant: str, other_requests: int) -> bool:
         """Return whether a tenant is within its share of the client and upstream connections.
 
-        Connections can run out before `limits.requests` is reached, and WebSockets do not count as
-        requests. Each request or WebSocket uses at most one connection of each kind, so their sum
-        is used as the tenant's connection count.
+        Connections can run out before `limits.requests` is reached. They are not counted by tenant,
+        so this estimates them from streams: requests and WebSockets, each of which uses at most one
+        connection of each kind. `other_requests` counts all tenants' requests, except the new one.
         """
         pools = self._targets.pools
         counters = self._counters
-        upgraded = self._handler.upgraded.get(tenant, 0)
-        tenant_connections = self._in_flight.tenant_usage(tenant) + upgraded
-        # `upgraded_connections` excludes closing connections, which `upgraded` still counts.
-        active = others + max(counters.upgraded_connections, upgraded)
-        upstreams = min(active, counters.upstream_connections + pools.dialing)
-        # With HTTP/2, many requests share one client connection.
-        clients = min(active, counters.connections)
-        tenant_clients = min(tenant_connections, clients)
-        if tenant_clients >= _connection_share(self._max_clients, clients):
+        tenant_websockets = self._handler.upgraded.get(tenant, 0)
+        tenant_streams = self._in_flight.tenant_usage(tenant) + tenant_websockets
+        # The tenant's count can exceed the total, because only it includes closing WebSockets.
+        all_streams = other_requests + max(counters.upgraded_connections, tenant_websockets)
+        # The connection counts include idle connections. At most one per stream can be busy.
+        busy_upstreams = min(all_streams, counters.upstream_connections + pools.dialing)
+        busy_clients = min(all_streams, counters.connections)
+        # HTTP/2 streams share a client connection, so a tenant's streams can outnumber them all.
+        tenant_clients = min(tenant_streams, busy_clients)
+        if tenant_clients >= _connection_share(self._max_clients, busy_clients):
             return False
-        return tenant_connections < _connection_share(pools.max_connections, upstreams)
+        # Each stream may yet need an upstream connection of its own, so all of them count here.
+        return tenant_streams < _connection_share(pools.max_connections, busy_upstreams)
 
     def match_route(self, exchange: Exchange) -> Reason | None:
         """Match the request against its app's routes, and store its route and plugins in `routed`.
@@ -512,6 +551,7 @@ class Filters:
                 return None
             plugins = (self.sign_in_gate(), *plugins)
         if rules is None or not rules.rows or _reads_budgets(exchange, vhost):
+            # The app has no routes, or the gateway answers itself. The plugins still run.
             exchange.routed = Routed(None, plugins)
             return None
         if rules.restricts_methods:
@@ -521,7 +561,8 @@ class Filters:
         sni = exchange.downstream.client_address.server_name
         lines = self.callers.lines_for_routes(request, vhost)
         if has_sign_in and reaches_tenant(vhost):
-            # A tenant could otherwise learn the password bit by bit, with routes that match on it.
+            # Hide the password of a platform plugin from the tenant's routes, which could otherwise
+            # reveal it piece by piece by matching on the header.
             lines = without_platform_password(lines, plugins)
         found = rules.find(
             request.method, exchange.hostname, sni, request.target, lines, exchange.client
@@ -538,7 +579,7 @@ class Filters:
         vhost = exchange.vhost
         platform = self.platform if exchange.variant is None else exchange.variant.platform
         if vhost is None and platform and exchange.reason is Reason.UNKNOWN_HOST:
-            # The other plugins need an app.
+            # Only `error` plugins can run without an app. They customize the error response.
             return tuple([plugin for plugin in platform if plugin.name == "error"])
         if vhost is None or vhost is self._targets.own_vhost:
             return _NO_PLUGINS
@@ -546,7 +587,7 @@ class Filters:
             return _NO_PLUGINS  # the first gateway runs the plugins
         rules = vhost.policy.rules
         if platform is None or rules is None or not rules.readable:
-            # Either list may be missing or have failed to load.
+            # The app has no rules, or they or the platform's plugins have failed to load.
             return platform or _NO_PLUGINS
         return platform + rules.rules.plugins
 
@@ -582,19 +623,19 @@ class Filters:
         """Release the slot of an admitted exchange."""
         assert exchange.vhost is not None
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
-        if self._address_shares.requests:
+        if self._address_shares.requests:  # usually empty, which saves the call
             self._address_shares.release(exchange)
 
 
 def _reads_budgets(exchange: Exchange, vhost: VirtualHost) -> bool:
     """Return whether the request asks for the caller's budgets, which the gateway reports."""
     if vhost.policy.access is None:
-        return False
+        return False  # without an access policy, the app has no budgets
     return exchange.request.target == BUDGETS_PATH and exchange.request.method == b"GET"
 
 
 def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
-    """Return whether a forwarded request targets a catalog-only app directly."""
+    """Return whether the app accepts only calls through a model catalog, and this is not one."""
     return vhost.policy.catalog_only and exchange.deployed is None
 
 
@@ -614,7 +655,8 @@ def _is_for_api(exchange: Exchange, snapshot: Snapshot) -> bool:
     if not names_gateway:
         return False
     if client.tunnels_only:
-        # Only this endpoint is served: a machine uses it to recognize itself at its public address.
+        # This connection may have bypassed a load balancer, so the API is closed to it. The one
+        # exception lets a machine recognize itself at its public address.
         return exchange.request.target == b"/api/v3/join/status"
     return True
 

@@ -2,6 +2,23 @@
 
 `accept` runs the filters and then hands the request to `Targets`. `reply` and the methods after it
 relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`.
+
+These attributes of `Exchange` recur:
+
+- `downstream`: the client's side. `upstream` is the stream to a host or peer, once there is one.
+- `pending`: the request body that is buffered for a connection or, if `replayable`, for a retry.
+- `status`: 0 until the response has started. `reason` is set if the gateway itself failed it.
+- `vhost`: the app that the client called. The gateway's own API has an empty app ID.
+- `forward_token`: set if another gateway forwarded the request to us.
+- `limits`: the rate limit headers, which are None until the request has been charged.
+- `routed`: what routes and plugins have decided for the request, or None if none apply. Its `held`
+  is a response that is waiting for a plugin, and its `encoder` transforms the response body.
+- `call`: set if the request is metered, as calls to models are. Its `handler` sees both bodies, and
+  may hold them back or rewrite them.
+
+A probe is a request with which a gateway checks that a hostname leads to this installation.
+`fence.abandon` notes that a host may still be running a write that we have given up on, so that a
+move of the app to another cluster waits for it.
 """
 
 import time
@@ -126,7 +143,8 @@ class Proxy(ExchangeHandler):
         """Apply the settings that do not belong to a filter."""
         proxy = settings.proxy
         traced = settings.traces.url is not None
-        # Only the gateway may set the salt headers, so they are removed from incoming requests.
+        # The salt headers keep callers apart in a model server's caches. Only the gateway may set
+        # them, so they are removed from incoming requests.
         salt_headers = proxy.cache_salt_header, proxy.media_salt_header
         self.request_names = headers.request_names(
             (*proxy.removed_headers, *salt_headers), traced=traced
@@ -196,6 +214,7 @@ class Proxy(ExchangeHandler):
         self.answer(exchange, status, lines, body, close=False)
 
     def _refuse_tunnel(self, exchange: Exchange) -> None:
+        """Reject a tunnel handshake. This is `open_tunnel` until a real handler replaces it."""
         self.refuse(exchange, Reason.RESERVED_PATH)
 
     def _stop(self, exchange: Exchange, reason: Reason) -> None:
@@ -251,7 +270,7 @@ class Proxy(ExchangeHandler):
             and routed.max_body_bytes is not None
             and exchange.received > routed.max_body_bytes
         ):
-            # A response of the gateway's own that is waiting for a plugin already ends the request.
+            # If the gateway's own response is only waiting for a plugin, do not send a second one.
             already_answered = routed.held is not None and exchange.upstream is None
             if not already_answered:
                 self.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(routed.max_body_bytes))
@@ -308,12 +327,14 @@ class Proxy(ExchangeHandler):
             self.fail(exchange, Reason.OVERLOADED)
 
     def unanswered(self, exchange: Exchange, now: float) -> None:
+        """Prepare for a retry while the pool checks whether a slow host is still alive."""
         self.chooser.probe_other_host(exchange, now)
 
     def host_unresponsive(self, exchange: Exchange) -> None:
         self.router.on_unresponsive(exchange)
 
     def peer_responded(self, cluster_id: str) -> None:
+        """Close the circuit breaker of a peer whose gateway is responding again."""
         self.chooser.failover.breaker(cluster_id).record_response()
 
     def retry_unprocessed(self, exchange: Exchange) -> None:
@@ -343,7 +364,7 @@ class Proxy(ExchangeHandler):
         if head.status == 100:
             if not exchange.request.expect:
                 return
-            exchange.request.expect = False
+            exchange.request.expect = False  # the client no longer waits for 100 Continue
         from_peer = exchange.downstream.client_address.cluster != ""
         is_http1_client = exchange.request.version < HTTP_2 and not from_peer
         if head.status == 103 and is_http1_client:
@@ -393,7 +414,8 @@ class Proxy(ExchangeHandler):
             self.fail(exchange, Reason.UPGRADE_FAILED, f"{head.status} instead of 101")
             return
         if head.status >= 400 and lacks_http2(exchange, head):
-            # Record the app's own status. Any client can trigger this, so it is not a failure.
+            # The app rejected a gRPC call that reached it over HTTP/1.1, so explain that to the
+            # client. Any client can trigger this, so log the app's status and not a gateway error.
             lines = grpc_errors.rejected_over_http1(head.status)
             self._send_local_reply(exchange, head.status, lines, body=b"", close=False, grpc=True)
             return
@@ -512,6 +534,7 @@ class Proxy(ExchangeHandler):
             else:
                 trailers = []
             if routed is not None:
+                # A trailer must not bring back a header that a plugin has removed or replaced.
                 trailers = without_names(trailers, routed.guarded_in_response)
         exchange.downstream.send_end(exchange, trailers)
         self._finish_reply(exchange)
@@ -541,10 +564,12 @@ class Proxy(ExchangeHandler):
             exchange.begin_response(head.status)
             self._headers.add(exchange, head)
             if exchange.subprotocol and headers.first_value(head.lines, SUBPROTOCOLS) is None:
-                # Browsers fail the connection if the response selects no subprotocol.
+                # A browser sent its credential as a subprotocol, and fails the connection if the
+                # response selects none.
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
             self.counters.websocket_upgrades += 1
             self._credential_watch.add(exchange)
+            # The relay takes over both connections, so the exchange itself is finished.
             exchange.downstream.upgrade(exchange, head, stream)
             self.settle(exchange)
 
@@ -628,10 +653,10 @@ class Proxy(ExchangeHandler):
         self.answer(exchange, error.status, lines, body, error.close)
 
     def _reply_to_probe(self, exchange: Exchange, reason: Reason, *, admitted: bool) -> bool:
-        """Answer a rejected request if it is a probe. Accepted requests never pay for the check.
+        """Answer a request that is about to be rejected, if it is a probe. Return True if so.
 
-        `admitted` says whether the request has passed the rate limit. Returns whether it was
-        answered.
+        Probes are recognized only here, so that accepted requests never pay for the check.
+        `admitted` says whether the request has passed the rate limit.
         """
         answer_probe = self.answer_probe
         if answer_probe is None or reason not in _PROBE_REASONS:
@@ -648,7 +673,7 @@ class Proxy(ExchangeHandler):
         """Count the capacity limit that rejected a request, and return its description."""
         limit = exchange.exceeded_limit
         if limit is None and reason is Reason.SATURATED and exchange.target is None:
-            # A model catalog found all hosts at capacity, so no host was chosen.
+            # Without a target, a model catalog has rejected the call because all hosts are full.
             limit = CapacityLimit.TUNNEL_STREAMS
         if limit is None:
             return exchange.detail  # already counted by the listener or another cluster
@@ -753,6 +778,7 @@ class Proxy(ExchangeHandler):
         if exchange.call is not None:
             exchange.call.handler.settle(exchange)
         if exchange.attempts is not None:
+            # An attempt at a peer may still be open, and it says nothing about the peer's health.
             self.chooser.end_attempt(exchange, outcome=None)
         duration = self._loop.time() - exchange.started
         self._count(exchange, duration)

@@ -1,4 +1,15 @@
-"""Adds the gateway's headers to a host's response, and removes those that a host may not set."""
+"""Adds the gateway's headers to a host's response, and removes those that a host may not set.
+
+A response head's `marked` holds the indexes of the lines that may need editing: rate limits,
+cookies and CORS. These attributes of `Exchange` recur:
+
+- `forward`: set if we sent the request to another gateway, and None for a local host.
+- `forward_token`: set if another gateway sent the request to us.
+- `vhost`: the app that the client called. `target` is the app whose host has responded.
+- `routed`: what routes and plugins have decided for the request, or None if none apply.
+- `limits`: the rate limit headers, which are None until the request has been charged.
+- `call`: set if the request is metered, as calls to models are.
+"""
 
 import logging
 from functools import partial
@@ -20,7 +31,10 @@ _log = logging.getLogger(__name__)
 
 
 def is_identified(exchange: Exchange) -> bool:
-    """Return whether the gateway knows the caller, whose responses a CDN must not share."""
+    """Return whether the gateway knows the caller, whose responses a CDN must not share.
+
+    A `consumer` has presented an API key or a token, and a `user` was authenticated by a plugin.
+    """
     routed = exchange.routed
     return exchange.consumer is not None or (routed is not None and routed.user != b"")
 
@@ -56,6 +70,7 @@ class ResponseHeaders:
             if exchange.routed is not None or exchange.variant is not None:
                 # These cookies keep the caller on one side of a traffic split or staged rollout.
                 lines += upstreams.caller_cookie_headers(exchange, head.status, lines)
+            # The app's CORS policy applies unless a plugin has opened the route to all origins.
             if exchange.routed is None or not exchange.routed.public_cors:
                 origin = exchange.request.captured.get(headers.ORIGIN)
                 cors.apply_policy(vhost.policy, origin, lines, head.marked)
@@ -76,6 +91,7 @@ class ResponseHeaders:
         if not indexes:
             return
         limits = exchange.limits or self._limits.headers_for(exchange)
+        # A limit of 0 means unlimited. A metered request has budgets to report in any case.
         gateway_has_limit = limits.policy.limit != 0 or exchange.call is not None
         if gateway_has_limit:
             headers.remove_lines(head, indexes)
@@ -96,13 +112,13 @@ class ResponseHeaders:
         vhost = exchange.vhost
         snapshot = self._targets.snapshot
         tenant = "" if vhost is None else vhost.tenant
-        is_shared = partial(snapshot.covers_other_tenants, tenant)
+        covers_other_tenants = partial(snapshot.covers_other_tenants, tenant)
         # An app can opt in to cookies for a base domain, but only while no tenant has a name there.
         may_cover_base_domains = (
             vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels
         )
         forbidden_domains = () if may_cover_base_domains else self._targets.base_domains
-        narrowed = headers.without_wide_domain(line, forbidden_domains, is_shared)
+        narrowed = headers.without_wide_domain(line, forbidden_domains, covers_other_tenants)
         if vhost is not None and narrowed != line:
             self._warn_of_cookie(vhost.app_id)
         return narrowed

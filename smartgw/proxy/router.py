@@ -2,6 +2,21 @@
 
 `routing/clusters/retries.py` decides whether a request may be retried, and the `Chooser` where it
 goes. Each request's retry history is stored in its `Attempts`.
+
+A pool holds the connections to one host, to the siblings, or to the gateways of another cluster.
+An `Attempt` is a request's turn at one cluster, and its `plan` orders these turns. A selector picks
+among the local hosts. The selector of model calls can also fall back to another model server, so
+the router offers it each failure. These attributes of `Exchange` recur:
+
+- `pool`, `upstream`: the pool of the current attempt, and its stream once there is one.
+- `sent`: how much of the request the current attempt has sent.
+- `pending`: the request body that is buffered for a connection or, if `replayable`, for a retry.
+- `forward`: set while we send the request to another gateway, and None for a local host.
+- `forward_token`: set if another gateway sent the request to us. It is not forwarded again.
+- `call`: set if the request is metered, as calls to models are.
+- `attempts`: the retry history, which is None until `track_attempts` creates it. It has the local
+  hosts (`tried`) and the `siblings` that have failed, the first `failure`, which the client is told
+  about, and the first `local_failure`. `restarting` is where a host should be back soon.
 """
 
 import asyncio
@@ -82,6 +97,7 @@ class Router:
 
     Attributes:
         on_write_refused: called with the ID of a host whose write guard rejects a write.
+        _outages: the apps whose requests have recently found no host, by app ID.
     """
 
     def __init__(
@@ -105,7 +121,7 @@ class Router:
     # ---- starting an attempt ----
 
     def forward(self, exchange: Exchange, first: Attempt | None) -> None:
-        """Make the first attempt of a plan. `first` is None if all circuits are open and full."""
+        """Make a plan's first attempt, or fail if the circuit breakers have allowed none."""
         if first is None:
             self._handler.fail(exchange, Reason.PEER_UNREACHABLE)
         else:
@@ -131,6 +147,7 @@ class Router:
                     self._forward_to_sibling(exchange, pool)
                 else:
                     # A metered call has to reserve its cost before a local host gets it.
+                    # If it cannot do so yet, its handler rejects it or calls `dispatch` again.
                     may_send = exchange.call is None or exchange.call.handler.reserve(exchange)
                     if may_send:
                         self._assign(exchange, pool)
@@ -152,7 +169,10 @@ class Router:
                 return
 
     def repeat(self, exchange: Exchange) -> None:
-        """Send a model call again after its server has refused the gateway's output cap."""
+        """Send a model call again after its server has refused the output limit that we added.
+
+        If that server no longer serves the app, the call goes to the next one.
+        """
         pool = self._chooser.retry_pool(exchange, AttemptFailure.CAP_REFUSED)
         if pool is None:
             self.skip(exchange)
@@ -183,7 +203,8 @@ class Router:
             self._waiter.note_failure(exchange, Reason.NO_UPSTREAM)
             self.exhausted(exchange, Reason.NO_UPSTREAM)
             return
-        # A local failure must not hide that the sibling may have delivered the request.
+        # Forget earlier failures. Reporting one would suggest that no host got the request,
+        # although the sibling may deliver it.
         exchange.track_attempts().failure = None
         exchange.forward = _SIBLING
         self._counters.peer_requests_sent[_SIBLING] += 1
@@ -232,7 +253,10 @@ class Router:
             self.send_on_stream(exchange, stream)
 
     def send_on_stream(self, exchange: Exchange, stream: UpstreamStream) -> None:
-        """Send the request on a verified connection. Any later retry must pass `may_retry`."""
+        """Send the request head and the buffered body on a stream that the pool has provided.
+
+        From here on, a host may have the request, so any retry must pass `may_retry`.
+        """
         try:
             exchange.upstream = stream
             exchange.sent = _FULL if exchange.request_done else _PARTIAL
@@ -334,7 +358,7 @@ class Router:
         """
         selector = self._targets.selector(exchange)
         if selector.interrupted(exchange):
-            return
+            return  # the selector was reading an error response, and has rerouted the call
         if reason is Reason.UPSTREAM_RESET and self._retry_tunnel(
             exchange, AttemptFailure.TUNNEL_LOST
         ):
@@ -393,6 +417,7 @@ class Router:
         if pool.tunneled:
             _refund_attempt(exchange)
             if not self._retry_tunnel(exchange, AttemptFailure.TUNNEL_REFUSED):
+                # Cancel first, so that `failed` treats the request as one that was never sent.
                 self.cancel_attempt(exchange)
                 self.failed(exchange, Reason.UPSTREAM_RESET)
         elif attempts.tried is None:
@@ -403,7 +428,7 @@ class Router:
             self._retry_unprocessed(exchange, Reason.UPSTREAM_RESET, excluded=pool)
 
     def _retry_tunnel(self, exchange: Exchange, failure: AttemptFailure) -> bool:
-        """Retry on another tunnel of the host, or else on another host.
+        """Retry a request that a tunnel has failed, on the same host or else on another one.
 
         Returns:
             Whether the request was sent again.
@@ -441,7 +466,9 @@ class Router:
     def on_unresponsive(self, exchange: Exchange) -> None:
         """Retry a request whose host stopped responding, if that is safe and another host is left.
 
-        Otherwise the request keeps waiting, because the host may recover.
+        The request goes to the first of these that exists: another host or gateway in the same
+        cluster, a sibling, the route's next upstream, or another cluster. Otherwise it keeps
+        waiting, because the host may recover.
         """
         if not exchange.may_retry(AttemptFailure.SILENT):
             return
@@ -491,14 +518,15 @@ class Router:
             if pool is not None and target is not None:
                 if head.status >= 500:
                     pool.failed(target.app_id, answered=True)
-                elif pool.failures or self._outages:
+                elif pool.failures or self._outages:  # both are usually empty
                     # The app works, so forget any failures and outage that were recorded for it.
                     pool.succeeded(target.app_id)
                     self._outages.pop(target.app_id, None)
                 may_be_from_sidecar = head.status == 502 and bool(head.captured)
                 if may_be_from_sidecar and self._handle_app_failure(exchange, pool, head):
                     return False
-            # A host's write guard adds its epoch, which tells its 421 from one that the app sent.
+            # A host's write guard answers 421 if another cluster owns the app. Its header, with an
+            # epoch, tells that 421 from one that the app sent.
             if head.status == 421 and b"epoch=" in head.captured.get(headers.GUARD, b""):
                 self._on_misdirected(exchange)
                 return False
@@ -508,6 +536,7 @@ class Router:
         elif not self._accept_peer_response(exchange, head):
             return False
         elif exchange.forward is _SIBLING and head.status < 500:
+            # One of this cluster's hosts has served the request, so the app's outage is over.
             self._outages.pop(exchange.app_id, None)
         if plan is None or plan.seeks_hosts:
             return True  # no particular cluster was intended, so this is not a failover
@@ -531,6 +560,7 @@ class Router:
         app_got_nothing = report.sent == b"none"
         if app_got_nothing:
             if reason is Reason.UPSTREAM_RESET:
+                # This counts toward `MAX_RESETS`, like any request that an app has dropped.
                 exchange.track_attempts().resets += 1
             selector.app_down(exchange, pool)
             self._retry_unprocessed(exchange, reason, excluded=pool)
@@ -558,24 +588,14 @@ class Router:
         unsent = report.sent == b"none"
         call = exchange.call
         if call is not None:
-            has_fixed_price = not call.format_name
+            has_fixed_price = not call.format_name  # no API format means no tokens to count
             if has_fixed_price and not report.declined:
                 # The peer already charged for the request if it reached a host, so a retry is free.
                 reached_host = reason is None or not unsent
                 call.paid = call.paid or reached_host
-        if reason in (Reason.OVERLOADED, Reason.SATURATED):
-            limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
-            if limit is not None and limit in _EVICTING_LIMITS and not unsent:
-                # The peer evicted the request. A host has seen it, and the client is the cause.
-                self._chooser.end_attempt(exchange, outcome=None, peer_replied=True)
-                exchange.sent = _REPORTED_SENT.get(report.sent, exchange.sent)
-                exchange.detail = limit.detail
-                self._handler.fail(exchange, Reason.OVERLOADED)
-                return False
-            # The client is told about the first failure, so only that one sets the detail.
-            is_first = attempts.failure is None
-            if is_first and limit is not None and plan is not None and plan.attempt is not None:
-                exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
+        peer_is_full = reason in (Reason.OVERLOADED, Reason.SATURATED)
+        if peer_is_full and self._handle_peer_limit(exchange, head, report.sent):
+            return False
         if report.restarting and attempts.restarting is None and exchange.forward is not _SIBLING:
             # The request may come back to wait for this peer's host if nothing else serves it.
             attempts.restarting = AttemptDestination(exchange)
@@ -589,6 +609,7 @@ class Router:
             if started or plan is None or plan.next_action(outcome) is not NextAction.NEXT:
                 self._chooser.end_attempt(exchange, outcome, peer_replied=True)
                 return True
+            # A fallback cluster's 5xx is discarded, as if that cluster had no host.
             attempt = self._chooser.next_cluster(
                 exchange, outcome, Reason.NO_UPSTREAM, peer_replied=True
             )
@@ -607,6 +628,34 @@ class Router:
         else:
             self.cancel_attempt(exchange)
             self.dispatch(exchange, attempt)
+        return False
+
+    def _handle_peer_limit(
+        self, exchange: Exchange, head: ResponseHead, reported_sent: bytes
+    ) -> bool:
+        """Note which capacity limit a peer has reported, and fail the request if it was evicted.
+
+        Args:
+            reported_sent: how much of the request the peer has sent to a host.
+
+        Returns:
+            Whether the request has been failed. If not, it may still be retried.
+        """
+        limit = limit_named_in(headers.first_value(head.lines, b"proxy-status") or b"")
+        if limit is None:
+            return False
+        if limit in _EVICTING_LIMITS and reported_sent != b"none":
+            # A host has seen the request, and the peer ended it because of its client.
+            self._chooser.end_attempt(exchange, outcome=None, peer_replied=True)
+            exchange.sent = _REPORTED_SENT.get(reported_sent, exchange.sent)
+            exchange.detail = limit.detail
+            self._handler.fail(exchange, Reason.OVERLOADED)
+            return True
+        # The client is told about the first failure, so only that one sets the detail.
+        is_first_failure = exchange.track_attempts().failure is None
+        plan = exchange.plan
+        if is_first_failure and plan is not None and plan.attempt is not None:
+            exchange.detail = f"in cluster {plan.attempt.cluster}, {limit.detail}"
         return False
 
     def _give_up_after_peer(self, exchange: Exchange, reason: Reason, reported_sent: bytes) -> None:
@@ -666,6 +715,7 @@ class Router:
             if may_leave:
                 self._fall_back_to_next_upstream(exchange)
                 return True
+        # The selector's fallback is for a request that a server has received and dropped.
         selector = self._targets.selector(exchange)
         return not unsent and selector.dropped(exchange, reason, peer_replied=True)
 
@@ -710,6 +760,7 @@ class Router:
         """Fail a request that has nowhere else to go, unless one of its hosts is restarting."""
         attempts = exchange.track_attempts()
         destination = attempts.restarting
+        # Waiting ends in a retry. Any unsent request may be retried, but once sent, only a read.
         nothing_sent = exchange.sent is _NONE
         failure = AttemptFailure.UNPROCESSED if nothing_sent else AttemptFailure.CLOSED
         if (
@@ -726,11 +777,12 @@ class Router:
         destination.restore(exchange)
         attempt = destination.attempt
         if destination.plan is not None and attempt is not None:
+            # That attempt has ended, so begin a new one at the same cluster.
             attempt = destination.plan.repeat(attempt, self._loop.time())
         if destination.is_local:
             self._waiter.wait(exchange, self.dispatch)
         else:
-            attempts.waits_at_peer = True
+            attempts.waits_at_peer = True  # adds the header that asks the peer to wait
             self.dispatch(exchange, attempt)
 
     def exhausted(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
@@ -743,7 +795,7 @@ class Router:
         """Return the error reason to report when no host or cluster is left.
 
         This is the reason for the first failure, unless the deadline has passed or a response has
-        started. If a fallback may have run the request, its failure is reported.
+        started, or the current attempt may have run a model call. `reason` is the latest failure.
         """
         first_failure = exchange.track_attempts().failure
         response_started = exchange.status != 0
@@ -757,9 +809,10 @@ class Router:
         return PEER_REASONS.get(reason, reason) if at_peer else reason
 
     def _may_have_run(self, exchange: Exchange) -> bool:
-        """Return whether the current attempt has sent a POST whose selector can fall back.
+        """Return whether the current attempt may have run a model call.
 
-        An earlier failure must then not be reported, because it would suggest that nothing has run.
+        Such a POST can reach a server after earlier attempts have failed. Their failure must then
+        not be reported, because it would suggest that nothing has run.
         """
         posted = exchange.request.method == b"POST" and exchange.sent is not _NONE
         return posted and self._targets.selector(exchange).falls_back
@@ -785,6 +838,6 @@ def _sent_owned_write(exchange: Exchange) -> bool:
 
 
 def _refund_attempt(exchange: Exchange) -> None:
-    """Exclude an attempt that the host never processed from the attempt count."""
+    """Undo a metered call's count of a local host that turns out not to have processed it."""
     if exchange.call is not None and exchange.forward is None:
         exchange.call.attempts -= 1

@@ -1,4 +1,15 @@
-"""Selectors, which choose a request's local hosts, and the router's interface to its targets."""
+"""Selectors, which choose a request's local hosts, and the router's interface to its targets.
+
+A target is the app, some of its hosts, or the `external` URLs that should serve a request. Each
+host or URL has a connection pool, which is:
+
+- busy if a request would have to wait for a stream;
+- suspect if a connection has recently failed;
+- ejected if it must get no requests, such as an unhealthy URL or a host without a working tunnel;
+- cut off if this process cannot reach the host, although a sibling might.
+
+`Exchange.forward_token` is set if another gateway sent the request to us.
+"""
 
 import random
 from abc import ABC, abstractmethod
@@ -62,6 +73,9 @@ class TargetSource(ABC):
 class Selector:
     """Balances requests over a target's hosts. Subclasses add affinity and fallback.
 
+    The router calls `shortlist`, `reroute`, `unreachable`, `interrupted`, `dropped` and `exhausted`
+    as hooks. They do nothing here, and the selector of model calls overrides them.
+
     Attributes:
         falls_back: `dropped` and `exhausted` may send a request to another server.
     """
@@ -78,7 +92,7 @@ class Selector:
     def first(self, exchange: Exchange, target: VirtualHost) -> ConnectionPool | None:
         """Choose the host for a request that no local host has failed."""
         if target.external:
-            # Unlike hosts, unhealthy URLs stay in the routing table.
+            # Unlike hosts, unhealthy URLs stay in the routing table, so filter them out here.
             return self.choose(exchange, self.untried(exchange, tried=set()))
         pool = pick(target.hosts, self._pool_for, _random, target.app_id, target.shares)
         if pool is not None and len(target.hosts) > 1 and pool.is_busy():
@@ -103,7 +117,8 @@ class Selector:
             pool = self._pool_for(host)
             if pool not in tried and not pool.is_ejected():
                 candidates.append((host, pool))
-        # A broken host always has room, so it would otherwise get every request that has to wait.
+        # Only a working host counts. A broken one always has room, and would otherwise get every
+        # request while the working hosts are busy.
         working_host_has_room = any(
             not (pool.is_busy() or pool.suspect or is_failing(pool, exchange.app_id))
             for _, pool in candidates
@@ -121,7 +136,7 @@ class Selector:
         return target.hosts
 
     def reroute(self, exchange: Exchange, target: VirtualHost) -> bool:
-        """Return True after routing a request whose cluster does not depend on the app's owner."""
+        """Route a request by other means than the app's owner. Return True if it was routed."""
         return False
 
     def unreachable(self, exchange: Exchange, pool: ConnectionPool | None) -> None:
@@ -131,12 +146,12 @@ class Selector:
         """Avoid a host whose sidecar cannot reach its app, which the host will soon announce."""
         self.unreachable(exchange, pool)
         is_catalog_call = exchange.deployed is not None
-        if not is_catalog_call:
+        if not is_catalog_call:  # for a catalog call, `unreachable` has recorded the failure
             # The load balancer avoids a host whose failures have reached this threshold.
             pool.failures[exchange.app_id] = FAILURE_THRESHOLD
 
     def interrupted(self, exchange: Exchange) -> bool:
-        """Discard a buffered error response after a failure. Return True if rerouted."""
+        """Handle a failure in the middle of a buffered error response. Return True if rerouted."""
         return False
 
     def dropped(self, exchange: Exchange, reason: Reason, *, peer_replied: bool) -> bool:
@@ -158,7 +173,7 @@ class StickySelector(Selector):
     def first(self, exchange: Exchange, target: VirtualHost) -> ConnectionPool | None:
         """Choose the host of the caller's session, or balance the request if there is none."""
         host = self.sessions.host(target, exchange.request, exchange.client)
-        # Unlike hosts, unhealthy URLs stay in the routing table.
+        # Unlike hosts, unhealthy URLs stay in the routing table, so a session may still name one.
         if host is None or (target.external and self._pool_for(host).is_ejected()):
             return super().first(exchange, target)
         return self._pool_for(host)
@@ -182,19 +197,23 @@ class StickySelector(Selector):
         assert target is not None
         # Find out whether this cluster serves the request in its own right or as a stand-in.
         if forward_token is not None and forward_token.kind is TokenKind.SIBLING:
+            # A sibling's token does not say why the request is in this cluster.
             assert exchange.view is not None
             is_owner = owner_elsewhere(exchange.view, target.app_id, target.policy.owner) is None
         elif forward_token is not None:
+            # A peer sends an affinity token to the owner, and a failover token to a stand-in.
             is_owner = (
                 forward_token.kind is TokenKind.AFFINITY or target.policy.owner == ANY_CLUSTER
             )
         else:
+            # A request has a plan only once other clusters have been considered for it.
             is_owner = plan is None or plan.intended == cluster
         if exchange.pool is None:
             return  # a buffered error response from a host that the call no longer uses
         request = exchange.request
         host = cast("HostPool", exchange.pool)
         responder = host.host_id, host.key
+        # A session ID that the host has just issued must lead back to it, even in a stand-in.
         sticky.tag_session(target, request, responder, lines)
         if not is_owner:
             return

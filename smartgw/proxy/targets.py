@@ -1,4 +1,20 @@
-"""Chooses each request's target and first cluster, and then hands the request to the router."""
+"""Chooses each request's target and first cluster, and then hands the request to the router.
+
+An app is pinned if its record names an owner (`policy.owner`). Each move to another owner raises
+the app's ownership epoch. These attributes of `Exchange` recur:
+
+- `vhost`: the app that the client called.
+- `target`: the app, some of its hosts, or the external URLs that should serve the request.
+- `routed`: what routes and plugins have decided for the request, or None if none apply.
+- `view`: the list of clusters by which the request is routed.
+- `forward_token`: set if another gateway sent the request to us. It is not forwarded again.
+- `forward`: set while we send the request to another gateway, and None for a local host.
+- `attempts`: the retry history, which is None before the first failure or forward.
+- `call`: set if the request is metered, as calls to models are. Its `pinned_host` is set if it
+  refers to a response that only one host has stored.
+- `deployed`: the deployment chosen for a call to a model catalog, and None for other requests.
+- `stopped`: the request has ended, or its response is waiting for a plugin.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -35,7 +51,7 @@ class Targets(TargetSource):
         view: the cluster view for new requests.
         own_vhost: the virtual host of the gateway's API, or None if it is disabled.
         base_domains: the base domains, in configuration order.
-        fence: pauses the writes of apps that are moving.
+        fence: pauses the writes of apps that are moving. It has `cutoffs` only around a move.
         selectors: indexed by `VirtualHost.selector`.
         models: the selector of model calls, replaced by the feature that creates them.
         chooser: chooses the destination of each attempt.
@@ -101,7 +117,7 @@ class Targets(TargetSource):
                 if vhost is None:
                     self._handler.fail(exchange, Reason.NO_UPSTREAM)
                     return
-            # A model call's deployment selects its hosts.
+            # The sender's route may have chosen some hosts. A model call's deployment does instead.
             hosts = forward_token.hosts if exchange.deployed is None else None
             target = vhost if hosts is None else vhost.for_upstream(hosts)
             is_write_to_placed_app = forward_token.owner_epoch is not None
@@ -164,7 +180,7 @@ class Targets(TargetSource):
 
     def _route_to(self, exchange: Exchange, target: VirtualHost) -> None:
         """Send a request to the cluster that owns this upstream's app, or to one of its hosts."""
-        if target.deployments is not None:
+        if target.deployments is not None:  # some hosts are dedicated to one model deployment
             target = self.for_call(exchange, target)
         exchange.target = target
         filter_has_waited = exchange.next_filter != 0
@@ -176,6 +192,7 @@ class Targets(TargetSource):
                 return
             target = current
         elif target.policy.named_policy is not None and _skipped_policy(exchange, target):
+            # `refresh` makes the same check in the branch above.
             self._handler.fail(exchange, Reason.NO_UPSTREAM)
             return
         if not self.admit(exchange):
@@ -197,6 +214,8 @@ class Targets(TargetSource):
         assert view is not None
         owning_peer: str | None = None  # stays None if the request begins in this cluster
         is_pinned_or_moved = target.placement_line is not None
+        # A lone cluster owns every app that was not placed elsewhere. External URLs and catalog
+        # calls have no owner.
         if (is_pinned_or_moved or view.peers) and upstreams.is_owned(exchange):
             if is_pinned_or_moved and exchange.request.method not in SAFE_METHODS:
                 refusal = write_refusal(view, target.policy, token, only_here=only_here)
@@ -215,6 +234,7 @@ class Targets(TargetSource):
             return
         plan = new_plan(exchange, target, view, self.chooser.failover)
         exchange.track_attempts().plan = plan
+        # If the owner fails, the plan falls back to this cluster only if it has hosts for the app.
         has_local_hosts = bool(target.hosts) or (
             self.peers is not None and bool(self.peers.siblings.serving(target.app_id))
         )
@@ -232,7 +252,8 @@ class Targets(TargetSource):
         if self.fence.cutoffs and self.fence.blocks(exchange):
             reason = Reason.APP_MOVING
         elif exchange.attempts is not None and self._has_new_tenant(exchange):
-            reason = Reason.NO_UPSTREAM  # another gateway would go by the app's ID alone
+            # Another gateway would look up the app's ID, and reach the new tenant's hosts.
+            reason = Reason.NO_UPSTREAM
         else:
             return True
         self.chooser.end_attempt(exchange, outcome=None)
@@ -269,7 +290,7 @@ class Targets(TargetSource):
         if exchange.stopped:
             return
         plan = exchange.plan
-        assert plan is not None
+        assert plan is not None  # the callers of `follow_owner` create it
         target = self.refresh(exchange)
         if target is not None and target.policy.moving_to is not None:
             # Waiting would delay the move, which waits for this write.
@@ -294,7 +315,8 @@ class Targets(TargetSource):
         if target is None or target is self.own_vhost or target.external:
             return None  # the gateway's API and external URLs belong to no cluster
         needs_one_host = exchange.call is not None and exchange.call.pinned_host is not None
-        if needs_one_host or (deployed is not None and not deployed.remote):
+        must_stay_in_cluster = deployed is not None and not deployed.remote
+        if needs_one_host or must_stay_in_cluster:
             return None
         return new_plan(exchange, target, view, self.chooser.failover)
 
@@ -333,15 +355,19 @@ class Targets(TargetSource):
         return exchange.target
 
     def for_call(self, exchange: Exchange, app: VirtualHost) -> VirtualHost:
-        """Narrow an app to the hosts that may serve the request's deployment, if any."""
+        """Narrow an app to the hosts that may serve the request's deployment, if it has one.
+
+        `app.deployments` holds the hosts that are dedicated to one deployment. `app.hosts` are the
+        app's other hosts.
+        """
         deployed = exchange.deployed
         call = exchange.call
         if app.deployments is None or deployed is None:
             return app
         if call is None or call.pinned_host is None:
             return app.for_deployment(deployed.deployment_id)
-        # The call refers to a stored response. That stays on its host, even if new calls have since
-        # moved between the deployment's dedicated hosts and the app's other hosts.
+        # The call must reach the host that stores its response, so return the group with that host,
+        # even if new calls go to the other group.
         dedicated = app.deployments.get(deployed.deployment_id)
         if dedicated is None or self.sticky.sessions.by_token(dedicated, call.pinned_host) is None:
             return app
@@ -357,6 +383,7 @@ class Targets(TargetSource):
         to_local_host = exchange.forward is None
         if to_local_host:
             if target.policy.sticky is not None:
+                # The host must not see what the gateway has added to keep the session there.
                 return sticky.for_host(target.policy.sticky, request)
             return request
         # Another gateway needs to know whom to charge, and whether to wait for a restarting host.
@@ -373,7 +400,8 @@ class Targets(TargetSource):
 def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:
     """Return whether the target's hosts require a policy that a request has not passed.
 
-    The request may be older than the policy, or come from a gateway that is behind.
+    The request may have begun before the policy was attached to the app, or come from a gateway
+    that has not applied that change yet.
     """
     if exchange.forward_token is not None:
         passed_policy = exchange.forward_token.policy
@@ -385,15 +413,23 @@ def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:
 def new_plan(
     exchange: Exchange, target: VirtualHost, view: ClusterView, failover: Failover
 ) -> RetryPlan:
-    """Create the plan for a request's attempts at several clusters."""
+    """Create the plan for a request's attempts at several clusters.
+
+    The writes of an `owned` app go only to its owner. A plan that `seeks_hosts` tries the peers
+    even if failover is off. The `skipped` peers are not tried, because a catalog call has several
+    candidate destinations, and another one covers those peers.
+    """
     deployed = exchange.deployed
+    # An app opts out of having an owner with `ANY_CLUSTER`. A catalog call ignores that setting,
+    # because the catalog decides where it may go.
     any_cluster_may_serve = deployed is None and target.policy.owner == ANY_CLUSTER
+    can_have_owner = upstreams.is_owned(exchange)  # false for external URLs and catalog calls
     return RetryPlan(
         failover,
         view,
         target.app_id,
         read=exchange.request.method in SAFE_METHODS,
-        owned=upstreams.is_owned(exchange) and not any_cluster_may_serve,
+        owned=can_have_owner and not any_cluster_may_serve,
         skipped=() if deployed is None else deployed.skipped,
         seeks_hosts=any_cluster_may_serve and not target.hosts,
     )

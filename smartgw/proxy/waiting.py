@@ -1,4 +1,15 @@
-"""Lets a request wait for a host that is restarting or briefly silent, instead of failing it."""
+"""Lets a request wait for a host that is restarting or briefly silent, instead of failing it.
+
+A host is silent if its tunnels are open but have failed a liveness check. It is reconnecting if it
+has no tunnel but is expected to open one. These attributes of `Exchange` recur:
+
+- `target`: the app, or the part of it, whose hosts should serve the request.
+- `track_attempts()`: the retry history. Its `restarting` is the upstream and cluster to which the
+  request returns to wait if nothing else serves it.
+- `forward_token`: set if another gateway, the sender, forwarded the request to us.
+- `deployed`: the deployment chosen for a call to a model catalog, and None for other requests.
+- `stopped`: the request has ended, or its response is waiting for a plugin.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -67,12 +78,15 @@ class RestartWaiter:
         self._waiting_by_tenant: dict[str, int] = {}
 
     def note_failure(self, exchange: Exchange, reason: Reason) -> None:
-        """Remember the local hosts that have just failed a request, if one should be back soon."""
+        """After a local failure, save where the request can wait if a host should be back soon.
+
+        Only the first such destination is saved.
+        """
         attempts = exchange.track_attempts()
         pool = exchange.pool
         fell_silent = isinstance(pool, HostPool) and pool.is_silent()
-        is_candidate = attempts.restarting is None and (reason in _RESTART_REASONS or fell_silent)
-        if is_candidate and self._expects_host(exchange):
+        looks_like_restart = reason in _RESTART_REASONS or fell_silent
+        if attempts.restarting is None and looks_like_restart and self._expects_host(exchange):
             attempts.restarting = AttemptDestination(exchange)
 
     def keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
@@ -85,13 +99,19 @@ class RestartWaiter:
         return (holds_write or pool.is_reconnecting()) and self._expects_host(exchange)
 
     def may_wait(self, exchange: Exchange, reason: Reason) -> bool:
-        """Return whether a request that has nowhere else to go should wait at this gateway."""
+        """Return whether a request that has nowhere else to go may wait instead of failing.
+
+        `reason` is the error that it would otherwise get.
+        """
         attempts = exchange.track_attempts()
-        # A suspended, retired or moving app is not waiting for a host.
-        if attempts.waits_at_peer or OUTCOMES.get(reason) is AttemptOutcome.SUSPENDED:
-            return False
-        may_be_crashing_app = attempts.resets >= MAX_RESETS
-        return not may_be_crashing_app and not _sender_can_retry(exchange)
+        if attempts.waits_at_peer:
+            return False  # it was already sent back to a peer to wait there, and that has failed
+        if OUTCOMES.get(reason) is AttemptOutcome.SUSPENDED:
+            return False  # the app is suspended, retired or moving, so a host would not help
+        if attempts.resets >= MAX_RESETS:
+            return False  # hosts keep dropping this request, so it may be what crashes the app
+        # A sender that can try elsewhere should do that first. It may then come back to wait.
+        return not _sender_can_retry(exchange)
 
     def wait(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
         """Call `resume` once the request has a usable host, or once none is expected.
@@ -118,7 +138,8 @@ class RestartWaiter:
         elif (inactive := upstreams.INACTIVE_REASONS.get(target.policy.state)) is not None:
             self._handler.fail(exchange, inactive)
         elif self._targets.has_new_owner(exchange):
-            if self._chooser.failover_plan(exchange) is None:
+            may_leave_cluster = self._chooser.failover_plan(exchange) is not None
+            if not may_leave_cluster:
                 self._handler.fail(exchange, Reason.OWNER_MISMATCH)
             else:
                 self._targets.follow_owner(exchange)
@@ -132,7 +153,7 @@ class RestartWaiter:
         """Return the seconds until the next poll. Thousands of fast polls would delay all apps."""
         backoff_delay = _POLL_BACKOFF * _waited(exchange, now)
         waiting = self._waiting_by_tenant.get(exchange.tenant, 0)
-        crowd_delay = min(1.0, waiting / _CROWD)
+        crowd_delay = min(1.0, waiting / _CROWD)  # grows with the tenant's queue, up to a second
         return max(POLL_SECONDS, backoff_delay, crowd_delay)
 
     def _expects_host(self, exchange: Exchange) -> bool:
@@ -174,6 +195,7 @@ def _sender_can_retry(exchange: Exchange) -> bool:
     if exchange.call is not None and exchange.call.has_body:
         return True  # the sender keeps the whole body of such a call, whatever its size
     if request.length == CHUNKED:
-        # The body may outgrow the sender's buffer, and only the owner can take a write anyway.
+        # The size is unknown, so the sender may no longer have the whole body. Assume that it does
+        # only if it is failing over. Otherwise it chose us as the owner, or for our tunnel.
         return exchange.forward_token.kind is TokenKind.FAILOVER
     return request.length <= PENDING_LIMIT  # the body fits in the sender's buffer

@@ -1,6 +1,7 @@
 """The interface of all rate limit counters, and the counter in a process's own memory.
 
-Times are monotonic microseconds unless noted otherwise.
+A window holds the units that one caller has used over the last `Span` of time. A request usually
+costs one unit. Times are monotonic microseconds unless noted otherwise.
 """
 
 import time
@@ -55,6 +56,8 @@ class Charge:
 
     Attributes:
         key: the kind's name, the app ID and the caller.
+        units: the cost of the request.
+        limit: the most units that the window may hold.
         tenant: the tenant whose memory holds the window.
         store_tenant: the tenant whose share of Redis the charge uses (see `Exchange.tenant`).
         exchange: the request that waits for the outcome, if any.
@@ -136,6 +139,7 @@ class LocalCounter(Counter):
     """Counts the requests to this process. It always decides at once.
 
     Attributes:
+        tables: the windows, in one table for each tenant and span.
         table: the gateway's own windows, and those of apps without a tenant.
     """
 
@@ -159,13 +163,14 @@ class LocalCounter(Counter):
         # `wait` is the time until the units would fit, so 0 means that they were counted.
         wait = window.charge(now, charge.units, charge.limit, self.span)
         if charge.kind is API_CHARGED_WINDOW:
-            # The API charges this request later, so only check that one more unit would fit.
+            # This charge has no units, because the API charges the request later. Only check that
+            # one more unit would fit.
             wait = window.wait(now, 1, charge.limit, self.span)
         elif not wait:
             charge.charged_at = now  # a refund needs this time
         if wait:
             return charge.reject(wait, window.used, window.reset(now, charge.limit, self.span))
-        reset = window.due - now if window.used else 0
+        reset = window.due - now if window.used else 0  # `due` is when the oldest units expire
         return charge.admit(window.used, reset)
 
     def record(self, charge: Charge, now: int) -> None:
@@ -181,7 +186,7 @@ class LocalCounter(Counter):
         return window.used, window.reset(now, charge.limit, self.span)
 
     def refund(self, charge: Charge, charged_at: int) -> None:
-        """Return the units of an earlier charge."""
+        """Give back the units of a charge that was admitted at the time `charged_at`."""
         now = monotonic_us()
         window = self.table_of(charge).find(charge.key, now)
         window.settle(now, self.span)  # drop the charges that have left the window

@@ -6,6 +6,10 @@
 | a cluster's only gateway with workers: apps and unknown hostnames | `TableCounter` |
 | several gateways: apps with a limit above `MAX_EXACT_LIMIT` | `DeferredCounter` |
 | everything else | `RedisCounter` |
+
+A window holds one caller's recent requests. `LocalCounter` keeps it in this process, and
+`TableCounter` in a shared table: memory that all of a gateway's processes use. `RedisCounter` asks
+Redis for each request, whereas `DeferredCounter` reports to Redis in batches and is not exact.
 """
 
 import asyncio
@@ -39,8 +43,10 @@ class CounterSelector:
     """Owns a process's counters.
 
     Attributes:
-        exact: the counter for the windows that need no other. It is `local` or uses Redis.
+        exact: the default counter. It uses Redis, or is `local` if this process counts by itself.
         meter: charges several budgets atomically. Its `store` is None while `exact` is `local`.
+        _is_alone: no other process uses our Redis counters. It is never true with workers.
+        _has_siblings: the cluster has other gateways.
     """
 
     def __init__(
@@ -69,7 +75,8 @@ class CounterSelector:
 
     def select(self, charge: Charge, now: int) -> Counter:
         """Return the counter for a charge's window."""
-        # The gateway's own windows are always exact, because the API charges and refunds them too.
+        # All kinds but apps and unknown hostnames are the gateway's own windows. They are always
+        # exact, because the API charges and refunds them too.
         if charge.kind is not APP and charge.kind is not UNKNOWN:
             return self.exact
         if self._table_counter is not None and self._table_counter.table.is_active(now):
@@ -84,8 +91,9 @@ class CounterSelector:
     def _on_redis_outcome(self, charge: Charge, outcome: CounterOutcome) -> None:
         """Report Redis's answer to a charge, and pass an admitted charge to the shared table.
 
-        If the table has no room for a caller, that caller is counted in Redis for a while. Charging
-        the table again extends that period, so that it covers a late reply.
+        The table sends a charge to Redis in two cases. While the gateway switches between the two,
+        both must admit the charge. And a caller for whom the table has no room is counted in Redis
+        for a while, which this second charge extends so that it covers a late reply.
         """
         if charge.is_in_redis and self._table_counter is not None:
             now = monotonic_us()
@@ -106,7 +114,8 @@ class CounterSelector:
     def share(self, table: SharedTable, *, reports_callers: bool) -> None:
         """Use a table that the gateway's processes share. `stop` closes it.
 
-        `reports_callers` must be true in only one process, because their gauges are summed.
+        With `reports_callers`, this process includes the table's callers in its gauge. Only one
+        process may do so, because the gauges of all processes are summed.
         """
         self._table_counter = TableCounter(
             table, self.local, self._counters, self._on_outcome, self._on_error
@@ -117,8 +126,8 @@ class CounterSelector:
     def set_alone(self, is_alone: bool) -> None:
         """Count rate limits in memory while no other gateway shares them.
 
-        With workers, this applies to all processes, and does nothing without a shared table. App
-        budgets stay in Redis, where they survive a restart of the gateway.
+        With workers, all processes switch to the shared table, and keep using Redis if there is
+        none. App budgets stay in Redis, where they survive a restart of the gateway.
         """
         if self._table_counter is not None:
             self._table_counter.table.set_alone(is_alone)
@@ -136,7 +145,10 @@ class CounterSelector:
         self._has_siblings = has_siblings
 
     def take_over(self) -> None:
-        """Keep enforcing what the previous gateway process counted in Redis during our startup."""
+        """Finish replacing the previous gateway process, which has served requests until now.
+
+        If that process counted in Redis, its counts apply next to the table's for one more window.
+        """
         if self._table_counter is not None:
             self._table_counter.table.restart_switch()
 
@@ -165,7 +177,7 @@ class CounterSelector:
             store.start()
             self.meter.app_store = BudgetCounters(store)
             self.use_redis(store)
-        self._clean_up()
+        self._clean_up()  # schedules itself from now on
 
     async def wait_for_first_connect(self) -> None:
         """Wait up to one second for the first Redis connection attempt to finish."""

@@ -100,6 +100,9 @@ def may_retry(
     """Return whether a request may be sent again, provided that a destination and budget are left.
 
     Args:
+        failure: how the attempt failed, which selects the rule.
+        kind: what delivering the request twice would do.
+        replay: whether the gateway still has the request, and has sent the client no response.
         tunnel_failures: how often tunnels have failed the request, including this failure.
     """
     rule = RULES[failure]
@@ -107,7 +110,7 @@ def may_retry(
         return False
     if rule.tunnel and tunnel_failures >= MAX_TUNNEL_FAILURES:
         return False
-    if replay is Replay.UPLOADING:
+    if replay is Replay.UPLOADING:  # the client is still sending the body
         return rule.while_uploading
     return replay is Replay.READY
 
