@@ -538,6 +538,9 @@ class Http2Session(asyncio.Protocol):
             self._pending_resets.add(stream.number)
             self.flush_soon()
 
+    def on_ping_ack(self) -> None:
+        """Handle a PING acknowledgment."""
+
 
 class StreamTransport:
     """An asyncio.Transport that relays over a single HTTP/2 stream."""
@@ -723,6 +726,8 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
                 self._on_window_update(event.stream_id)
             elif kind is PingReceived:
                 self._count_window(PING_COST)
+            elif kind is PingAcknowledged:
+                self.on_ping_ack()
             elif kind is SettingsReceived:
                 self._on_settings()
             elif kind is GoAwayReceived:
@@ -807,9 +812,6 @@ class Http2ClientSession(Http2Session, Generic[ResponseT]):
 
     def on_ping(self, payload: bytes) -> None:
         """Handle a PING, which has already been acknowledged."""
-
-    def on_ping_ack(self) -> None:
-        """Handle a PING acknowledgment."""
 
     def is_stream_open(self, stream: SessionStream) -> bool:
         return not self._closing and stream.number in self.streams

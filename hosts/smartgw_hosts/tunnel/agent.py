@@ -204,6 +204,7 @@ class TunnelClient(ABC):
         self._token_over = asyncio.Event()
         self._unreached: frozenset[str] = frozenset()
         self._quiet_until = 0.0
+        self._is_cut_off = False
         self._warn = RateLimitedLogger(LOG_INTERVAL_SECONDS, _log)
 
     @property
@@ -569,8 +570,9 @@ class TunnelClient(ABC):
 
     def _add(self, tunnel: TunnelConnection) -> None:
         """Register a new tunnel, and drain outdated tunnels to the same replica."""
-        if not self._open:
+        if self._is_cut_off or not self._open:
             _log.info("a gateway has accepted this host's tunnel")
+        self._is_cut_off = False
         self._open.add(tunnel)
         if tunnel.version != self._version:
             return
@@ -629,6 +631,9 @@ class TunnelClient(ABC):
         self, tunnel: TunnelConnection, replicas: Mapping[str, str | None], search: list[str] | None
     ) -> None:
         self._listed_tunnels.add(tunnel)
+        if tunnel.replica not in replicas:
+            # The gateway is stopping, so dials start to fail before its tunnel has closed.
+            self._quiet_until = time.monotonic() + BRIEF_OUTAGE_SECONDS
         if search is not None and not self._plan.searching:
             _log.info("a gateway cannot list the other gateways right now; searching for them")
         self._plan.record_replicas(tunnel.replica, replicas, search)
@@ -664,7 +669,15 @@ class TunnelClient(ABC):
             if self._pins.replace(keys):
                 self._replace_tunnels()
 
+    def _warn_if_cut_off(self) -> None:
+        """Log the start of an outage. Silent tunnels count as lost, although they stay open."""
+        is_leaving = self._stopping or self._standby or self._superseded.is_set()
+        if not (is_leaving or self._is_cut_off) and all(each.is_silent for each in self._open):
+            self._is_cut_off = True
+            self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
+
     def draining(self, tunnel: TunnelConnection) -> None:
+        self._warn_if_cut_off()
         if tunnel.version == self._version:
             tunnel.version = -1  # outdated, so that it does not count
             # Only a new backlog replaces an extra tunnel, so a failing one cannot cause a loop.
@@ -691,8 +704,7 @@ class TunnelClient(ABC):
         elif all(other.replica != tunnel.replica for other in self._open):
             self._plan.forget(tunnel.replica)
         self._listed_tunnels.discard(tunnel)
-        if not (self._open or self._stopping or self._standby or self._superseded.is_set()):
-            self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
+        self._warn_if_cut_off()
         self._wake.set()
 
 

@@ -229,9 +229,14 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
             self._timer.cancel()
         self._owner.lost(self)
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether the gateway has not answered a PING in time, and has sent nothing since."""
+        return self._silent_ticks > 1
+
     def _tick(self) -> None:
         """Ping a silent gateway, then replace the tunnel, and finally close it."""
-        if self._silent_ticks > 1 or self._closing:
+        if self.is_silent or self._closing:
             self.transport.abort()
             return
         if self._silent_ticks:

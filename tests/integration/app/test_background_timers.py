@@ -1,5 +1,6 @@
 """Tests that periodic tasks fire on their own. Their logic is tested elsewhere."""
 
+import logging
 from contextlib import closing
 
 import pytest
@@ -8,9 +9,10 @@ from aiohttp import web
 from smartgw.control.api import authentication
 from smartgw.control.api.authentication import IssuerKeys
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT
-from smartgw_hosts.tunnel import connection
+from smartgw_hosts.tunnel import agent, connection
 from tests.support.api import issuer
 from tests.support.api.server import serving
+from tests.support.gateway import wait_until
 from tests.support.hosts.sidecars import sidecar
 from tests.support.hosts.tunnels import FakeTunnelGateway, run_tunnel_host
 from tests.support.state_stores import until
@@ -88,3 +90,21 @@ def test_a_host_replaces_a_tunnel_whose_pings_go_unanswered(
             monkeypatch.undo()
         with gateway.tunnel() as replacement:
             assert replacement.read_response(replacement.request("/")).status == 200
+
+
+def test_a_silent_tunnel_is_logged_as_lost_and_leaves_once_it_answers(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, agent.__name__)
+    gateway = FakeTunnelGateway()
+    with closing(Upstream(serve)) as app, run_tunnel_host(gateway, app.port):
+        monkeypatch.setattr(connection, "PING_SECONDS", 0.2)
+        monkeypatch.setattr(connection, "REPLY_SECONDS", 0.2)
+        monkeypatch.setattr(connection, "LINGER_SECONDS", 600.0)
+        with gateway.tunnel() as silent:
+            wait_until(lambda: "lost all tunnels" in caplog.text)
+            monkeypatch.undo()
+            with gateway.tunnel():
+                wait_until(lambda: "has accepted" in caplog.text.partition("lost all tunnels")[2])
+                silent.receive_until(lambda: silent.goaway is not None)  # answers the PING
+                assert silent.goaway is not None
