@@ -84,6 +84,7 @@ _CAUSE: Final = 23
 _REPORT: Final = 24
 _USER: Final = 25
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
+_CAPACITY_REASONS: Final = (Reason.OVERLOADED.value, Reason.SATURATED.value)
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
 _UPGRADE_FAILED: Final = Reason.UPGRADE_FAILED.value
 _TIMEOUTS: Final = frozenset((Reason.UPSTREAM_TIMEOUT.value, Reason.PEER_TIMEOUT.value))
@@ -185,7 +186,7 @@ def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> En
         upstream,
         _call_cost(exchange) if has_cost else None,
         exchange.tenant,
-        _plugin_cause(exchange) if exchange.status > 400 else "",
+        _cause(exchange) if exchange.status > 400 else "",
         None if exchange.call is None else exchange.call.report,
         None if routed is None else routed.user,
     )
@@ -202,8 +203,10 @@ def _password_cause(lines: Iterable[bytes]) -> str:
     return "the request has no Authorization header"
 
 
-def _plugin_cause(exchange: Exchange) -> str:
-    """Describe the guard, route limit or login service that failed the request, or return ""."""
+def _cause(exchange: Exchange) -> str:
+    """Describe the guard, limit or login service that failed the request, or return ""."""
+    if exchange.reason is Reason.OVERLOADED or exchange.reason is Reason.SATURATED:
+        return "" if exchange.exceeded_limit is None else exchange.exceeded_limit.detail
     routed = exchange.routed
     if routed is not None and routed.answer is not None and exchange.reason is None:
         return routed.answer.cause
@@ -315,7 +318,7 @@ def count(entries: Iterable[Entry], counts: TrafficCounts, sampler: RequestSampl
     """Count finished requests by app and host, and offer them to the sampler."""
     for entry in entries:
         reason, status, duration = entry[_REASON], entry[_STATUS], entry[_DURATION]
-        if status >= 500 and entry[_CAUSE]:
+        if status >= 500 and entry[_CAUSE] and reason not in _CAPACITY_REASONS:
             # The client got a login service's own 5xx, which is not an error of the app.
             reason = _AUTH_UNAVAILABLE
         app_id = entry[_APP]

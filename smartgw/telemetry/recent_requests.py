@@ -57,7 +57,7 @@ class FinishedRequest(NamedTuple):
         app_id, host_id, cluster: Empty if the request did not reach one.
         sender: The cluster that forwarded the request, or empty.
         attempts: The number of hosts and clusters that were tried.
-        cause: Why a guard, a login service or a route's rate limit failed the request, or empty.
+        cause: Why a guard, a login service or a limit failed the request, or empty.
         tenant: The tenant that owned the app at the time, or empty.
         caller: The signed-in user or the ID of the API key, or empty.
         sampled: Whether similar requests at about the same time were left out.

@@ -1,5 +1,6 @@
 """Tracks counter increases, and reports the capacity limits reached in the last minute."""
 
+import json
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
@@ -69,7 +70,8 @@ def _fixes(reached: Collection[CapacityLimit], causes: Collection[str]) -> Itera
     if addresses:
         yield (
             f"Most of a busy host's requests came from one client: {', '.join(addresses)}. "
-            "If it is unwanted, deny it with ip_filter. "
+            "If it is unwanted, add this plugin to the app's rules (smartgw apps rules set): "
+            f"ip_filter = {{ deny = {json.dumps(addresses)} }}. "
             "If it is your own proxy, add it to proxy.trusted_proxies."
         )
     explained = _HOST_LIMITS if addresses and "" not in causes else ()

@@ -79,6 +79,9 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 value = (
                     f"{value['requests']:,} requests in the last minute, {value['failed']:,} failed"
                 )
+            if name == "tunnel":
+                yield f"{'connection':<16} {'tunnel' if value else 'direct'}"
+                continue
             if name == "tunnels" and value:
                 for tunnel in value:
                     yield from with_label(f"{'tunnel':<16} ", _format_tunnel(tunnel))

@@ -210,6 +210,9 @@ def test_slow_uploads_give_way_to_another_address(cluster: Cluster) -> None:
     def status() -> str:
         return str(gateway.problems().get("limit_reached"))
 
+    def failed_requests() -> str:
+        return str(gateway.internal("/api/v3/requests?reason=overloaded")[1])
+
     with ExitStack() as stack:
         stack.callback(gateway.stop)
         stack.callback(host.stop)
@@ -230,5 +233,6 @@ def test_slow_uploads_give_way_to_another_address(cluster: Cluster) -> None:
         evicted = select.select(slow, [], [], WAIT_TIMEOUT)[0][0].recv(65_536)
         assert evicted.startswith(b"HTTP/1.1 503")
         assert b"X-Smartgw-Request-Sent: partial" in evicted
+        wait_until(lambda: "Cause: limit client_share reached" in failed_requests())
         lone.sendall(b"b")
         assert lone.recv(65_536).startswith(b"HTTP/1.1 200")

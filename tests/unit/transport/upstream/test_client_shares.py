@@ -165,5 +165,5 @@ def test_status_names_the_cause(causes: list[str], names: bool, advises_hosts: b
     watch, zeros = CapacityWatch(), dict.fromkeys(CapacityLimit, 0)
     assert not list(watch.findings(zeros, zeros, 0.0))
     (finding,) = watch.findings(zeros | {CapacityLimit.TUNNEL_STREAMS: 9}, zeros, 1.0, causes)
-    assert ("192.0.2.1" in str(finding.facts["next"])) is names
+    assert ('ip_filter = { deny = ["192.0.2.1"] }' in str(finding.facts["next"])) is names
     assert ("Add hosts" in str(finding.facts["next"])) is advises_hosts

@@ -92,7 +92,10 @@ def test_hosts_show_has_the_numbers_of_both_ends(
         wait_until(is_measured)
         endpoint = f"127.0.0.1:{gateway.internal_port}"
         assert main(["hosts", "show", host.host_id, "--endpoint", endpoint]) == 0
-    shown = " ".join(capsys.readouterr().out.split())
+    output = capsys.readouterr().out
+    assert "\nconnection       tunnel\n" in output
+    assert output.count("\ntunnel ") == 1
+    shown = " ".join(output.split())
     downloads, _, uploads = shown.partition("downloads: ")[2].partition("uploads: ")
     assert "% retransmitted" in downloads
     assert uploads
@@ -120,3 +123,16 @@ def test_a_host_logs_failed_dials_only_if_an_outage_lasts(
     gateway.stop()
     assert lines[0].startswith("lost all tunnels")
     assert ("has accepted" in lines[1]) == is_brief, lines
+
+
+@pytest.mark.extended
+def test_a_host_logs_no_failed_dial_while_its_gateway_stops(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(agent, "BRIEF_OUTAGE_SECONDS", 600.0)
+    gateway = cluster.gateway()
+    with tunneled_host(cluster, gateway):
+        caplog.clear()
+        gateway.stop()
+        wait_until(lambda: "lost all tunnels" in caplog.text)
+    assert "no tunnel to" not in caplog.text
