@@ -1,7 +1,17 @@
 """Tracks the hosts connected to this gateway by tunnels, and their state.
 
-Enrollments apply to tunneled hosts as they do to any other host. The containers of an agent are
-listed as tunneled hosts too. Times are monotonic seconds.
+- A replica is a gateway worker that accepts tunnels. A host opens tunnels to each replica.
+- A handshake is the signed message that opens a tunnel. Its `description` lists the host's key and
+  apps. In its `claims`, `boot` identifies the host's process and increases with each start, and
+  `sequence` counts that process's messages.
+- The holder is the process that gets a host ID's requests, if several use that ID.
+- A grant is a host's enrollment, or the reason why it has no valid one.
+- In a handover, a new gateway process replaces a running one, its predecessor. The predecessor's
+  hosts are then expected: they need no tunnel to be healthy until their time to reconnect ends.
+- An agent's inventory is its list of containers. Each container is listed as a host too, whose ID
+  contains that of the agent, and uses the agent's tunnels.
+
+Times are monotonic seconds.
 """
 
 import math
@@ -30,7 +40,7 @@ TunnelId = tuple[str, int]
 """A replica ID and the tunnel's number within that replica."""
 GrantOf = Callable[[str], Grant]
 
-_READY: Final = "verified"
+_VERIFIED: Final = "verified"
 _DRAINED: Final = "drained"
 """The reason with which a tunnel ends when it is shut down gracefully."""
 
@@ -55,9 +65,9 @@ class _Host:
         handshake: the newest handshake of the process that gets the host's requests.
         lost_at: when the host lost its last tunnel.
         expected_until: after a handover, the time by which the host should reconnect, or None.
-        last_end: why the host's last tunnel closed.
+        last_end: why a tunnel of the host last closed.
         client: the IP address that the newest tunnel came from.
-        takeover: the number that `add_tunnel` gave to the current process, or None before that.
+        takeover: a number that increases with each new holder, or None before the first tunnel.
     """
 
     handshake: TunnelHandshake
@@ -71,7 +81,7 @@ class _Host:
 
     @property
     def is_expected(self) -> bool:
-        """Whether the host had tunnels to the previous generation and has time to reconnect."""
+        """Whether the host had tunnels before a handover, and still has time to reconnect."""
         return self.expected_until is not None
 
     @property
@@ -89,7 +99,10 @@ class _Host:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the host is shutting down, or was doing so at the handover."""
+        """Whether the host is shutting down, or was doing so at the handover.
+
+        A host that shuts down drains all its tunnels.
+        """
         if self.tunnels:
             return not self.takes_requests
         return self.is_expected and self.ended_gracefully
@@ -97,14 +110,32 @@ class _Host:
     def is_connected_to(self, replica: str) -> bool:
         return any(other == replica for other, _ in self.tunnels)
 
+    def may_return_soon(self, now: float) -> bool:
+        """Return whether the holder may only be restarting, or reconnecting after a handover."""
+        may_be_restarting = now < self.lost_at + RESTART_SECONDS
+        may_be_reconnecting = self.expected_until is not None and now < self.expected_until
+        return may_be_restarting or may_be_reconnecting
+
 
 class TunneledHosts:
     """Tunneled hosts and their tunnels, indexed by host ID.
 
+    To evaluate a host is to recompute its public record from its handshake, tunnels and grant.
+
     Args:
         reconnect_timeout: seconds without a tunnel after which a host becomes unhealthy.
-        retention: seconds for which an unhealthy host remains listed.
+        retention: seconds after the loss of its last tunnel for which a host remains listed.
         max_containers: the limit on the containers of all agents.
+
+    Attributes:
+        table: enforces the limits and tenant quotas on the containers of all agents.
+        agents: the containers of each agent. Call `update_containers` after changing an inventory.
+        boots: the holder's `boot`, for exactly those hosts that have a tunnel.
+        _hosts: the hosts and agents, without containers.
+        _tunnels: the host ID of each open tunnel.
+        _next_evaluation: when `tick` evaluates each host next. A host with tunnels has no timeout,
+            and waits for `invalidate`.
+        _changed: an ordered set of the host IDs that `changes` reports next.
     """
 
     def __init__(
@@ -115,19 +146,16 @@ class TunneledHosts:
     ) -> None:
         self.table = ContainerTable(max_containers)
         self.agents: dict[str, AgentContainers] = {}
-        """The containers of each agent. Call `update_containers` after changing an inventory."""
         self._reconnect_timeout = reconnect_timeout
         self._retention = retention
         self._hosts: dict[str, _Host] = {}
         self._tunnels: dict[TunnelId, str] = {}
         self._hosts_per_replica = Counter[str]()
-        self._due = Timers()
-        """When each host is evaluated next. A host with tunnels waits for `invalidate`."""
+        self._next_evaluation = Timers()
         self._changed: dict[str, None] = {}
         self.boots: dict[str, int] = {}
-        """For each host that has tunnels, the boot number of the process that gets its requests."""
         self.duplicates = Duplicates()
-        self._takeovers = count(1)
+        self._takeover_numbers = count(1)
 
     def set_tenancy(self, tenancy: Tenancy) -> None:
         """Apply the tenants and quotas of a new shared state."""
@@ -182,17 +210,18 @@ class TunneledHosts:
         return self._hosts.get(owner_id)
 
     def disconnected(self, lost: Mapping[str, set[str]], before: set[str], now: float) -> set[str]:
-        """Return the hosts that a replica has lost, and to which no other has a working tunnel.
+        """Return the hosts that are reported as lost, and have no working tunnel to any replica.
 
-        Only responding replicas to which the host has a tunnel count. This ignores a frozen worker,
-        and its replacement until the host has connected to it.
+        A replica has lost a host if the host's tunnels are silent, or it has not reconnected in
+        time. A tunnel works if its replica has responded, and has not lost the host.
 
-        A host that is expected after a handover counts as lost once half of its time to reconnect
-        has passed, although its requests still wait. The handover itself may need the first half.
+        An expected host counts as lost once half of its time to reconnect has passed, although its
+        requests still wait. The handover itself may need the first half.
 
         Args:
-            lost: the hosts that each responding replica has lost.
-            before: the previous result, because a replica may exit or forget a host.
+            lost: the IDs of the lost hosts, for each replica that has responded.
+            before: the previous result. These hosts are examined again, because the replica that
+                reported one may since have exited or forgotten it.
         """
         overdue = (
             host_id
@@ -206,7 +235,8 @@ class TunneledHosts:
             if host is None:
                 continue
             responding = (replica for replica, _ in host.tunnels if replica in lost)
-            if all(host_id in lost[replica] for replica in responding):
+            has_working_tunnel = any(host_id not in lost[replica] for replica in responding)
+            if not has_working_tunnel:
                 disconnected.add(host_id)
         return disconnected
 
@@ -221,7 +251,10 @@ class TunneledHosts:
         return [host_id for host_id, host in self._hosts.items() if host.is_leaving]
 
     def pins(self, host_id: str) -> tuple[PublicKey, ...] | None:
-        """Return the cluster keys that a known host reported in its newest handshake."""
+        """Return the cluster public keys that a host has pinned, or None if it does not say.
+
+        The host must be in this table, and not be a container.
+        """
         return self._hosts[host_id].handshake.pins
 
     def last_end(self, host_id: str) -> str:
@@ -230,7 +263,10 @@ class TunneledHosts:
         return "" if host is None else host.last_end
 
     def known(self) -> list[KnownHost]:
-        """Return the connected and expected hosts, to hand over to the next generation."""
+        """Return the hosts that the next gateway process should expect after a handover.
+
+        They include those that this process still expects after its own handover.
+        """
         return [
             KnownHost(host_id, host.handshake.claims.boot, host.handshake.description)
             for host_id, host in self._hosts.items()
@@ -238,43 +274,23 @@ class TunneledHosts:
         ]
 
     def expect(self, known: KnownHost, grant: Grant, now: float, *, leaving: bool) -> None:
-        """Add a host that had tunnels to the previous generation.
+        """Add a host of the predecessor, and give it `HANDOVER_SECONDS` to reconnect.
 
-        The host counts as healthy for `HANDOVER_SECONDS`, which gives it time to reconnect.
+        Args:
+            leaving: the host was shutting down, so it is no fault if it does not reconnect.
         """
-        host_id = known.host_id
-        description = known.description
-        # The previous generation has verified the host, so an unsigned handshake can stand in until
-        # the real one arrives.
-        claims = Message(
-            kind=MessageKind.ANNOUNCE,
-            host_id=host_id,
-            boot=known.boot,
-            sequence=0,
-            time_ms=0,
-            description=description,
-        )
-        handshake = TunnelHandshake(
-            claims,
-            description=description,
-            cluster="",
-            nonce="",
-            token=None,
-            resets=None,
-            signed=b"",
-            signature=b"",
-        )
-        host = self._get_or_create_host(handshake, now)
+        host = self._get_or_create_host(_stand_in_handshake(known), now)
         host.lost_at = now
         host.expected_until = now + HANDOVER_SECONDS
         host.last_end = _DRAINED if leaving else ""
-        if description.ready:  # only the loss of a verified host is reported
+        if known.description.ready:
+            # Only the loss of a verified host is reported, and this one may never reconnect.
             self._change(host, verified_at=now)
-        self.invalidate(host_id)
+        self.invalidate(known.host_id)  # so that the next tick schedules its timeouts
         self._evaluate(host, grant, now)
 
     def is_expected(self, host_id: str) -> bool:
-        """Return whether a host from the previous generation is still expected to reconnect."""
+        """Return whether a host of the predecessor still has time to reconnect."""
         host = self._hosts.get(host_id)
         return host is not None and host.is_expected
 
@@ -305,7 +321,10 @@ class TunneledHosts:
         return host
 
     def check_process(self, handshake: TunnelHandshake, client: str, now: float) -> None:
-        """Raise HandshakeRefused if another process keeps the host. The handshake must be verified.
+        """Raise HandshakeRefused if the sender must leave the host ID to its holder.
+
+        The handshake's signature must already be verified. A copy is a process on another machine.
+        A standby is a process that was refused earlier, and is asking whether it may connect now.
 
         Args:
             client: the IP address that the handshake came from.
@@ -315,14 +334,12 @@ class TunneledHosts:
             return  # a new host, or a newly enrolled key, has no process to compete with
         reason = outranked(handshake.claims, host.record, standby=handshake.standby)
         if reason is None:
-            return
+            return  # the sender is the holder, or has precedence over it
         is_copy = reason is RejectionReason.DUPLICATE_HOST
-        # A holder without tunnels may only be restarting or reconnecting. A standby always gives it
-        # time to return. A copy does so unless the holder has shut down gracefully.
+        # The holder has precedence, but keeps the ID only while it serves or may soon return. A
+        # standby always waits for that return. A copy waits unless the holder shut down gracefully.
         must_wait = handshake.standby or (is_copy and not host.ended_gracefully)
-        may_be_restarting = now < host.lost_at + RESTART_SECONDS
-        may_be_reconnecting = host.expected_until is not None and now < host.expected_until
-        is_reserved = must_wait and (may_be_restarting or may_be_reconnecting)
+        is_reserved = must_wait and host.may_return_soon(now)
         if host.takes_requests or is_reserved:
             self.duplicates.record(host.record.host_id, now, serving=host.client, waiting=client)
             other = "another machine" if is_copy else "a newer process"
@@ -345,12 +362,12 @@ class TunneledHosts:
         """
         claims = handshake.claims
         host = self._get_or_create_host(handshake, now)
-        before = host.handshake.claims
-        is_other_process = claims.boot != before.boot
-        if is_other_process or host.takeover is None:
-            host.takeover = next(self._takeovers)
+        previous = host.handshake.claims
+        is_other_process = claims.boot != previous.boot
+        if is_other_process or host.takeover is None:  # None until the host's first tunnel
+            host.takeover = next(self._takeover_numbers)
         # The handshakes of one process can arrive out of order, so keep the newest.
-        if is_other_process or claims.sequence >= before.sequence:
+        if is_other_process or claims.sequence >= previous.sequence:
             host.handshake = handshake
         host.client = client
         host.expected_until = None
@@ -383,16 +400,20 @@ class TunneledHosts:
             host.lost_at = now
             del self.boots[host_id]
             # Evaluate the host in the next tick, without delaying an earlier `invalidate`.
-            already_due_at = self._due.when(host_id, default=now)
-            self._due.set(host_id, min(now, already_due_at))
+            already_due_at = self._next_evaluation.when(host_id, default=now)
+            self._next_evaluation.set(host_id, min(now, already_due_at))
         elif host.record.state is HostState.HEALTHY:
             self._change(host, detail=self._describe(host))
         return removed
 
     def yield_to(self, announced: HostRecord) -> bool:
-        """Return whether a host announced on NATS replaces the tunneled host with its ID.
+        """Return whether a direct host gets its ID. If so, remove the tunneled host with that ID.
 
-        If so, the tunneled host is removed. The newest process wins once it has been verified.
+        An ID is either direct or tunneled. A direct host takes it over once it is healthy, if its
+        process is newer or the tunneled host has no tunnels left.
+
+        Args:
+            announced: the record of the direct host.
         """
         host = self._hosts.get(announced.host_id)
         if host is None:
@@ -405,7 +426,7 @@ class TunneledHosts:
         for tunnel in host.tunnels:
             del self._tunnels[tunnel]
         self._hosts_per_replica -= Counter({replica for replica, _ in host.tunnels})
-        self._due.cancel(announced.host_id)
+        self._next_evaluation.cancel(announced.host_id)
         self.boots.pop(announced.host_id, None)
         del self._hosts[announced.host_id]
         self._remove_containers(announced.host_id)
@@ -419,7 +440,7 @@ class TunneledHosts:
                 self._hosts[host_id].tunnels[replica, number].round_trip = seconds
 
     def record_links(self, replica: str, links: Mapping[int, TunnelLink]) -> None:
-        """Record the links of a replica's tunnels, keyed by tunnel number."""
+        """Record how both ends of a replica's tunnels send data, keyed by tunnel number."""
         for number, link in links.items():
             host_id = self._tunnels.get((replica, number))
             if host_id is not None:
@@ -438,17 +459,21 @@ class TunneledHosts:
     def invalidate(self, host_id: str) -> None:
         """Have the next `tick` evaluate a host first, because its grant may have changed."""
         if host_id in self._hosts:
-            self._due.set(host_id, -math.inf)
+            self._next_evaluation.set(host_id, -math.inf)
 
     def tick(self, grant_of: GrantOf, now: float, limit: float = math.inf) -> bool:
-        """Apply changed grants and timeouts to `limit` hosts. Return whether more are due."""
-        while (host_id := self._due.first(now)) is not None and limit > 0:
+        """Evaluate up to `limit` hosts that were invalidated or have reached a timeout.
+
+        Return whether more are due. `grant_of` returns the current grant for a host ID.
+        """
+        while (host_id := self._next_evaluation.first(now)) is not None and limit > 0:
             limit -= 1
             host = self._hosts[host_id]
             if host.expected_until is not None and now >= host.expected_until:
                 host.expected_until = None
             self._evaluate(host, grant_of(host_id), now)
-            self._due.cancel(host_id)  # not earlier, so that a revocation is retried after an error
+            # Cancel only now, so that an exception above cannot make a revocation get lost.
+            self._next_evaluation.cancel(host_id)
             if not host.tunnels:
                 self._schedule_or_remove(host, now)
         return host_id is not None
@@ -466,7 +491,7 @@ class TunneledHosts:
         timeouts = [unhealthy_at, remove_at]
         if host.expected_until is not None:
             timeouts.append(host.expected_until)
-        self._due.set(host_id, min(at for at in timeouts if at > now))
+        self._next_evaluation.set(host_id, min(at for at in timeouts if at > now))
 
     def changes(self) -> tuple[list[HostRecord], list[str]]:
         """Return the changed records since the last call, and the ids of removed hosts."""
@@ -491,23 +516,26 @@ class TunneledHosts:
                 yield from agent.records
 
     def tenant_of(self, agent_id: str) -> str:
-        """Return the tenant of all apps that an agent may serve, or else the default tenant."""
+        """Return the one tenant that owns all apps in an agent's enrollment.
+
+        If they belong to several tenants, or there are none, return the default tenant.
+        """
         granted = self._hosts[agent_id].record.granted
         tenants = set()
         for pattern in granted:
-            app_pattern, _ = split_pattern(pattern)
+            app_pattern, _ = split_pattern(pattern)  # a pattern may end in `@tenant`
             tenants.add(self.table.tenancy.tenant_of(app_pattern, granted))
         return tenants.pop() if len(tenants) == 1 else DEFAULT_TENANT
 
     def problems(self) -> Iterator[tuple[str, ContainerProblem]]:
-        """Yield the wrong labels and rejected containers of connected agents, with the agent ID."""
+        """Yield each wrong label or rejected container of a connected agent, with the agent ID."""
         for agent_id, agent in self.agents.items():
             is_connected = agent_id in self.boots
             if is_connected:
                 yield from ((agent_id, problem) for problem in agent.problems)
 
     def reject(self, agent_id: str, problems: Iterable[ContainerProblem]) -> None:
-        """Set what other features have rejected in an agent's inventory, to report it back."""
+        """Store the problems that other features have found in an inventory, to tell its agent."""
         if (agent := self.agents.get(agent_id)) is not None:
             agent.rejected_elsewhere = tuple(problems)
 
@@ -528,11 +556,11 @@ class TunneledHosts:
     # ---- the state of a host ----
 
     def _evaluate(self, host: _Host, grant: Grant, now: float) -> None:
-        """Recompute the state of a host."""
+        """Recompute a host's record, and those of its containers if it is an agent."""
         claims = host.handshake.claims
         description = host.handshake.description
         if isinstance(grant, Enrollment) and grant.key != description.key:
-            grant = RejectionReason.KEY_CHANGED
+            grant = RejectionReason.KEY_CHANGED  # the ID is now enrolled with another key
         apps, refused = partition_apps(description.apps, grant)
         state, reason, detail = self._health(host, grant, now)
         verified_at = host.record.verified_at
@@ -568,10 +596,13 @@ class TunneledHosts:
                 self.agents[claims.host_id] = AgentContainers(self._retention, self.table)
             self.update_containers(claims.host_id, now)
         else:
-            self._remove_containers(claims.host_id)
+            self._remove_containers(claims.host_id)  # an earlier process may have been an agent
 
     def _health(self, host: _Host, grant: Grant, now: float) -> tuple[HostState, str, str]:
-        """Return the `state`, `reason` and `detail` of a host's record."""
+        """Return the `state`, `reason` and `detail` of a host's record.
+
+        A host without tunnels stays healthy until the reconnect timeout, or while it is expected.
+        """
         if isinstance(grant, RejectionReason):
             return HostState.UNHEALTHY, str(grant), ""
         reconnect_is_overdue = now >= host.lost_at + self._reconnect_timeout
@@ -584,10 +615,10 @@ class TunneledHosts:
         if not description.ready:
             reason = description.unready_reason
             return HostState.UNHEALTHY, reason, UNREADY_REASONS[reason]
-        return HostState.HEALTHY, _READY, self._describe(host)
+        return HostState.HEALTHY, _VERIFIED, self._describe(host)
 
     def _change(self, host: _Host, **changes: object) -> None:
-        """Replace the host's record if its content has changed."""
+        """Set fields of a host's record, and note the host as changed if any value differs."""
         after = replace(host.record, **changes)  # type: ignore[arg-type]  # by name, as replace does
         if after != host.record:
             host.record = after
@@ -600,6 +631,31 @@ class TunneledHosts:
             return tunnels
         containers = _count(len(self.containers(host.record.host_id)), "container")
         return f"agent with {containers}, {tunnels}"
+
+
+def _stand_in_handshake(known: KnownHost) -> TunnelHandshake:
+    """Return a handshake that describes an expected host until its real one arrives.
+
+    It needs no signature, because the predecessor has verified the host.
+    """
+    claims = Message(
+        kind=MessageKind.ANNOUNCE,
+        host_id=known.host_id,
+        boot=known.boot,
+        sequence=0,  # lower than in any real handshake
+        time_ms=0,
+        description=known.description,
+    )
+    return TunnelHandshake(
+        claims,
+        description=known.description,
+        cluster="",
+        nonce="",
+        token=None,
+        resets=None,
+        signed=b"",
+        signature=b"",
+    )
 
 
 def _count(number: int, noun: str) -> str:

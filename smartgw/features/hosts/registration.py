@@ -1,8 +1,22 @@
-"""Creates the record of an app when it is invited or first announced.
+"""Registers apps: creates an app's record when it is invited or first announced.
 
-Only apps with a record are served. Every gateway registers the apps of the hosts that it knows. A
-record is stored only if the state is unchanged since it was planned, so a gateway that has not yet
-seen a deletion cannot undo it.
+Only apps with a record in the shared state are served. An invitation creates a join token, which
+names apps or wildcards. A host announces the apps that it runs, and every gateway registers the
+apps of the hosts that it knows.
+
+- A host's grant (`granted`) is the set of app patterns in its enrollment. It covers an app if it
+  also allows the app's tenant.
+- A host's required policy comes from its join token or its container's label. The host serves only
+  apps that have this policy, unless an operator has overridden it by removing or replacing it.
+- A grantor is the join token that enrolled a host, or else the host itself. Each may register only
+  so many apps.
+- A marker is a record that a deleted app leaves behind, so that a host that still runs the app
+  cannot register it again. Its hostnames leave markers too. Markers beyond a limit are evicted.
+- To pin an app is to make a cluster its owner.
+- A plan is a function that computes a change from the current state. `store.commit` calls it again
+  after a concurrent write, so a gateway that has not yet seen a deletion cannot undo it.
+
+In the text of a refusal, `{app}` is a placeholder for the app's ID.
 """
 
 import asyncio
@@ -10,7 +24,7 @@ import logging
 import shlex
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
@@ -152,8 +166,13 @@ def _enrolled_id(host_id: str) -> str:
 
 
 def may_register_apps(settings: Settings) -> bool:
-    """Return whether hosts and invitations may register apps, which the operator can restrict."""
-    # The setting is read by name, because the rollouts feature imports this one.
+    """Return whether hosts and invitations may register apps.
+
+    The operator can turn that off, or require a staged rollout for every change to an app.
+    """
+    # `settings.section` needs the rollouts feature's class, which this module cannot import because
+    # it is in a higher layer. `Settings` does not declare the attribute either, so plain attribute
+    # access would fail the type check.
     needs_rollout = "apps" in attrgetter("rollouts.require_rollout")(settings)
     return settings.apps == "announced" and not needs_rollout
 
@@ -161,14 +180,20 @@ def may_register_apps(settings: Settings) -> bool:
 def registration_refusal(
     state: ConfigState, app_id: str, reserved: Reserved, *, enabled: bool
 ) -> AppRefusal | None:
-    """Return why an app without a record cannot be registered automatically, or None."""
+    """Return why an app without a record cannot be registered automatically, or None.
+
+    Args:
+        reserved: the names that the gateway itself uses.
+        enabled: whether automatic registration is allowed at all.
+    """
     if was_deleted(state, app_id):
         return _DELETED
+    # Only the Kubernetes controller creates apps with these prefixes.
     belongs_to_controller = app_id.startswith(CONTROLLER_PREFIXES)
     if not enabled or _is_wildcard(app_id) or belongs_to_controller:
         return _NOT_REGISTERED
-    label = default_label(app_id)
-    if label is not None and (reserved.has_label(label) or name_holder(state, label)):
+    subdomain = default_label(app_id)
+    if subdomain is not None and (reserved.has_label(subdomain) or name_holder(state, subdomain)):
         return _NAME_TAKEN
     return None
 
@@ -183,14 +208,17 @@ def _can_register(state: ConfigState, app_id: str, reserved: Reserved, *, enable
 def guard_invited(
     state: ConfigState, token: EnrollmentToken, policy: str, settings: Settings
 ) -> StateChange:
-    """Return the apps that a new token names, with the invitation's policy.
+    """Return the change that attaches `policy` to each app that a new join token names exactly.
+
+    Apps without a record are created. The apps of a wildcard get the policy when a host announces
+    them.
 
     Raises:
-        ChangeRefused: An app cannot get the policy now. The token could not supply it later.
+        ChangeRefused: The policy does not exist, or an app cannot get it.
     """
     for tenant in token_tenants(state, token):
         require_policy(state, tenant, policy)
-    required = RequiredPolicy(policy)
+    required_policy = RequiredPolicy(policy)
     reserved = reserved_names(settings)
     enabled = may_register_apps(settings)
     change = {}
@@ -199,7 +227,7 @@ def guard_invited(
             continue
         app = get_app(state, app_id)
         if app is not None:
-            error = required.error(state, app)
+            error = required_policy.error(state, app)  # "" if the app can have the policy
         elif _can_register(state, app_id, reserved, enabled=enabled):
             app = App(app_id)
             error = ""
@@ -210,12 +238,16 @@ def guard_invited(
             )
         if app is None or error:
             raise ChangeRefused("conflict", error.replace("{app}", shlex.quote(app_id)))
-        change[app_key(app_id)] = required.attach(app)
+        change[app_key(app_id)] = required_policy.attach(app)
     return change
 
 
-def _evict_markers(state: ConfigState) -> StateChange:
-    """Return the removal of one batch of the markers that deleted apps leave behind."""
+def _plan_marker_eviction(state: ConfigState) -> StateChange:
+    """Return the change that evicts one batch of excess markers.
+
+    An app that had a policy keeps its marker while a join token names it. Otherwise, the token's
+    hosts could register it again without the policy.
+    """
     tokens = state.listed_records(TOKENS, EnrollmentToken)
     invited = {app_id for token in tokens for app_id in token.apps}
     return evict_markers(state, count=_BATCH_SIZE, invited=invited)
@@ -226,7 +258,8 @@ def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
     added = Counter[str]()
     for app in apps:
         limits = (MAX_APPS_PER_GRANTOR, MAX_APPS_PER_TENANT, MAX_APPS_PER_NAMESPACE)
-        # The accounts are in the same order as the limits. Only some apps have a namespace.
+        # An app counts toward its grantor, its tenant and, if it has one, its Kubernetes namespace.
+        # `registration_accounts` names them in that order.
         for account, limit in zip(app.registration_accounts, limits, strict=False):
             added[account] += 1
             registered = state.index(REGISTRATIONS).get(account) or 0
@@ -238,36 +271,88 @@ def check_limits(state: ConfigState, apps: Sequence[App]) -> None:
                 )
 
 
-def _claims(host: HostRecord) -> tuple[object, ...]:
+def _plan_policy(
+    app_id: str, host: HostRecord, required_policy: RequiredPolicy, state: ConfigState
+) -> StateChange:
+    """Return the change that gives an existing app the policy that its host requires.
+
+    The change is empty if the app no longer needs the policy, or the host may no longer attach it.
+    That needs no error, because the registrar's next evaluation of the host finds the same cause.
+
+    Raises:
+        ChangeRefused: The app's tenant is suspended. Evaluating a host does not check this, so it
+            must fail the write in order to be reported and retried.
+    """
+    app = get_app(state, app_id)
+    if app is None or app.policy is not None or required_policy.host_error(state, app):
+        return {}
+    if is_tenant_suspended(state, app.effective_tenant):
+        raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
+    if not host_grant(host.granted).covers(app_id, app.effective_tenant):
+        return {}
+    return {app_key(app_id): required_policy.attach(app)}
+
+
+def _in_fair_order(
+    queues: Iterable[Sequence[tuple[str, HostRecord]]], failed: Set[str]
+) -> dict[str, HostRecord]:
+    """Merge the grantors' queues of (app ID, host) into the order in which to write the apps.
+
+    Grantors take turns, and the apps that have `failed` before go last, so that neither a grantor
+    with many apps nor apps that keep failing can delay the others.
+    """
+    first_attempts: dict[str, HostRecord] = {}
+    retries: dict[str, HostRecord] = {}
+    for one_per_grantor in zip_longest(*queues):
+        for app_id, host in filter(None, one_per_grantor):  # None pads the shorter queues
+            group = retries if app_id in failed else first_attempts
+            group[app_id] = host
+    return first_attempts | retries
+
+
+def _serving_fields(host: HostRecord) -> tuple[object, ...]:
     """Return the fields of a host that decide which apps it serves."""
     return host.apps, host.granted, host.policy
 
 
 class Registrar(BackgroundService):
-    """Registers the apps that hosts announce, and knows why the others are not served."""
+    """Registers the apps that hosts announce, and knows why the others are not served.
+
+    To evaluate a host is to find the apps that it announces but does not serve. Each of those is
+    either refused, or pending until its record or policy is written. A background task works in
+    rounds, each of which evaluates hosts again and then writes pending apps. `context.store` is
+    None on a remote gateway, which cannot write to the shared state.
+
+    Attributes:
+        _hosts: the hosts that have not left, by ID.
+        _unserved: the refused and pending apps, by host ID and app ID. Other hosts have no entry.
+        _failures: the last error and the retry time of each pending app whose write has failed.
+        _reassigned: the apps that were deleted, or changed tenant or policy, since the last round.
+        _needs_round: whether the background task has to run another round.
+        _reserved: the names that the gateway itself uses, which no app may take.
+        _may_register: whether the settings allow automatic registration.
+    """
 
     def __init__(
         self, context: Context, pins: PinApi, dialed: TunneledHosts, trust: EnrollmentRegistry
     ) -> None:
         self._context = context
         self._pins = pins
-        self._dialed = dialed
+        self._tunneled = dialed
         self._trust = trust
-        self._announcing: dict[str, HostRecord] = {}
+        self._hosts: dict[str, HostRecord] = {}
         self._unserved: dict[str, dict[str, AppRefusal | _Pending]] = {}
-        """By host ID, the apps that it does not serve."""
         self._failures: dict[str, _FailedWrite] = {}
-        """By app ID, the pending writes that have failed."""
         self._reassigned: set[str] = set()
-        self._is_due = False
+        self._needs_round = False
         self._is_stopped = False
         self._reserved = Reserved()
-        self._enabled = False
+        self._may_register = False
 
     def configure(self) -> None:
         """Apply the current settings."""
         self._reserved = reserved_names(self._context.settings)
-        self._enabled = may_register_apps(self._context.settings)
+        self._may_register = may_register_apps(self._context.settings)
         self.on_apps(reassigned=frozenset())  # the new settings may allow refused apps
 
     async def stop(self) -> None:
@@ -276,7 +361,11 @@ class Registrar(BackgroundService):
         await super().stop()
 
     def invited_apps(self, state: ConfigState, change: StateChange) -> StateChange:
-        """Return the records of the new apps that the new join tokens in a change name."""
+        """Return the app records to store along with a change that creates join tokens.
+
+        The store calls this for a change before writing it. An app that cannot be registered causes
+        only a warning.
+        """
         invited = {}
         for key, token in change.items():
             is_new = key not in state.records
@@ -285,7 +374,9 @@ class Registrar(BackgroundService):
             for app_id in token.apps:
                 if _is_wildcard(app_id) or app_key(app_id) in state.records:
                     continue
-                refusal = registration_refusal(state, app_id, self._reserved, enabled=self._enabled)
+                refusal = registration_refusal(
+                    state, app_id, self._reserved, enabled=self._may_register
+                )
                 if refusal is None:
                     invited[app_key(app_id)] = App(app_id)
                 else:
@@ -299,14 +390,14 @@ class Registrar(BackgroundService):
         # A host that has left stays listed for a while, but no longer asks for its apps.
         left = [host.host_id for host in records if host.reason == "left"]
         for host_id in (*removed, *left):
-            self._announcing.pop(host_id, None)
+            self._hosts.pop(host_id, None)
             self._unserved.pop(host_id, None)
         for host in records:
             if host.reason == "left":
                 continue
-            before = self._announcing.get(host.host_id)
-            self._announcing[host.host_id] = host
-            if before is None or _claims(before) != _claims(host):
+            before = self._hosts.get(host.host_id)
+            self._hosts[host.host_id] = host
+            if before is None or _serving_fields(before) != _serving_fields(host):
                 self._evaluate(host, host.apps)
                 if host.host_id in self._unserved:
                     self._wake()
@@ -318,7 +409,7 @@ class Registrar(BackgroundService):
             self._wake()
 
     def tick(self, now: float) -> None:
-        """Retry failed writes. Call this regularly, with monotonic seconds."""
+        """Start a round if a retry or an eviction is due. Call regularly, with monotonic time."""
         retry_is_due = any(failure.retry_at <= now for failure in self._failures.values())
         if retry_is_due or self._has_excess_markers():
             self._wake()
@@ -328,13 +419,13 @@ class Registrar(BackgroundService):
         return self._app_refusal(grant, app_id) or self._policy_refusal(grant, app_id, required)
 
     def _app_refusal(self, grant: HostGrant, app_id: str) -> AppRefusal | None:
-        """Return why an app is not the host's to serve, or cannot be registered, or None."""
+        """Return why `grant` does not cover an app or it cannot be registered, or else None."""
         state = self._context.state
         if app_key(app_id) in state.records:
             tenant = app_tenant(state, app_id)
             is_other_tenant = tenant is not None and not grant.covers(app_id, tenant)
             return _OTHER_TENANT if is_other_tenant else None
-        enabled = self._enabled and self._context.store is not None
+        enabled = self._may_register and self._context.store is not None
         return registration_refusal(state, app_id, self._reserved, enabled=enabled)
 
     def _policy_refusal(
@@ -344,11 +435,12 @@ class Registrar(BackgroundService):
         if not required.name:
             return None
         state = self._context.state
+        # An app without a record is judged as it would be registered.
         app = get_app(state, app_id) or App(app_id, tenant=grant.tenant_of_new_app(app_id))
         if required.is_overridden(state, app):
             return None
-        error = required.host_error(state, app)
-        can_attach = self._enabled and self._context.store is not None
+        error = required.host_error(state, app)  # "" if the app has the policy or may get it
+        can_attach = self._may_register and self._context.store is not None
         if not error and app.policy is None and not can_attach:
             error = f"{{app}} has no policy; run: smartgw apps set {{app}} --policy {required.name}"
         return AppRefusal(POLICY_REFUSED, f"not served, because {error}") if error else None
@@ -369,16 +461,19 @@ class Registrar(BackgroundService):
 
     @property
     def unsettled(self) -> Set[str]:
-        """A live view of the IDs of the hosts that `for_display` may change."""
+        """A live view of the IDs of the hosts that have refused or pending apps."""
         return self._unserved.keys()
 
     def for_display(self, host: HostRecord) -> HostRecord:
-        """Return a host's record with only the apps that it really serves."""
+        """Return a host's record as the status shows it, with its refused apps marked as such.
+
+        A healthy host appears as provisional while any of its apps waits for its first write.
+        """
         unserved = self._unserved.get(host.host_id)
         if unserved is None:
             return host
         refusals = self.refusals(host.host_id)
-        is_registering = len(refusals) < len(unserved)  # the other apps wait for their first write
+        is_registering = len(refusals) < len(unserved)
         if is_registering and host.state is HostState.HEALTHY:
             host = replace(host, state=HostState.PROVISIONAL, detail="registering its apps")
         refused = ((app_id, refusal.reason) for app_id, refusal in refusals.items())
@@ -386,7 +481,10 @@ class Registrar(BackgroundService):
         return replace(host, apps=apps, refused_apps=(*host.refused_apps, *refused))
 
     def findings(self) -> Iterator[Finding]:
-        """Yield one finding for all hosts with refused apps. Containers have their own problem."""
+        """Yield one problem for `smartgw status` that covers all hosts with refused apps.
+
+        Containers are left out, because a separate problem reports them.
+        """
         hosts = sorted(
             host_id
             for host_id in self._unserved
@@ -411,13 +509,18 @@ class Registrar(BackgroundService):
         )
 
     def _evaluate(self, host: HostRecord, apps: Sequence[str]) -> None:
-        """Record which of these apps a host does not serve. It must serve all of its others."""
+        """Replace a host's entry in `_unserved` with those of `apps` that it does not serve.
+
+        `apps` must include every app of the host that may be unserved.
+        """
         grant = host_grant(host.granted)
         required = self._required_policy(host)
         unserved: dict[str, AppRefusal | _Pending] = {}
         for app_id in apps:
             if app_id.startswith(BACKEND_PREFIX):
-                continue  # agents list backends before the controller has created them
+                # This stands for a Kubernetes Service. Only the controller creates such an app, and
+                # agents may list it before then, which is no fault.
+                continue
             refusal = self.refusal(grant, app_id, required)
             if refusal is not None:
                 unserved[app_id] = refusal
@@ -436,8 +539,13 @@ class Registrar(BackgroundService):
         return app_key(app_id) not in state.records
 
     def _required_policy(self, host: HostRecord) -> RequiredPolicy:
-        """Return a host's policy. A container's comes from its label, unless its agent has one."""
-        agent = self._dialed.record(_enrolled_id(host.host_id))
+        """Return the policy that a host requires. Its name is empty if there is none.
+
+        `by_label` marks a policy that a container has chosen with a label, which is trusted less
+        than one from a join token. An agent's own policy takes precedence over its containers'
+        labels.
+        """
+        agent = self._tunneled.record(_enrolled_id(host.host_id))
         agent_has_policy = agent is not None and bool(agent.policy)
         by_label = _is_container(host.host_id) and not agent_has_policy
         return RequiredPolicy(host.policy, by_label=by_label)
@@ -448,9 +556,9 @@ class Registrar(BackgroundService):
         self._reassigned = set()
         affected: set[str] = set()
         if reassigned:  # otherwise, avoid scanning all hosts
-            affected = {host.host_id for host in hosts_of(reassigned, self._announcing.values())}
+            affected = {host.host_id for host in hosts_of(reassigned, self._hosts.values())}
         for host_id in affected.union(self._unserved):
-            host = self._announcing.get(host_id)
+            host = self._hosts.get(host_id)
             if host is None:  # removed while this loop was suspended
                 continue
             if host_id in affected:
@@ -463,7 +571,7 @@ class Registrar(BackgroundService):
 
     def _wake(self) -> None:
         """Request another round of `_run`, and start its task if necessary."""
-        self._is_due = True
+        self._needs_round = True
         is_running = self._task is not None and not self._task.done()
         if not is_running and not self._is_stopped:
             # The task must not attribute its writes to the API caller whose change has woken it.
@@ -471,11 +579,13 @@ class Registrar(BackgroundService):
                 self._task = asyncio.create_task(self._run(), name="register apps")
 
     async def _run(self) -> None:
-        while self._is_due:
-            self._is_due = False
+        """Run rounds until none is requested."""
+        while self._needs_round:
+            self._needs_round = False
             try:
                 if self._unserved:
-                    # A host is not reported as healthy until every worker routes its new apps.
+                    # Reevaluating makes a host appear healthy once its apps are stored, so first
+                    # let every worker load the apps that the last round wrote.
                     with suppress(TimeoutError):
                         async with asyncio.timeout(ROUTING_TIMEOUT):
                             await self._context.data_plane.wait_applied()
@@ -483,63 +593,64 @@ class Registrar(BackgroundService):
                 await self._write()
             except Exception:  # an internal error must not leave apps unregistered for good
                 _log.exception("failed to register apps; retrying shortly")
-                self._is_due = True
+                self._needs_round = True
                 await asyncio.sleep(_RETRY_SECONDS)
 
     async def _write(self) -> None:
-        """Store the due apps in batches for one round, and then maintain the deletion markers."""
+        """Make one round's changes to the shared state: pending apps first, then markers."""
         store = self._context.store
         if store is None:
             return
-        due = self._due_apps(time.monotonic())
+        apps = self._apps_to_write(time.monotonic())
         if not store.live:
+            # The shared state is unreachable. Report that, and have every tick try again.
             retry_at_once = _FailedWrite(_STATE_UNAVAILABLE, retry_at=0.0)
-            self._failures |= dict.fromkeys(due, retry_at_once)
+            self._failures |= dict.fromkeys(apps, retry_at_once)
             return
-        queue = iter(due.items())
+        await self._write_in_batches(store, apps)
+        await self._maintain_markers(store)
+
+    async def _write_in_batches(self, store: StateStore, apps: Mapping[str, HostRecord]) -> None:
+        """Write pending apps for up to `_ROUND_SECONDS`, and leave the rest to the next round.
+
+        `apps` maps each app ID to a host that announces it.
+        """
+        queue = iter(apps.items())
         round_ends = time.monotonic() + _ROUND_SECONDS
         while time.monotonic() < round_ends:
             batch = dict(islice(queue, _BATCH_SIZE))
             if not batch:
                 break
             await self._write_batch(store, batch)
-            await asyncio.sleep(len(batch) * _PAUSE_PER_APP)
-            self._is_due = True  # the next round finds out which apps are served now
-        await self._maintain_markers(store)
+            await asyncio.sleep(len(batch) * _PAUSE_PER_APP)  # leave room for other writers
+            self._needs_round = True  # to remove the written apps from `_unserved`
 
     async def _write_batch(self, store: StateStore, batch: Mapping[str, HostRecord]) -> None:
-        """Register the new apps of a batch, and attach the hosts' policies to the others."""
+        """Register the new apps of a batch, and attach the hosts' policies to the others.
+
+        `batch` maps each app ID to a host that announces it.
+        """
         new = {}
         for app_id, host in batch.items():
             if app_key(app_id) not in store.state.records:
                 new[app_id] = host
             elif host.policy:
                 await self._attach_policy(store, app_id, host)
-        apps = await self._records(new)
-        await self._store(store, apps, self._first_rules(new))
+        apps = await self._new_app_records(new)
+        await self._store_new_apps(store, apps, self._first_rules(new))
 
     async def _maintain_markers(self, store: StateStore) -> None:
         """Evict excess markers of deleted apps, but first protect those that hosts announce."""
         with suppress(*_WRITE_ERRORS):  # retried with the next change
-            if self._announced_markers(store.state):
-                await store.commit(self._announced_markers)
-                self._is_due = True
+            if self._plan_marker_protection(store.state):
+                await store.commit(self._plan_marker_protection)
+                self._needs_round = True  # to protect the next batch, or else to evict
             elif self._has_excess_markers():
-                await store.commit(_evict_markers)
+                await store.commit(_plan_marker_eviction)
 
     async def _attach_policy(self, store: StateStore, app_id: str, host: HostRecord) -> None:
         """Give an existing app without a policy the one that its host requires."""
-        required = self._required_policy(host)
-
-        def plan(state: ConfigState) -> StateChange:
-            app = get_app(state, app_id)
-            if app is None or app.policy is not None or required.host_error(state, app):
-                return {}  # the state has changed since the host was evaluated
-            if is_tenant_suspended(state, app.effective_tenant):
-                raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
-            is_covered = host_grant(host.granted).covers(app_id, app.effective_tenant)
-            return {app_key(app_id): required.attach(app)} if is_covered else {}
-
+        plan = partial(_plan_policy, app_id, host, self._required_policy(host))
         try:
             committed = await store.commit(plan)
             if committed.change:
@@ -548,8 +659,8 @@ class Registrar(BackgroundService):
             refusal = AppRefusal(POLICY_REFUSED, f"{{app}} cannot get its policy yet: {error}")
             self._failures[app_id] = _FailedWrite(refusal, time.monotonic() + _RETRY_SECONDS)
 
-    def _due_apps(self, now: float) -> dict[str, HostRecord]:
-        """Return the apps to write now, in order, each with a host that announces it.
+    def _apps_to_write(self, now: float) -> dict[str, HostRecord]:
+        """Return the pending apps, each with one of its hosts, except those that await a retry.
 
         This also forgets the failures of apps that are no longer pending.
         """
@@ -565,16 +676,8 @@ class Registrar(BackgroundService):
                 if failure is not None:
                     self._failures[app_id] = failure
                 if failure is None or failure.retry_at <= now:
-                    queue.append((app_id, self._announcing[host_id]))
-        # Grantors take turns, and retries go last, so that neither a grantor with many apps nor
-        # apps that keep failing can delay the others.
-        first_attempts: dict[str, HostRecord] = {}
-        retries: dict[str, HostRecord] = {}
-        for one_per_grantor in zip_longest(*by_grantor.values()):
-            for app_id, host in filter(None, one_per_grantor):
-                group = retries if app_id in failures else first_attempts
-                group[app_id] = host
-        return first_attempts | retries
+                    queue.append((app_id, self._hosts[host_id]))
+        return _in_fair_order(by_grantor.values(), failed=failures.keys())
 
     def _grantor(self, host_id: str) -> str:
         """Return whose limit a host's apps count toward: its join token's, or else its own."""
@@ -582,49 +685,64 @@ class Registrar(BackgroundService):
         token = self._trust.token_of(enrolled_id)
         return enrolled_id if token is None else token.token_id
 
-    async def _records(self, batch: Mapping[str, HostRecord]) -> list[App]:
-        """Return the records of new apps, pinned to this cluster where that is safe."""
+    async def _new_app_records(self, batch: Mapping[str, HostRecord]) -> list[App]:
+        """Return the records of new apps, pinned to this cluster where that is safe.
+
+        `batch` maps each app ID to a host that announces it. Pinning is safe only if the app has
+        no other hosts, which takes an answer from every cluster. Without one, a container's app is
+        left for a retry, and any other app is registered without a pin.
+        """
         apps = []
         outage: StateUnavailable | None = None
         for app_id, host in batch.items():
-            is_container = _is_container(host.host_id)
-            token = self._trust.token_of(host.host_id)
-            # The hosts that introduce the app. A manually enrolled host never pins its apps.
-            joined: Collection[str] = ()
-            if is_container:
-                joined = self._dialed.agents
-            elif token is not None:
-                joined = dict(token.hosts)
+            introducers = self._introducers(host)
+            may_pin = bool(introducers)
             owner = None
-            if joined and outage is None:
+            if may_pin and outage is None:
                 try:
                     cluster = self._context.settings.cluster
-                    owner = await self._pins.owner_for_joined_host(app_id, cluster, joined)
+                    owner = await self._pins.owner_for_joined_host(app_id, cluster, introducers)
                 except StateUnavailable as error:
                     outage = error  # don't wait again for each app
-            # During an outage, a container's app waits. Any other is registered without a pin.
-            if outage is not None and is_container:
-                self._fail(app_id, outage)
+            if outage is not None and _is_container(host.host_id):
+                self._record_failure(app_id, outage)
                 continue
-            if outage is not None and joined:
+            if outage is not None and may_pin:
                 _log.warning("app %a was not pinned to this cluster: %s", app_id, outage)
-            tenant = host_grant(host.granted).tenant_of_new_app(app_id)
-            labels = ((REGISTERED_BY, self._grantor(host.host_id)),)
-            app = App(app_id, tenant=tenant, owner=owner, labels=labels)
-            if host.policy:
-                app = self._required_policy(host).attach(app)
-            apps.append(app)
+            apps.append(self._new_app_record(app_id, host, owner))
         return apps
 
-    def _first_rules(self, batch: Mapping[str, HostRecord]) -> dict[str, RulesHead]:
-        """Reserve the labeled paths of new apps, so that a frontend never gets their requests.
+    def _introducers(self, host: HostRecord) -> Collection[str]:
+        """Return the IDs of the hosts that introduce a new app together with `host`.
 
-        A path with a policy is unavailable until the labels feature has checked and added it.
+        They do not count as earlier hosts of the app, which would prevent pinning it. The result is
+        empty for a host that was enrolled without a join token, which never pins its apps.
+        """
+        if _is_container(host.host_id):
+            return self._tunneled.agents.keys()
+        token = self._trust.token_of(host.host_id)
+        return () if token is None else dict(token.hosts).keys()
+
+    def _new_app_record(self, app_id: str, host: HostRecord, owner: str | None) -> App:
+        """Return the record of an app that `host` registers, with `owner` as its pinned cluster."""
+        tenant = host_grant(host.granted).tenant_of_new_app(app_id)
+        labels = ((REGISTERED_BY, self._grantor(host.host_id)),)
+        app = App(app_id, tenant=tenant, owner=owner, labels=labels)
+        return self._required_policy(host).attach(app) if host.policy else app
+
+    def _first_rules(self, batch: Mapping[str, HostRecord]) -> dict[str, RulesHead]:
+        """Return the rules to store with new apps whose containers serve a path, by app ID.
+
+        A label can assign a path such as `/api` to a container. If the app were stored without a
+        rule for it, the app's other containers would get those requests at first. A path with a
+        policy is unavailable until the labels feature has checked and added that policy.
+
+        `batch` maps each new app's ID to a host that announces it.
         """
         agent_of_app = {app_id: _enrolled_id(host.host_id) for app_id, host in batch.items()}
         paths_by_app = defaultdict[str, dict[str, LabeledPath]](dict)
-        for agent_id in self._dialed.agents.keys() & agent_of_app.values():
-            for container in self._dialed.containers(agent_id).values():
+        for agent_id in self._tunneled.agents.keys() & agent_of_app.values():
+            for container in self._tunneled.containers(agent_id).values():
                 agent_registers_app = agent_of_app.get(container.app) == agent_id
                 if container.path and agent_registers_app:
                     route = LabeledPath(container.path, strip_path=container.strip_path)
@@ -636,27 +754,28 @@ class Registrar(BackgroundService):
                 rules[app_id] = RulesHead(app_id, document)
         return rules
 
-    async def _store(
+    async def _store_new_apps(
         self, store: StateStore, apps: Sequence[App], rules: Mapping[str, RulesHead]
     ) -> None:
         """Store apps in one change, or else one by one, so that a refusal affects only its app."""
         try:
-            self._plan(apps, rules, store.state)  # most refusals need no round trip
-            committed = await store.commit(partial(self._plan, apps, rules))
+            # Try the plan locally first, which raises most refusals without a round trip.
+            self._plan_new_apps(apps, rules, store.state)
+            committed = await store.commit(partial(self._plan_new_apps, apps, rules))
         except _WRITE_ERRORS as error:
             affects_every_app = len(apps) == 1 or isinstance(error, StateUnavailable)
             for app in apps:
                 if affects_every_app:
-                    self._fail(app.app_id, error)
+                    self._record_failure(app.app_id, error)
                 else:
-                    await self._store(store, [app], rules)
+                    await self._store_new_apps(store, [app], rules)
             return
         for app in apps:
             if app_key(app.app_id) in committed.change:
                 pin = "" if app.owner is None else f" and pinned to {app.owner}"
                 _log.info("app %a was registered by %s%s", app.app_id, app.registered_by, pin)
 
-    def _plan(
+    def _plan_new_apps(
         self, apps: Sequence[App], rules: Mapping[str, RulesHead], state: ConfigState
     ) -> StateChange:
         """Return the records of those apps that can still be registered, and their first rules.
@@ -668,15 +787,17 @@ class Registrar(BackgroundService):
         new = [
             app
             for app in apps
-            if _can_register(state, app.app_id, self._reserved, enabled=self._enabled)
+            if _can_register(state, app.app_id, self._reserved, enabled=self._may_register)
         ]
         check_limits(state, new)
         for_tenants = [app for app in new if app.effective_tenant != DEFAULT_TENANT]
-        enrolled = self._trust.enrolled_apps()
+        enrolled_apps = self._trust.enrolled_apps()
         for app in for_tenants:
             if is_tenant_suspended(state, app.effective_tenant):
                 raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
-            if app.app_id in enrolled or app.app_id in state.index(DEPLOYED):
+            # A tenant must not capture the hosts or the model requests that are meant for this ID.
+            is_in_catalog = app.app_id in state.index(DEPLOYED)
+            if app.app_id in enrolled_apps or is_in_catalog:
                 raise NameTaken(app.app_id, app.app_id)
         app_records = {app_key(app.app_id): app for app in new}
         rule_records = {
@@ -684,12 +805,16 @@ class Registrar(BackgroundService):
         }
         return {**app_records, **rule_records}
 
-    def _fail(self, app_id: str, error: Exception) -> None:
+    def _record_failure(self, app_id: str, error: Exception) -> None:
+        """Report why an app could not be registered, and schedule a retry."""
         refusal = AppRefusal(_NOT_REGISTERED.reason, f"{{app}} cannot be registered yet: {error}")
         self._failures[app_id] = _FailedWrite(refusal, time.monotonic() + _RETRY_SECONDS)
 
-    def _announced_markers(self, state: ConfigState) -> StateChange:
-        """Return the updates that protect the markers of announced apps from eviction."""
+    def _plan_marker_protection(self, state: ConfigState) -> StateChange:
+        """Return the change that flags one batch of markers as `announced`, to evict them last.
+
+        These are the markers of deleted apps that hosts still announce, and would register again.
+        """
         eviction_is_far_off = len(state.listed(DELETED_APPS)) < MAX_DELETED_APPS // 2
         if eviction_is_far_off:
             return {}
@@ -701,6 +826,7 @@ class Registrar(BackgroundService):
         return {marker.key: marker for marker in islice(markers, _BATCH_SIZE)}
 
     def _has_excess_markers(self) -> bool:
+        """Return whether deleted apps, or their hostnames, have more markers than the limit."""
         state = self._context.state
         return any(
             len(state.listed(kind)) > MAX_DELETED_APPS

@@ -1,4 +1,8 @@
-"""Tracks duplicate host processes and hosts with clock skew."""
+"""Tracks duplicate host processes and hosts with clock skew, for `smartgw status`.
+
+`claims` is the content of a host's message. A challenge is the signed health check that a gateway
+sends to a host. The pool is the gateway's table of direct hosts.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -26,7 +30,10 @@ class Duplicate:
 
 
 class Duplicates:
-    """Tracks host ids that are in use by two processes. Times are monotonic seconds."""
+    """Tracks host IDs that are in use by two processes. Times are monotonic seconds.
+
+    One process serves the requests. The other is refused, and keeps trying while it waits.
+    """
 
     __slots__ = ("_hosts",)
 
@@ -65,6 +72,16 @@ SKEW_CONFIRM_SECONDS = 2.0
 
 @dataclass(slots=True)
 class _SkewedHost:
+    """A host whose timestamps are too far from the gateway's time.
+
+    Attributes:
+        claims, detail: its last message, and the text that explains why that was refused.
+        since, last_seen: when its first and its last skewed message arrived.
+        reminded_at: when it was last due a challenge, which makes it log the error.
+        age: how old its first skewed message was, in seconds. A wrong clock keeps this constant.
+        confirmed: whether a wrong clock is established as the cause, rather than a delay.
+    """
+
     claims: Message
     detail: str
     since: float
@@ -81,7 +98,11 @@ class _SkewedHost:
 
 
 class ClockSkewTracker:
-    """Tracks hosts whose messages have skewed timestamps. Times are monotonic seconds."""
+    """Tracks hosts whose messages have skewed timestamps. Times are monotonic seconds.
+
+    An entry is confirmed once a delay in delivery is ruled out as the cause. Only confirmed entries
+    are reported.
+    """
 
     __slots__ = ("_hosts",)
 
@@ -130,7 +151,10 @@ class ClockSkewTracker:
         self._hosts.pop(host_id, None)
 
     def status_records(self, records: Iterable[HostRecord], now: float) -> list[HostRecord]:
-        """Return the records for the status, with the hosts that are ignored for clock skew."""
+        """Return the pool's `records` with clock skew as the reason, where it applies.
+
+        Healthy hosts are left unchanged. Skewed hosts that the pool does not know are added.
+        """
         skewed = {
             host_id: entry
             for host_id, entry in self._hosts.items()
@@ -149,6 +173,7 @@ class ClockSkewTracker:
 
 
 def _placeholder_record(skewed: _SkewedHost) -> HostRecord:
+    """Return a record that shows a skewed host in the status, although the pool has refused it."""
     description = skewed.claims.description
     assert description is not None, "only messages with a description are recorded"
     return HostRecord(

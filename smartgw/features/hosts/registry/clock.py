@@ -12,7 +12,12 @@ host with the same wrong clock never sends that many in a row.
 
 
 class WallClock:
-    """Estimates Unix time in seconds. `skew` is the tolerance for message timestamps."""
+    """Estimates Unix time in seconds. `skew` is the tolerance for message timestamps.
+
+    `now` is monotonic time, and `wall` is the system clock's Unix time. A step is a jump of the
+    system clock. `_offset` converts monotonic time to the estimate, and `_step_votes` counts the
+    consecutive messages that agree with a step.
+    """
 
     __slots__ = ("_offset", "_step_votes", "skew")
 
@@ -33,9 +38,10 @@ class WallClock:
         return now + self._offset
 
     def accepts(self, timestamp: float, now: float, wall: float, *, trusted: bool) -> bool:
-        """Return whether a message's timestamp is acceptable.
+        """Return whether a message's timestamp is near the estimate or the system clock.
 
-        Only `trusted` messages count toward confirming a wall clock step.
+        Either is enough, because after a step it is not yet known which one is right. `trusted`
+        messages, those of enrolled hosts, also count toward adopting the step.
         """
         near_estimate = abs(timestamp - self.estimate(now, wall)) <= self.skew
         near_wall = abs(timestamp - wall) <= self.skew

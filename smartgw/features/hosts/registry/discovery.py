@@ -1,7 +1,15 @@
-"""Connects the host pool to NATS: feeds it messages and ticks, and executes its actions.
+"""Connects the pool of direct hosts to NATS: feeds it inputs, and executes its actions.
 
-The pool makes the decisions and this module does the I/O. It publishes nothing. No message,
-verification or exception can stop its loops.
+The pool is a state machine that decides which hosts are healthy, and this module does its I/O. It
+publishes nothing. No message, verification or exception can stop its loops.
+
+- A verification challenges a host to prove at its address that it has its key. The pool requests it
+  with a ticket number, and invalidates the ticket if it no longer wants the result, the verdict.
+- A lease is the time for which a host stays healthy without a heartbeat. Before the pool lets one
+  expire, it requests a PING to confirm that NATS works.
+- A stall is a period in which this process did not run, and may have missed heartbeats.
+- NATS is degraded while one of its servers is unreachable or partitioned.
+- `claims` is the content of a host's message. It has a `description` unless the host is leaving.
 """
 
 import asyncio
@@ -68,6 +76,7 @@ RETRY_SECONDS: Final = 1.0
 _NO_TICKET: Final = 0
 """The ticket of a challenge whose verdict is ignored. The pool's tickets start at 1."""
 _HOST_IN_USE: Final = (RejectionReason.DUPLICATE_HOST, RejectionReason.SUPERSEDED_BOOT)
+"""The reasons for refusing a process because another one has its host ID."""
 
 
 class Prober(Protocol):
@@ -89,18 +98,23 @@ class EnrollmentSource(Protocol):
 
 @dataclass(slots=True)
 class _SignatureJob:
-    """A message whose signature is verified in the NATS worker thread."""
+    """A message whose signature is verified in the NATS worker thread.
+
+    `work` runs in that thread, and caches the result in the message. `finish` then runs on the
+    event loop, even for a bad signature, which the pool refuses. `key` is None if no key is
+    acceptable for the host.
+    """
 
     signed: SignedMessage
     key: PublicKey | None
-    on_verified: Callable[[SignedMessage], None]
+    on_checked: Callable[[SignedMessage], None]
 
     def work(self) -> None:
         if self.key is not None:
             self.signed = self.signed.try_key(self.key)
 
     def finish(self) -> None:
-        self.on_verified(self.signed)
+        self.on_checked(self.signed)
 
 
 def _without_scheme(address: str) -> str:
@@ -118,6 +132,17 @@ class Discovery:
         degraded: returns whether a NATS server is unreachable or partitioned.
         clock: returns monotonic seconds.
         trust: the enrollment source.
+
+    Attributes:
+        _loops: the background tasks, which exist only between `start` and `stop`.
+        _probes: the running NATS pings, and the challenges that tell hosts of their clock skew.
+        _start_timer: set while the queued verifications wait for the rate limit.
+        _changes: the records that `on_update` has yet to receive, by host ID. None is a removal.
+        _flush_timer: set while a call of `_flush` is scheduled.
+        _large_hosts: the hosts that had at least `MANY_APPS` apps in their last update.
+        _granted: the app patterns that each host's enrollment last allowed.
+        _seen_connections, _seen_drops: the NATS client's counts of its connections and of dropped
+            messages, as last acted upon.
     """
 
     def __init__(
@@ -137,29 +162,25 @@ class Discovery:
         self._trust = trust
         self._prober = prober
         self._on_update = on_update
-        self._degraded = degraded
+        self._is_nats_degraded = degraded
         self._degraded_until = float("-inf")
         self._was_degraded = False
         self._clock = clock
         self._tick_seconds = tick
         self._log = RateLimitedLogger(30.0, logging.getLogger(__name__))
         self._last_run_at = clock()
-        # The NATS client's counts of connections and of dropped messages, as last acted upon.
-        self._generation = 0
-        self._drops = 0
+        self._seen_connections = 0
+        self._seen_drops = 0
         self._drops_reported_at = float("-inf")
-        self._waiting: deque[Verify] = deque()
+        self._queued_verifications: deque[Verify] = deque()
         self._rate_limit = TokenBucket(VERIFICATION_RATE, VERIFICATION_BURST)
         self._start_timer: asyncio.TimerHandle | None = None
         self._verifications: set[asyncio.Task[None]] = set()
         self._probes: set[asyncio.Task[object]] = set()
         self._loops: list[asyncio.Task[None]] = []
         self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
-        """The changes that `on_update` has yet to receive, by host ID. None is a removal."""
         self._large_hosts: set[str] = set()
-        """The hosts that had at least `MANY_APPS` apps in their last update."""
         self._granted: dict[str, tuple[str, ...]] = {}
-        """The apps that each host was last allowed to serve, to detect revocations."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self.lag = Lag()
         self.clock_skew = ClockSkewTracker()
@@ -183,7 +204,7 @@ class Discovery:
         """Stop all tasks and verifications. The NATS client keeps running."""
         tasks = [*self._loops, *self._verifications, *self._probes]
         self._loops.clear()
-        self._waiting.clear()
+        self._queued_verifications.clear()
         for timer in (self._flush_timer, self._start_timer):
             if timer is not None:
                 timer.cancel()
@@ -238,13 +259,14 @@ class Discovery:
         if not refusals:
             self.clock_skew.forget(signed.claims.host_id)
         for refusal in refusals:
-            if refusal.reason is RejectionReason.STALE:
+            if refusal.reason is RejectionReason.STALE:  # the timestamp is too far from our time
                 self._report_clock_skew(signed.claims, refusal.detail, now, wall_ms)
             elif refusal.reason in _HOST_IN_USE:
                 self._report_duplicate(signed.claims, now)
         self._execute(actions)
 
     def _report_duplicate(self, claims: Message, now: float) -> None:
+        """Record for the status that the sender was refused, because another process has its ID."""
         holder = self._pool.record(claims.host_id)
         description = claims.description
         if holder is not None and description is not None:
@@ -266,7 +288,7 @@ class Discovery:
         if reminder_is_due and len(self._probes) < MAX_CONCURRENT_PROBES:
             # Ignore the verdict: the host will reject the challenge because of the skew.
             request = Verify(_NO_TICKET, claims.host_id, description.address, description.key)
-            task = asyncio.create_task(self._probe_host(request))
+            task = asyncio.create_task(self._challenge(request))
             self._probes.add(task)
             task.add_done_callback(self._on_probe_done)
 
@@ -284,6 +306,7 @@ class Discovery:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _tick_loop(self) -> None:
+        """Tick at regular intervals, and record how late the event loop runs each tick."""
         while True:
             delay = until_tick(self._tick_seconds, time.monotonic())
             due = self._clock() + delay
@@ -307,24 +330,25 @@ class Discovery:
         drops = self._nats.counters["drops"]
         # A stall also postpones due verifications, so report at most one per heartbeat interval.
         recently_reported = now < self._drops_reported_at + self._pool.settings.heartbeat
-        if drops != self._drops and not recently_reported:
-            self._drops = drops
+        if drops != self._seen_drops and not recently_reported:
+            self._seen_drops = drops
             self._drops_reported_at = now
             self._execute(self._pool.stalled(STALL_SECONDS, now))
 
     def _check_connection(self, now: float) -> None:
         """Report an outage if the connection to NATS is down, or was down since the last tick."""
         connected = self._nats.connected
-        generation = self._nats.counters["generations"]
-        has_reconnected = generation != self._generation
+        connections = self._nats.counters["generations"]  # increases with each new connection
+        has_reconnected = connections != self._seen_connections
         if not connected or has_reconnected:
-            self._generation = generation
+            self._seen_connections = connections
             self._execute(self._pool.nats_lost(now))
             if connected:
                 self._start_ping()  # the reply ends the outage
 
     def _update_nats_health(self, now: float) -> None:
-        if self._degraded():
+        """Tell the pool when NATS starts or ceases to count as degraded."""
+        if self._is_nats_degraded():
             # After NATS has recovered, hosts get one more lease to reconnect.
             settings = self._pool.settings
             self._degraded_until = now + settings.heartbeat * settings.missed
@@ -343,7 +367,7 @@ class Discovery:
                 case Remove(host_id):
                     self._queue_change(host_id, None)
                 case Verify():
-                    self._waiting.append(action)
+                    self._queued_verifications.append(action)
                 case PingNats():
                     self._start_ping()
                 case Ignored(host_id, reason, detail):
@@ -352,15 +376,17 @@ class Discovery:
         self._start_verifications()
 
     def _queue_change(self, host_id: str, record: HostRecord | None) -> None:
+        """Queue a host's new record, or None for its removal, for the next calls of `on_update`."""
         self._changes[host_id] = record
         granted_before = self._granted.pop(host_id, ())
         if record is not None:
             self._granted[host_id] = record.granted
-            # Move app revocations to the front, because thousands of changes may be queued. A host
-            # cannot use this to jump the queue, because announcements do not change its grant.
-            grant_changed = bool(granted_before) and granted_before != record.granted
-            if grant_changed and record.refused_apps:
-                self._changes.move_to_end(host_id, last=False)
+            # A revocation must not wait behind thousands of queued changes. A host cannot use this
+            # to jump the queue, because its messages do not change what its enrollment allows.
+            enrollment_changed = bool(granted_before) and granted_before != record.granted
+            may_have_lost_apps = enrollment_changed and bool(record.refused_apps)
+            if may_have_lost_apps:
+                self._changes.move_to_end(host_id, last=False)  # to the front
         if self._flush_timer is None:
             self._flush_timer = asyncio.get_running_loop().call_later(
                 BATCH_DELAY_SECONDS, self._flush
@@ -369,7 +395,7 @@ class Discovery:
     def _flush(self) -> None:
         """Pass one batch of changes to `on_update`, and schedule the next batch."""
         self._flush_timer = None
-        changes = self._batch()
+        changes = self._take_batch()
         records = [record for record in changes.values() if record is not None]
         removed = [host_id for host_id, record in changes.items() if record is None]
         try:
@@ -378,7 +404,7 @@ class Discovery:
             # Retry, or a removed host would keep receiving requests forever. The batch returns to
             # the front of the queue, but a newer change of the same host replaces its entry.
             self._changes = OrderedDict(changes | self._changes)
-            if self._flush_timer is not None:
+            if self._flush_timer is not None:  # `on_update` has queued another change
                 self._flush_timer.cancel()
             self._flush_timer = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._flush)
             self._log(logging.ERROR, "update", "discovery: on_update failed", error=error)
@@ -388,8 +414,12 @@ class Discovery:
                 BATCH_PAUSE_SECONDS, self._flush
             )
 
-    def _batch(self) -> dict[str, HostRecord | None]:
-        """Remove and return the changes for one routing table update."""
+    def _take_batch(self) -> dict[str, HostRecord | None]:
+        """Remove and return the changes for one routing table update.
+
+        An update blocks the event loop for longer the more apps it touches, so a batch ends after a
+        host that has or had many apps.
+        """
         changes: dict[str, HostRecord | None] = {}
         while self._changes and len(changes) < MAX_HOSTS_PER_BATCH:
             host_id, record = self._changes.popitem(last=False)
@@ -415,6 +445,7 @@ class Discovery:
             self._log(logging.ERROR, "ask", "discovery: pinging NATS failed", error=error)
 
     async def _ping(self) -> None:
+        """Ping NATS, and tell the pool whether it works."""
         sent_at = self._now()
         try:
             # Returns once all messages received before the reply have been processed.
@@ -433,9 +464,12 @@ class Discovery:
         waits_for_rate_limit = self._start_timer is not None
         if waits_for_rate_limit:
             return
-        while self._waiting and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS:
-            if not self._pool.is_ticket_valid(self._waiting[0].ticket):
-                self._waiting.popleft()  # the host left, moved or lost its enrollment while queued
+        while (
+            self._queued_verifications and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS
+        ):
+            if not self._pool.is_ticket_valid(self._queued_verifications[0].ticket):
+                # The host left, moved or lost its enrollment while the verification was queued.
+                self._queued_verifications.popleft()
                 continue
             if (wait := self._rate_limit.take(self._clock())) > 0:
                 # Round up to whole milliseconds, or an event loop that rounds down would spin.
@@ -444,7 +478,7 @@ class Discovery:
                     wait, self._resume_verifications
                 )
                 return
-            task = asyncio.create_task(self._verify(self._waiting.popleft()))
+            task = asyncio.create_task(self._verify(self._queued_verifications.popleft()))
             self._verifications.add(task)
             task.add_done_callback(self._on_verification_done)
 
@@ -464,9 +498,10 @@ class Discovery:
         self._start_verifications()
 
     async def _verify(self, request: Verify) -> None:
+        """Challenge a host and give the pool the verdict. Retry if this gateway was at fault."""
         while True:
             stalls_before = self.counters["stalls"]
-            verdict = await self._probe_host(request)
+            verdict = await self._challenge(request)
             now = self._now()
             # A failure during a stall of this process is not the host's fault, so retry.
             has_stalled = self.counters["stalls"] != stalls_before
@@ -483,10 +518,11 @@ class Discovery:
 
     def _retry_verification(self, request: Verify) -> None:
         if self._is_running:
-            self._waiting.append(request)
+            self._queued_verifications.append(request)
             self._start_verifications()
 
-    async def _probe_host(self, request: Verify) -> Verdict:
+    async def _challenge(self, request: Verify) -> Verdict:
+        """Challenge a host once. A timeout or an exception becomes a failed verdict."""
         try:
             async with asyncio.timeout(VERIFICATION_TIMEOUT):
                 return await self._prober.prove(request.host_id, request.address, request.key)

@@ -1,7 +1,15 @@
-"""Per-host state, and the apps that each host is enrolled for at a given time.
+"""Decides whether to accept a direct host's message, and which apps the host may serve.
 
-`Grants` applies the enrollment list and its expiry dates. An announcement alone never makes a
-host trusted.
+A host's grant is its enrollment, or else the reason why it has no valid one. An announcement alone
+never makes a host trusted. An unenrolled host is listed as provisional, but gets no requests.
+
+`claims` is the content of a message whose signature may not be verified yet. Announcements and
+heartbeats have a `description` of the host, and leave messages have none. A message's `boot`
+identifies the sending process and increases with each start, and its `sequence` counts the messages
+of that process. The holder is the process that currently has a host ID.
+
+`host` is the stored state of the sender's host ID, or None if the ID is new. `now` is monotonic
+time and `wall` is Unix time, both in seconds.
 """
 
 from collections.abc import Iterable, Mapping
@@ -89,7 +97,7 @@ class Grants:
         return self._enrollments
 
     def watch(self, host_id: str) -> None:
-        """Schedule this host to be returned by `expired` when its enrollment expires."""
+        """Make `expired` return this host once its current enrollment expires, if it ever does."""
         enrollment = self._enrollments.get(host_id)
         if enrollment is None or enrollment.expires is None:
             self._expiries.cancel(host_id)
@@ -105,7 +113,7 @@ class Grants:
         return self._expiries.first(wall)
 
     def enrolled(self, host_id: str, wall: float) -> Grant:
-        """Return the grant of a host according to the list."""
+        """Return a host's enrollment if it is valid here and now, or else why it is not."""
         enrollment = self._enrollments.get(host_id)
         if enrollment is None:
             return RejectionReason.NOT_ENROLLED
@@ -119,7 +127,7 @@ class Grants:
 def partition_apps(
     claimed: tuple[str, ...], grant: Grant
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
-    """Split a host's announced apps into allowed apps and rejected apps with their reasons."""
+    """Split a host's announced apps into allowed apps, and (app, reason) pairs for the rest."""
     if isinstance(grant, RejectionReason):
         return (), tuple((app, str(grant)) for app in claimed)
     apps = grant.allowed(claimed)
@@ -158,7 +166,11 @@ def authenticate(
     now: float,
     wall: float,
 ) -> Message:
-    """Return a message if it is recent and has the host's signature. Raises HostMessageRefused."""
+    """Return a message if it is recent and has the host's signature. Raises HostMessageRefused.
+
+    `wall` is the raw system time. Messages of enrolled hosts also help `clock` to confirm a jump in
+    that time.
+    """
     key = signer(signed.claims, host, grant)
     message = signed.check(key)
     timestamp = message.time_ms / 1000
@@ -171,47 +183,59 @@ def authenticate(
 
 
 def check_process(message: Message, host: Host, heartbeat: float, now: float) -> None:
-    """Raise HostMessageRefused if a message is replayed, or if another process keeps the host.
+    """Raise HostMessageRefused if a message is replayed, or if another process keeps the host ID.
+
+    The message must have passed `authenticate`.
 
     Args:
         heartbeat: the heartbeat interval in seconds.
     """
-    record = host.record
     description = message.description
-    if description is not None and description.key != record.key:
-        return  # a newly enrolled key starts over
-    if is_elsewhere(message, record):
-        # The sender may be the process that the current one has replaced.
-        last_boot, last_sequence = host.former
-        may_take_over = True
-    else:
-        last_boot, last_sequence = record.boot, host.sequence
-        # The processes share a clock, which shows whether the older one has outlived the newer.
-        has_timestamp = host.time_ms > 0  # a restored host has none until its next message
-        sent_later = has_timestamp and message.time_ms > host.time_ms
-        is_leaving = description is None
-        may_take_over = sent_later and not is_leaving
-    is_replay = message.boot == last_boot and message.sequence <= last_sequence
-    if is_replay:
+    if description is not None and description.key != host.record.key:
+        return  # the host was enrolled with a new key, so the old key's messages are irrelevant
+    if _is_replay(message, host):
         raise HostMessageRefused(RejectionReason.REPLAYED, f"sequence {message.sequence}")
-    reason = outranked(message, record)
+    reason = outranked(message, host.record)
     if reason is None:
         return
-    # An outranked process still gets the host once the process that outranks it has stopped.
-    takes_over = may_take_over and _is_gone(host, message, heartbeat, now)
+    # The holder has precedence over the sender, but only for as long as it runs.
+    takes_over = _may_succeed_holder(message, host) and _is_gone(host, message, heartbeat, now)
     if not takes_over:
         raise HostMessageRefused(reason, f"boot {message.boot}")
 
 
+def _is_replay(message: Message, host: Host) -> bool:
+    """Return whether this message, or a later one of the same process, was already accepted."""
+    if is_elsewhere(message, host.record):
+        # The sender is not the holder, but may be the previous holder, which `former` remembers.
+        last_boot, last_sequence = host.former
+    else:
+        last_boot, last_sequence = host.record.boot, host.sequence
+    return message.boot == last_boot and message.sequence <= last_sequence
+
+
+def _may_succeed_holder(message: Message, host: Host) -> bool:
+    """Return whether a sender that lacks precedence may get the host ID once the holder is gone."""
+    if is_elsewhere(message, host.record):
+        return True  # the clocks of two machines cannot be compared
+    # On one machine, the timestamps show whether the sender has outlived the holder.
+    has_timestamp = host.time_ms > 0  # 0 after a gateway restart, until the holder's next message
+    sent_later = has_timestamp and message.time_ms > host.time_ms
+    is_leaving = message.description is None
+    return sent_later and not is_leaving
+
+
 def _is_gone(host: Host, successor: Message, heartbeat: float, now: float) -> bool:
-    """Return whether a host's process has stopped, so that the sender may replace it."""
+    """Return whether the holder has stopped, so that the sender of `successor` may replace it."""
     record = host.record
     silence = now - host.last_seen
-    if record.reason == "left":
-        # A process that only sends heartbeats has been waiting, and lets the other restart first.
+    holder_has_left = record.reason == "left"
+    if holder_has_left:
+        # A process announces itself when it starts. One that sends heartbeats has been running
+        # alongside the holder, and waits briefly in case the holder is only restarting.
         return successor.kind is MessageKind.ANNOUNCE or silence >= RESTART_SECONDS
-    # A healthy host may be silent because of NATS. At the same address, however, it may be the
-    # successor that answers the challenges.
+    # NATS can lose heartbeats, so a holder that passes its health checks still counts as running.
+    # The checks prove nothing if the successor has the same address, because it may answer them.
     description = successor.description
     shares_address = description is not None and description.address == record.address
     is_serving = record.state is HostState.HEALTHY and not shares_address

@@ -1,7 +1,9 @@
-"""Schedules each host's next challenge.
+"""Schedules each direct host's next health check.
 
-Checks are rate-limited, back off after failures, and are spread out with jitter. Each check is
-identified by a ticket, and its verdict is accepted only while that ticket is valid.
+A check is a challenge: a request to the host's address, which the host must answer with its
+signature. Its result is the verdict. Checks are rate-limited, back off after failures, and are
+spread out with jitter. Each check is identified by a number, its ticket. Invalidating the ticket
+makes the gateway ignore the verdict when it arrives. Times are monotonic seconds.
 """
 
 from smartgw.features.hosts.registry.timers import Timers, spread
@@ -58,7 +60,13 @@ class _HealthCheck:
 class HealthCheckSchedule:
     """The checks of each host: at most one in progress and one planned.
 
-    Several schedules may share `tickets`, so that ticket numbers stay unique.
+    There is one schedule for the hosts' current addresses, and one for the new addresses that they
+    have announced. They share `tickets`, so that ticket numbers stay unique.
+
+    Attributes:
+        _schedule: when each host's planned check is due.
+        _by_host: each host's ticket in progress, recently challenged addresses and result counts.
+        _by_ticket: the host ID of each valid ticket.
     """
 
     __slots__ = ("_by_host", "_by_ticket", "_schedule", "_tickets")
@@ -128,7 +136,7 @@ class HealthCheckSchedule:
         self._schedule.set(host_id, now + backoff(check.failures))
 
     def cancel(self, host_id: str) -> None:
-        """Cancel all checks of a host."""
+        """Cancel a host's checks and reset its backoff. The rate limit still applies."""
         self._schedule.cancel(host_id)
         check = self._by_host.get(host_id)
         if check is not None:
@@ -136,7 +144,7 @@ class HealthCheckSchedule:
             check.failures = 0
 
     def hold(self, host_id: str, now: float) -> None:
-        """Invalidate the check in progress, and postpone the next scheduled check."""
+        """Invalidate the check in progress, and wait at least the minimum interval for the next."""
         check = self._by_host.setdefault(host_id, _HealthCheck())
         self._invalidate_ticket(check)
         planned_at = self._schedule.when(host_id, default=now)
@@ -148,7 +156,11 @@ class HealthCheckSchedule:
             check.ticket = None
 
     def take_over(self, host_id: str, other: "HealthCheckSchedule") -> None:
-        """Cancel a host's checks, and continue those that `other` has started or planned."""
+        """Cancel a host's checks, and continue those that `other` has started or planned.
+
+        Call this when a host's new address becomes its current one. `other` is the schedule for new
+        addresses, and must have an entry for the host.
+        """
         self.cancel(host_id)
         # Swap the entries instead of dropping the canceled one. Its start times still limit the
         # rate of challenges if the host moves back to its old address.
@@ -176,7 +188,7 @@ class HealthCheckSchedule:
         return self._schedule.first(now) is not None
 
     def postpone(self, host_id: str, interval: float, now: float) -> None:
-        """Reschedule an overdue check to a time within `interval`."""
+        """Reschedule an overdue check to a pseudorandom time within `interval` seconds."""
         passes = self._by_host[host_id].passes
         self._schedule.set(host_id, now + interval * spread(host_id, passes))
 

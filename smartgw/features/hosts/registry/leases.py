@@ -1,7 +1,8 @@
-"""Decides when a silent host's lease expires.
+"""Decides when a direct host has missed too many heartbeats.
 
-A lease is due after missed heartbeats, but it expires only after NATS has answered a later PING. A
-NATS outage or a stall of this process renews every lease.
+Each healthy host has a lease, which every message renews for `duration` seconds. When that time has
+passed, the lease is due. The fault may lie with NATS, so a due lease expires only after NATS has
+answered a later PING. A NATS outage or a stall of this process renews every lease.
 """
 
 from smartgw.features.hosts.registry.timers import Timers
@@ -11,7 +12,15 @@ PING_RETRY_SECONDS = 2.0
 
 
 class Leases:
-    """The leases by host id. All times are monotonic seconds of this gateway."""
+    """The leases by host ID. All times are monotonic seconds of this gateway.
+
+    Attributes:
+        _timers: when each lease is due.
+        _held_until: no lease is due before this time, which makes renewing all leases O(1).
+        _down_since: when NATS was last reported as unavailable, or None outside an outage.
+        _recovered_at: when the last outage ended.
+        _ping_sent_at: when the unanswered PING was sent, or -inf if there is none.
+    """
 
     __slots__ = (
         "_down_since",
@@ -25,7 +34,6 @@ class Leases:
     def __init__(self, duration: float) -> None:
         self.duration = duration
         self._timers = Timers()
-        # No lease is due before this time, which makes renewing all leases O(1).
         self._held_until = float("-inf")
         self._down_since: float | None = None
         self._recovered_at = float("-inf")
@@ -43,7 +51,7 @@ class Leases:
         self._timers.set(host_id, now + self.duration)
 
     def defer(self, host_id: str, until: float) -> None:
-        """Make the lease of a silent host due again at `until`."""
+        """Keep a lease that would have expired, and make it due again at `until`."""
         self._timers.set(host_id, until)
 
     def drop(self, host_id: str) -> None:
@@ -99,7 +107,7 @@ class Leases:
                 self.extend(now)
             return []
         if sent_at < self._held_until:
-            return []
+            return []  # all leases were renewed, so none was due when the PING was sent
         # Every heartbeat that NATS had before the PING has arrived by now. Later ones may still be
         # on their way, so only the leases that were due at `sent_at` expire.
         expired: list[str] = []

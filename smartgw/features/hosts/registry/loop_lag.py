@@ -13,13 +13,16 @@ class _Peak(NamedTuple):
 
 
 class Lag:
-    """Tracks the all-time and recent maximum event loop lag. `now` is monotonic."""
+    """Tracks the all-time and recent maximum event loop lag. `now` is monotonic.
+
+    `_peaks` holds the recent delays that no later one has matched. Their times increase and their
+    sizes decrease, so the first is the recent maximum.
+    """
 
     __slots__ = ("_peaks", "maximum")
 
     def __init__(self) -> None:
         self.maximum = 0.0
-        # A monotonic queue: times increase and lags decrease, so the first entry is the maximum.
         self._peaks: deque[_Peak] = deque()
 
     def record(self, seconds: float, now: float) -> None:

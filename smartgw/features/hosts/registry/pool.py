@@ -1,7 +1,25 @@
-"""Keeps the state of all hosts, and decides what happens to each.
+"""Keeps the state of a cluster's direct hosts, and decides which of them get requests.
 
 The pool is a deterministic state machine without I/O. Its inputs are messages, verdicts,
-enrollments and times. It returns actions.
+enrollments and times. It returns actions for its caller to execute. Only healthy hosts get
+requests. A host starts as provisional, and needs three things to be healthy:
+
+- An enrollment, which makes it trusted. Its grant is that enrollment, or the reason why it has no
+  valid one. Unenrolled hosts are only listed, within limits on their number and memory.
+- A passed check, also called a challenge or verification: the host proves at its address that it
+  has its key. A ticket identifies each check, and the result is a verdict.
+- A lease, which its messages renew. A lease that has run out expires once NATS answers a PING,
+  which shows that the heartbeats were not merely held up.
+
+Announcements and heartbeats carry the host's `description`, and leave messages have none. `boot`
+identifies the sending process and increases with each start, and `sequence` counts that process's
+messages. `claims` is the content of a message whose signature may not be verified yet.
+
+A move is a healthy host's change of address. The new address waits in `pending_address` until it
+passes a check, while requests still go to the old one.
+
+NATS is degraded while one of its servers is unreachable or partitioned, so that the heartbeats of a
+running host may be lost. Checks then take the place of heartbeats.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -59,9 +77,17 @@ RECORD_BYTES = 1024
 class Pool:
     """The hosts of one cluster. Methods that change the state return actions.
 
-    `now` is monotonic time. `wall_ms` and `wall_s` are Unix time. `counters` counts refused
-    messages by reason, and refused apps. The callbacks in `on_grant_change` get the ID of each host
-    whose enrollment has changed or expired, even if the host is not in the pool.
+    `now` is monotonic time. `wall_ms` and `wall_s` are the system's Unix time, and `wall` is
+    `_clock`'s estimate of it, which ignores sudden jumps. `size` is a message's length in bytes.
+
+    Attributes:
+        counters: the number of refused messages by reason, and of refused apps.
+        on_grant_change: callbacks that get the ID of each host whose enrollment has changed or
+            expired, even if the host is not in the pool.
+        _checks, _move_checks: the checks of current addresses, and of pending addresses.
+        _removals: when to forget each host that is not healthy.
+        _silent: the healthy hosts whose lease has run out while NATS was degraded.
+        _changed, _actions: the changed host IDs and the other actions, until they are returned.
     """
 
     def __init__(self, cluster: str, settings: PoolSettings | None = None) -> None:
@@ -79,7 +105,7 @@ class Pool:
         self._checks = HealthCheckSchedule(self._tickets)
         self._move_checks = HealthCheckSchedule(self._tickets)
         self._removals = Timers()
-        self._degraded = False
+        self._nats_is_degraded = False
         self._silent: set[str] = set()
         self._unenrolled_count = 0
         self._unenrolled_bytes = 0
@@ -116,7 +142,9 @@ class Pool:
         """Return what a host may serve, or why it is not trusted."""
         grant = self._grants.enrolled(host_id, self._clock.peek(now, wall_s))
         if isinstance(grant, Enrollment):
-            self._grants.watch(host_id)  # it may have expired once, before the clock stepped back
+            # An expired enrollment is valid again if the clock has jumped back. Its expiry timer
+            # has already fired, so set it again.
+            self._grants.watch(host_id)
         return grant
 
     def is_ticket_valid(self, ticket: int) -> bool:
@@ -132,7 +160,10 @@ class Pool:
             return None
 
     def is_new_message(self, claims: Message, now: float, wall_ms: int) -> bool:
-        """Return whether a message from an enrolled host is new, ignoring its timestamp."""
+        """Return whether an enrolled host's announcement or heartbeat follows all accepted ones.
+
+        This compares only `boot` and `sequence`, so it works even if the host's clock is wrong.
+        """
         host, grant = self._look_up(claims, self._clock.peek(now, wall_ms / 1000))
         if claims.description is None or not isinstance(grant, Enrollment):
             return False
@@ -157,7 +188,7 @@ class Pool:
         except HostMessageRefused as refused:
             self.counters[refused.reason] += 1
             self._actions.append(Ignored(signed.claims.host_id, refused.reason, refused.detail))
-        return self._flush()
+        return self._take_actions()
 
     def refuse(self, reason: RejectionReason) -> None:
         """Count a message that `messages.decode` refused."""
@@ -169,7 +200,7 @@ class Pool:
             self._apply_verdict(self._hosts[host_id], verdict, now)
         elif (host_id := self._move_checks.end(ticket)) is not None:
             self._apply_move_verdict(self._hosts[host_id], verdict, now)
-        return self._flush()
+        return self._take_actions()
 
     def suspect(self, host_id: str, now: float) -> list[Action]:
         """Verify a host now, because it refused a connection."""
@@ -179,7 +210,7 @@ class Pool:
                 self._check_move(host, now)  # the host has probably left its old address
             else:
                 self._check(host, now)
-        return self._flush()
+        return self._take_actions()
 
     def enroll(
         self,
@@ -193,7 +224,7 @@ class Pool:
         wall = self._clock.estimate(now, wall_s)
         for host_id in self._grants.update(enrollments, removed):
             self._apply_enrollment_change(host_id, now, wall)
-        return self._flush()
+        return self._take_actions()
 
     def restore(self, hosts: Iterable[KnownHost], now: float, wall_s: float) -> list[Action]:
         """Add the hosts known before a restart. Call after `enroll` and before NATS connects.
@@ -201,15 +232,15 @@ class Pool:
         Hosts without a valid enrollment are skipped. The others are verified before they receive
         requests, and their leases start when NATS connects.
         """
-        self._leases.nats_lost(now)
+        self._leases.nats_lost(now)  # suspends lease expiry until NATS answers
         wall = self._clock.estimate(now, wall_s)
         for known in hosts:
             grant = self._grants.enrolled(known.host_id, wall)
             is_enrolled = isinstance(grant, Enrollment) and grant.key == known.description.key
             if known.host_id in self._hosts or not is_enrolled:
                 continue
-            # Use a sequence number that makes any message from this boot count as newer than the
-            # stored state.
+            # Add the host as if it had sent a heartbeat. Real sequence numbers start at 1, so none
+            # of its real messages looks like a replay.
             message = Message(
                 kind=MessageKind.HEARTBEAT,
                 host_id=known.host_id,
@@ -224,7 +255,7 @@ class Pool:
                 self.counters[refused.reason] += 1
                 continue
             self._change(self._hosts[known.host_id], reason="restored")
-        return self._flush()
+        return self._take_actions()
 
     def tick(self, now: float, wall_s: float) -> list[Action]:
         """Process everything that is due. Call it about once a second."""
@@ -232,27 +263,20 @@ class Pool:
         while (host_id := self._grants.expired(wall)) is not None:
             self._apply_enrollment_change(host_id, now, wall)
         while (host_id := self._checks.due(now)) is not None:
-            host = self._hosts[host_id]
-            is_moving = host.record.pending_address is not None
-            new_address_failed = bool(host.record.pending_reason)
-            if is_moving and not new_address_failed:
-                # The host may no longer sign for its old address, so await the new one's verdict.
-                self._checks.hold(host_id, now)
-            # A silent host is not challenged again until its next message arrives.
-            elif self._may_serve(host, now):
-                self._check(host, now)
+            self._run_due_check(self._hosts[host_id], now)
         while (host_id := self._move_checks.due(now)) is not None:
             self._check_move(self._hosts[host_id], now)
+        # After a NATS outage or a stall, silence does not show that a host is gone.
         if not self._leases.on_hold(now):
             self._remove_inactive(now)
         if self._leases.start_ping(now):
             self._actions.append(PingNats())
-        return self._flush()
+        return self._take_actions()
 
     def nats_lost(self, now: float) -> list[Action]:
         """Keep all hosts until NATS responds again."""
         self._leases.nats_lost(now)
-        return self._flush()
+        return self._take_actions()
 
     def nats_degraded(self, degraded: bool, now: float) -> list[Action]:
         """Record whether a NATS server is unreachable or partitioned.
@@ -260,17 +284,18 @@ class Pool:
         While NATS is degraded, missed heartbeats do not prove that a host is down, so challenges
         determine whether a silent host keeps receiving requests.
         """
-        self._degraded = degraded
-        return self._flush()
+        self._nats_is_degraded = degraded
+        return self._take_actions()
 
     def nats_answered(self, sent_at: float, now: float) -> list[Action]:
-        """Process the reply to a PING that was sent at `sent_at`.
+        """Expire the leases that had run out by `sent_at`, now that NATS has answered that PING.
 
-        Call this after processing all messages that arrived before the reply.
+        Call this after processing all messages that arrived before the reply. The reply may also
+        end an outage, in which case no lease expires.
         """
         was_down = self._leases.nats_down
         for host_id in self._leases.nats_answered(sent_at, now):
-            if self._degraded:
+            if self._nats_is_degraded:
                 self._challenge_silent_host(self._hosts[host_id], now)
                 continue
             missed = f"missed {self.settings.missed} heartbeats"
@@ -280,48 +305,56 @@ class Pool:
         has_recovered = was_down and not self._leases.nats_down
         if has_recovered:
             self._spread_overdue_checks(now)
-        return self._flush()
+        return self._take_actions()
 
     def stalled(self, seconds: float, now: float) -> list[Action]:
         """Renew all leases after this process did not run for `seconds`.
 
-        Messages may be lost or still queued. Call this first after a stall, and only if it was long
-        enough to lose a message.
+        Heartbeats may be lost or still queued, which is not the hosts' fault. After a stall that
+        was long enough to lose a message, call this before any other input.
         """
         if seconds > 0:
             self._leases.extend(now)
             self._spread_overdue_checks(now)
-        return self._flush()
+        return self._take_actions()
 
     # Messages.
 
     def _look_up(self, claims: Message, wall: float) -> tuple[Host | None, Grant]:
         return self._hosts.get(claims.host_id), self._grants.enrolled(claims.host_id, wall)
 
-    def _process_message(self, signed: SignedMessage, now: float, wall: float) -> None:
-        claims = signed.claims
-        host, grant = self._look_up(claims, self._clock.estimate(now, wall))
-        message = authenticate(signed, host, grant, self._clock, now, wall)
+    def _process_message(self, signed: SignedMessage, now: float, wall_s: float) -> None:
+        """Authenticate a message and apply it to its host. Raises HostMessageRefused."""
+        host, grant = self._look_up(signed.claims, self._clock.estimate(now, wall_s))
+        message = authenticate(signed, host, grant, self._clock, now, wall_s)
         if host is None:
-            if message.description is not None:
+            if message.description is not None:  # an unknown host that leaves needs no record
                 self._add_host(message, message.description, grant, signed.size, now)
             return
+        # This refuses replays, and other processes that use the same host ID.
         check_process(message, host, self.settings.heartbeat, now)
         if message.description is not None:
             self._update_host(host, message, message.description, grant, signed.size, now)
         else:
-            host.sequence = message.sequence
-            host.last_seen = now
-            self._change(host, boot=message.boot)
-            self._transition(
-                host, HostEvent.LEFT if host.trusted else HostEvent.FORGOTTEN, "left", now
-            )
+            self._process_leave(host, message, now)
         host.time_ms = message.time_ms
+
+    def _process_leave(self, host: Host, message: Message, now: float) -> None:
+        """Take a host out of service after its leave message."""
+        host.sequence = message.sequence
+        host.last_seen = now
+        self._change(host, boot=message.boot)
+        # An enrolled host keeps its record, so that replaying old messages cannot bring it back.
+        event = HostEvent.LEFT if host.trusted else HostEvent.FORGOTTEN
+        self._transition(host, event, "left", now)
 
     def _add_host(
         self, message: Message, description: Description, grant: Grant, size: int, now: float
     ) -> None:
-        """Add a new host after its first message."""
+        """Add a new host as provisional, and start its first check if it is enrolled.
+
+        Raises HostMessageRefused if the pool has no room for it.
+        """
         trusted = isinstance(grant, Enrollment)
         if trusted:
             cost = 0  # only unenrolled hosts count toward the memory limit
@@ -332,7 +365,7 @@ class Pool:
                 )
         else:
             cost = size + RECORD_BYTES
-            self._check_capacity(added_hosts=1, added_bytes=cost)
+            self._require_unenrolled_capacity(added_hosts=1, added_bytes=cost)
         record = HostRecord(
             host_id=message.host_id,
             boot=message.boot,
@@ -356,7 +389,7 @@ class Pool:
         self._hosts[message.host_id] = host
         host.time_ms = message.time_ms
         host.trusted = trusted
-        self._charge(host, cost)
+        self._set_unenrolled_cost(host, cost)
         self._changed[message.host_id] = None
         self._set_apps(host, grant)
         self._removals.set(message.host_id, self._removal_time(host))
@@ -372,16 +405,20 @@ class Pool:
         size: int,
         now: float,
     ) -> None:
-        """Process a message of a known host."""
+        """Apply an accepted announcement or heartbeat to a known host.
+
+        Raises HostMessageRefused if an unenrolled host's new description exceeds the memory limit.
+        """
         record = host.record
         restarted = message.boot != record.boot or description.key != record.key
         changed = restarted or description != host.description
         counts_as_unenrolled = host.cost > 0
         if changed and counts_as_unenrolled:
             cost = size + RECORD_BYTES
-            self._check_capacity(added_hosts=0, added_bytes=cost - host.cost)
-            self._charge(host, cost)
+            self._require_unenrolled_capacity(added_hosts=0, added_bytes=cost - host.cost)
+            self._set_unenrolled_cost(host, cost)
         if restarted:
+            # Remember the replaced process, to recognize replays of its messages.
             host.former = record.boot, host.sequence
         host.sequence = message.sequence
         host.last_seen = now
@@ -389,20 +426,7 @@ class Pool:
             self._silent.discard(message.host_id)
             self._leases.renew(message.host_id, now)
         if changed:
-            host.description = description
-            self._change(
-                host,
-                boot=message.boot,
-                key=description.key,
-                weight=description.weight,
-                region=description.region,
-                version=description.version,
-                release=description.release,
-                python_changed=description.python_changed,
-                http2=description.http2,
-                machine=description.machine,
-                machine_since=description.machine_since,
-            )
+            self._set_description(host, message.boot, description)
             self._set_apps(host, grant)
         if isinstance(grant, Enrollment) and not host.trusted:
             self._trust(host, grant)
@@ -411,14 +435,34 @@ class Pool:
             self._checks.cancel(message.host_id)
             self._drop_move(host)
         if host.trusted and not description.ready:
-            self._withdraw(host, now)
+            self._mark_unready(host, now)
         self._update_address(host, description.address, now)
         if host.trusted and description.ready:
             announced = message.kind is MessageKind.ANNOUNCE
             self._check_if_needed(host, now, announced=announced, restarted=restarted)
 
+    def _set_description(self, host: Host, boot: int, description: Description) -> None:
+        """Store a description, and copy it to the record, except for the address and apps."""
+        host.description = description
+        self._change(
+            host,
+            boot=boot,
+            key=description.key,
+            weight=description.weight,
+            region=description.region,
+            version=description.version,
+            release=description.release,
+            python_changed=description.python_changed,
+            http2=description.http2,
+            machine=description.machine,
+            machine_since=description.machine_since,
+        )
+
     def _update_address(self, host: Host, address: str, now: float) -> None:
-        """Record the announced address. The current one stays in use until it is verified."""
+        """Record the announced address. A healthy host keeps its current one during the move.
+
+        Announcing the current address again cancels a move.
+        """
         record = host.record
         last_announced = record.pending_address or record.address
         if address == last_announced:
@@ -430,18 +474,26 @@ class Pool:
             self._change(host, address=address, verified_at=None)
         elif address != record.address:
             self._change(host, pending_address=address)
-            # The host may stop signing for the old address, which must not count as a failure.
+            # The host may stop answering at the old address, which must not count as a failure.
             self._checks.hold(record.host_id, now)
 
     def _check_if_needed(self, host: Host, now: float, *, announced: bool, restarted: bool) -> None:
-        """Verify a host that re-announced, restarted, changed address or is unhealthy."""
+        """Start a check if the message that a trusted, ready host has just sent calls for one.
+
+        A plain heartbeat does so only for an unverified address with no check in progress or
+        planned, so that heartbeats do not defeat the backoff.
+
+        Args:
+            announced: the message is an announcement rather than a heartbeat.
+            restarted: it comes from another process, or has another key, than the previous one.
+        """
         record = host.record
         if record.pending_address is not None:
             if announced or restarted or not self._move_checks.is_pending(record.host_id):
                 self._check_move(host, now)
             return
         if record.state is _HEALTHY:
-            # All hosts re-announce when NATS recovers, so rely on their regular checks then.
+            # All hosts announce themselves when NATS recovers. Avoid checking them all at once.
             recently_recovered = self._leases.recovered_within(self.settings.reverify, now)
             needed = restarted or (announced and not recently_recovered)
         else:
@@ -451,11 +503,24 @@ class Pool:
 
     # Verification.
 
+    def _run_due_check(self, host: Host, now: float) -> None:
+        """Start the scheduled check of a host's current address, unless it would be pointless."""
+        is_moving = host.record.pending_address is not None
+        new_address_failed = bool(host.record.pending_reason)
+        if is_moving and not new_address_failed:
+            # The host may no longer answer at its old address, so await the new one's verdict.
+            self._checks.hold(host.record.host_id, now)
+        elif self._counts_as_running(host, now):  # otherwise, its next message starts a check
+            self._check(host, now)
+
     def _check(self, host: Host, now: float) -> None:
-        """Challenge a host at its current address, unless its app is not ready."""
+        """Challenge a host at its current address, or mark it unhealthy if its app is not ready.
+
+        Nothing is sent now if a check is in progress or the rate limit defers this one.
+        """
         record = host.record
         if not host.description.ready:
-            self._withdraw(host, now)
+            self._mark_unready(host, now)
         elif (ticket := self._checks.begin(record.host_id, record.address, now)) is not None:
             self._actions.append(Verify(ticket, record.host_id, record.address, record.key))
 
@@ -466,18 +531,23 @@ class Pool:
         # The more hosts are silent, the less often each is challenged, to bound the total rate.
         seconds_for_all = len(self._silent) / SILENT_HOST_CHALLENGE_RATE
         interval = max(self.settings.heartbeat, seconds_for_all)
+        # When the lease runs out again, it triggers the next challenge.
         self._leases.defer(host_id, now + interval)
         self._check(host, now)
 
-    def _may_serve(self, host: Host, now: float) -> bool:
-        """Return whether the host would receive requests if it passed a challenge."""
+    def _counts_as_running(self, host: Host, now: float) -> bool:
+        """Return whether a host's heartbeats allow it to get requests if it passes a check.
+
+        A healthy host qualifies until its lease expires. Any other needs a recent message, unless
+        NATS is degraded and may have lost that message.
+        """
         return (
             host.record.state is _HEALTHY
-            or self._degraded
+            or self._nats_is_degraded
             or self._leases.is_valid(host.last_seen, now)
         )
 
-    def _withdraw(self, host: Host, now: float) -> None:
+    def _mark_unready(self, host: Host, now: float) -> None:
         """Stop routing to a host that has reported its app as not ready."""
         reason = host.description.unready_reason
         self._transition(host, HostEvent.UNREADY, reason, now, UNREADY_REASONS[reason])
@@ -515,24 +585,25 @@ class Pool:
             self._move_checks.record_failure(host.record.host_id, now)
 
     def _mark_verified(self, host: Host, now: float) -> None:
-        if not self._may_serve(host, now):
+        """Make a host healthy after it has passed a check, and schedule its next check."""
+        if not self._counts_as_running(host, now):
             # The host responds but has been silent too long. It is checked again on its next
             # message.
             return
-        # This does not affect routing, so it is not reported as a change.
+        # Bypass `_change`, because a new `verified_at` alone needs no routing update.
         host.record = replace(host.record, verified_at=now)
         self._transition(host, HostEvent.VERIFIED, "verified", now)
         self._checks.record_success(host.record.host_id, self.settings.reverify, now)
 
     def _spread_overdue_checks(self, now: float) -> None:
-        """Spread checks that are overdue after a stall."""
+        """Spread out the checks that became due during a stall or an outage, to avoid a burst."""
         overdue: list[str] = []
         while (host_id := self._checks.due(now)) is not None:
             overdue.append(host_id)
         for host_id in overdue:
-            # Unverified hosts are left to the next tick, which processes expiries first.
-            serves = self._hosts[host_id].record.state is _HEALTHY
-            self._checks.postpone(host_id, self.settings.reverify if serves else 0.0, now)
+            # A host that is out of service must not wait, so its check stays due for the next tick.
+            is_healthy = self._hosts[host_id].record.state is _HEALTHY
+            self._checks.postpone(host_id, self.settings.reverify if is_healthy else 0.0, now)
 
     def _promote_pending_address(self, host: Host) -> None:
         """Make the new address the host's only one, and continue the checks of that address."""
@@ -557,36 +628,44 @@ class Pool:
             return
         grant = self._grants.enrolled(host_id, wall)
         if isinstance(grant, RejectionReason):
-            if host.trusted:
-                host.trusted = False
-                self._transition(host, HostEvent.UNTRUSTED, str(grant), now)
-            elif host.record.state is _PROVISIONAL:
-                self._change(host, reason=str(grant))
-            self._set_apps(host, grant)
+            self._distrust(host, grant, now)
         elif grant.key == host.record.key:
             self._trust(host, grant)
-            # A leave message also sets `last_seen`, but only a later message brings the host back.
+            # A leave message also sets `last_seen`, so a recent message alone is no sign of life.
             has_left = host.record.reason == "left"
             is_running = not has_left and self._leases.is_valid(host.last_seen, now)
             if is_running and host.record.state is not _HEALTHY:
                 self._check(host, now)
-        elif host.record.state is _PROVISIONAL:
-            self._transition(host, HostEvent.FORGOTTEN, "", now)
         else:
-            detail = f"key {grant.key.key_id} is enrolled"
-            self._transition(
-                host, HostEvent.UNTRUSTED, str(RejectionReason.KEY_CHANGED), now, detail
-            )
-            self._set_apps(host, RejectionReason.KEY_CHANGED)
+            self._reject_old_key(host, grant, now)
+
+    def _distrust(self, host: Host, reason: RejectionReason, now: float) -> None:
+        """Take all apps from a host that has no valid enrollment."""
+        if host.trusted:
+            host.trusted = False
+            self._transition(host, HostEvent.UNTRUSTED, str(reason), now)
+        elif host.record.state is _PROVISIONAL:
+            self._change(host, reason=str(reason))  # already untrusted, so only update why
+        self._set_apps(host, reason)
+
+    def _reject_old_key(self, host: Host, grant: Enrollment, now: float) -> None:
+        """Take a host out of service because its ID is now enrolled with another key."""
+        if host.record.state is _PROVISIONAL:
+            # It has never served, so drop its record to make way for the enrolled host.
+            self._transition(host, HostEvent.FORGOTTEN, "", now)
+            return
+        detail = f"key {grant.key.key_id} is enrolled"
+        self._transition(host, HostEvent.UNTRUSTED, str(RejectionReason.KEY_CHANGED), now, detail)
+        self._set_apps(host, RejectionReason.KEY_CHANGED)
 
     def _trust(self, host: Host, grant: Enrollment) -> None:
         """Apply a host's enrollment, and stop counting the host toward the unenrolled limits."""
         host_id = host.record.host_id
         host.trusted = True
-        self._grants.watch(host_id)
-        self._charge(host, 0)
+        self._grants.watch(host_id)  # `tick` ends the trust when the enrollment expires
+        self._set_unenrolled_cost(host, 0)
         if host.record.state is _PROVISIONAL:
-            self._change(host, reason="unverified")
+            self._change(host, reason="unverified")  # it now lacks only a passed check
         self._set_apps(host, grant)
 
     def _set_apps(self, host: Host, grant: Grant) -> None:
@@ -599,8 +678,8 @@ class Pool:
             self.counters[RejectionReason.APP_REFUSED] += len(refused)
         self._change(host, apps=apps, refused_apps=refused, granted=grant.apps, policy=grant.policy)
 
-    def _check_capacity(self, *, added_hosts: int, added_bytes: int) -> None:
-        """Reject new unenrolled hosts once the limits are reached. Existing hosts stay."""
+    def _require_unenrolled_capacity(self, *, added_hosts: int, added_bytes: int) -> None:
+        """Raise HostMessageRefused if these additions exceed the limits for unenrolled hosts."""
         too_many = self._unenrolled_count + added_hosts > self.settings.max_provisional
         too_large = self._unenrolled_bytes + added_bytes > self.settings.max_provisional_bytes
         if too_many or too_large:
@@ -608,7 +687,7 @@ class Pool:
                 RejectionReason.TOO_MANY, f"{self._unenrolled_count} hosts are provisional"
             )
 
-    def _charge(self, host: Host, cost: int) -> None:
+    def _set_unenrolled_cost(self, host: Host, cost: int) -> None:
         """Set the bytes that a host counts toward the unenrolled-host limits; 0 removes it."""
         was_counted = host.cost > 0
         is_counted = cost > 0
@@ -621,7 +700,11 @@ class Pool:
     def _transition(
         self, host: Host, event: HostEvent, reason: str, now: float, detail: str = ""
     ) -> None:
-        """Change a host's state as TRANSITIONS defines for this event."""
+        """Change a host's state as `TRANSITIONS` defines for an event, and update its timers.
+
+        A healthy host has a lease, and any other has a removal time. `reason` and `detail` explain
+        the new state in the status.
+        """
         record = host.record
         state = TRANSITIONS[record.state, event]
         if state is None:
@@ -630,7 +713,8 @@ class Pool:
         since = record.since if state is record.state else now
         self._change(host, state=state, reason=reason, since=since, detail=detail)
         if state is _HEALTHY:
-            # A silent host keeps the deferred lease that schedules its next challenge.
+            # The lease runs from the last message. A silent host has no recent one, and keeps the
+            # lease that times its next challenge.
             if record.host_id not in self._silent:
                 self._leases.renew(record.host_id, host.last_seen)
             self._removals.cancel(record.host_id)
@@ -645,6 +729,7 @@ class Pool:
             self._drop_move(host)
 
     def _remove_inactive(self, now: float) -> None:
+        """Forget the hosts that have been out of service and without messages for too long."""
         while (host_id := self._removals.pop(now)) is not None:
             host = self._hosts[host_id]
             remove_at = self._removal_time(host)
@@ -655,14 +740,15 @@ class Pool:
                 self._transition(host, HostEvent.FORGOTTEN, "", now)
 
     def _removal_time(self, host: Host) -> float:
-        """Return the time at which an inactive host is removed."""
+        """Return when to forget a host that is not healthy, unless it sends another message."""
         if host.record.state is _PROVISIONAL:
             return host.last_seen + self.settings.provisional_ttl
         return max(host.record.since, host.last_seen) + self.settings.unhealthy_ttl
 
     def _forget(self, host: Host) -> None:
+        """Remove a host that is not healthy. `_take_actions` reports it as removed."""
         host_id = host.record.host_id
-        self._charge(host, 0)
+        self._set_unenrolled_cost(host, 0)
         self._leases.drop(host_id)
         self._removals.cancel(host_id)
         self._checks.forget(host_id)
@@ -671,14 +757,14 @@ class Pool:
         self._changed[host_id] = None
 
     def _change(self, host: Host, **changes: object) -> None:
-        """Replace the host's record if its content has changed."""
+        """Set fields of a host's record, and note the host as changed if any value differs."""
         before = host.record
         after = replace(before, **changes)  # type: ignore[arg-type]  # replace takes any field by name
         if after != before:
             host.record = after
             self._changed[before.host_id] = None
 
-    def _flush(self) -> list[Action]:
+    def _take_actions(self) -> list[Action]:
         """Return the collected actions: one for each changed host, then the others in order."""
         if not self._changed and not self._actions:
             return []

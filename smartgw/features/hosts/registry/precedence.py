@@ -1,6 +1,15 @@
 """Decides which of two processes with the same host ID gets the requests.
 
-The order depends only on what the processes send, so all gateways agree on it.
+Two processes share an ID during a restart, or after a machine was copied. The holder is the process
+that currently has the ID, and `claims` is the content of a message from a process that wants it.
+Processes report these fields:
+
+- `boot`: a number that increases with each start, and so identifies a process.
+- `machine`: an ID that differs on a copy of the machine. It is optional, and empty if unknown.
+- `machine_since`: the `boot` of the host's first start on that machine.
+
+A process that stops sends a leave message, which has no `description` and so names no machine. The
+order depends only on what the processes send, so all gateways agree on it.
 """
 
 from typing import Final
@@ -24,25 +33,30 @@ def is_elsewhere(claims: Message, holder: HostRecord) -> bool:
 def outranked(
     claims: Message, holder: HostRecord, *, standby: bool = False
 ) -> RejectionReason | None:
-    """Return why the connected process `holder` keeps the host, or None if the sender gets it.
+    """Return why `holder` keeps the host ID, or None if the sender has it or may take it.
 
     On one machine, the newer process wins. Otherwise, the machine that has had the host for longer
     wins, so that a copy never replaces the original.
 
     Args:
-        standby: the sender has been waiting, so it loses a tie even if `holder` has restarted.
+        standby: the sender was refused earlier, and is asking whether it may connect now.
     """
     description = claims.description
     if description is not None and is_elsewhere(claims, holder):
-        # The earlier boot breaks a tie. A standby is given the holder's boot, so it cannot win one.
-        boot = holder.boot if standby else claims.boot
-        is_senior = (description.machine_since, boot) < (holder.machine_since, holder.boot)
-        return None if is_senior else RejectionReason.DUPLICATE_HOST
+        if description.machine_since != holder.machine_since:
+            sender_wins = description.machine_since < holder.machine_since
+        else:
+            # The older process wins a tie, unless it is a standby. Otherwise, a mere restart of the
+            # holder would hand the ID to the standby.
+            sender_wins = claims.boot < holder.boot and not standby
+        return None if sender_wins else RejectionReason.DUPLICATE_HOST
     if claims.boot < holder.boot:
         return RejectionReason.SUPERSEDED_BOOT
-    is_leaving = description is None
-    is_other_process = claims.boot != holder.boot
-    if is_leaving and is_other_process and holder.machine:
-        # A copy on another machine is leaving, which must not take the holder out of service.
+    newer_process_is_leaving = description is None and claims.boot > holder.boot
+    # Copies are recognized and refused only if the holder reports its machine.
+    refuses_copies = bool(holder.machine)
+    if newer_process_is_leaving and refuses_copies:
+        # A newer process on the holder's machine would have become the holder before leaving. The
+        # sender is therefore taken for a refused copy, whose exit must not affect the holder.
         return RejectionReason.DUPLICATE_HOST
     return None

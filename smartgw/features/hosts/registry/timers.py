@@ -12,14 +12,21 @@ _MIN_STALE_ENTRIES = 64
 
 
 class Timers:
-    """Holds at most one due time per key. Times may come from any clock."""
+    """Holds at most one due time per key. Times may come from any clock.
+
+    The heap is updated lazily: a postponed or canceled key keeps its entry until that reaches the
+    top.
+
+    Attributes:
+        _due: the time at which each key is really due.
+        _heap: (time, key) entries. A key may have several.
+        _queued: the time of the one heap entry that counts for each key. Its others are stale.
+    """
 
     __slots__ = ("_due", "_heap", "_queued")
 
     def __init__(self) -> None:
         self._due: dict[str, float] = {}
-        # A postponed key keeps its old heap position and is requeued when it reaches the top.
-        # `_queued` has the time of each key's current heap entry. Its other entries are stale.
         self._queued: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
 
