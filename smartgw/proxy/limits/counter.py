@@ -41,6 +41,8 @@ GATEWAY_WINDOW: Final = WindowKind("gateway", "the gateway's own hostnames")
 API_CHARGED_WINDOW: Final = WindowKind(GATEWAY_WINDOW.name, GATEWAY_WINDOW.description)
 # Limits the number of credential checks for an address that is over its rate limit.
 CREDENTIAL_WINDOW: Final = WindowKind("signed", "authentication attempts from one address")
+# Limits the uncharged requests that reach the API only because of CORS.
+CORS_WINDOW: Final = WindowKind("cors", "cross-origin requests from one address")
 
 
 class CounterOutcome(Enum):

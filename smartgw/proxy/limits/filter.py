@@ -16,6 +16,7 @@ from smartgw.base.wording import pluralize
 from smartgw.proxy.limits.counter import (
     API_CHARGED_WINDOW,
     APP,
+    CORS_WINDOW,
     CREDENTIAL_WINDOW,
     GATEWAY_WINDOW,
     UNKNOWN,
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 # These caches are only optimizations, so they are simply cleared when full.
 _MAX_CALLERS: Final = 16_384
 _MAX_POLICIES: Final = 1_024
+_CORS_LIMIT_FACTOR: Final = 2
+"""Allows a preflight for each request within the limit, and as many again for rejections."""
 
 RATE_LIMIT_EXEMPT_REASONS = frozenset(
     (
@@ -112,6 +115,12 @@ class Limits:
         The request is rejected if the quota is used up, so that a flood does not reach the API. The
         return value is the same as for `charge`.
         """
+        if exchange.request.method == b"OPTIONS":
+            # The API does not charge preflights, so only a limited number of them can be free.
+            if not self._admit_for_cors(exchange):
+                return self.charge(exchange)
+            exchange.limits = self.headers_for(exchange)
+            return None
         limit = self._charge_for(exchange.vhost, exchange.client).limit
         charge = Charge(API_CHARGED_WINDOW, "", self._caller(exchange.client), limit)
         return self._count(exchange, charge, 0)
@@ -230,21 +239,27 @@ class Limits:
         """Return whether a request that is over its limit is passed to the API anyway.
 
         Only the API knows whether credentials belong to a service, and whether a page on another
-        origin may read the rejection. These checks are rate limited, because each one can cost a
-        signature verification. Each API token has its own limit, so that others at the same address
-        cannot lock it out.
+        origin may read the rejection. Credential checks are rate limited, because each one can cost
+        a signature verification. Each API token has its own limit, so that others at the same
+        address cannot lock it out.
         """
         request = exchange.request
         authorization = first_value(request.lines, b"authorization")
-        changes_nothing = api_enforces_limit or request.method in SAFE_METHODS
-        if authorization is not None:
-            token_id = self.api_tokens.get(sha256(authorization.partition(b" ")[2]).hexdigest())
-        elif ORIGIN in request.captured and changes_nothing:
-            token_id = None
-        else:
-            return False
+        if authorization is None:
+            changes_nothing = api_enforces_limit or request.method in SAFE_METHODS
+            return ORIGIN in request.captured and changes_nothing and self._admit_for_cors(exchange)
+        token_id = self.api_tokens.get(sha256(authorization.partition(b" ")[2]).hexdigest())
         caller = token_id or self._caller(exchange.client)
         charge = Charge(CREDENTIAL_WINDOW, "", caller, self._credential_limit)
+        return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED
+
+    def _admit_for_cors(self, exchange: Exchange) -> bool:
+        """Count a request that reaches the API only because of CORS. Return whether it may.
+
+        These have their own window, so that they cannot use up a service's credential checks.
+        """
+        limit = _CORS_LIMIT_FACTOR * self._gateway_limit
+        charge = Charge(CORS_WINDOW, "", self._caller(exchange.client), limit)
         return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED
 
     # ---- windows and headers ----

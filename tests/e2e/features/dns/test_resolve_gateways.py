@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -121,7 +121,7 @@ class Session:
         return address_quota, session_quota, daily_quota
 
 
-def statuses(answers: Iterator[RawResponse]) -> Counter[int]:
+def statuses(answers: Iterable[RawResponse]) -> Counter[int]:
     """Count the responses by status code."""
     return Counter(answer.status for answer in answers)
 
@@ -217,8 +217,9 @@ def refused_credentials(gateway: Gateway) -> float:
 @pytest.fixture
 def gateway_without_redis(gateways: list[Gateway]) -> Iterator[Gateway]:
     """A third gateway that counts by itself. The limits are low while it runs."""
+    limits = {"api_requests": 12, "dns_queries": 11, "service_requests": 200}
     with (
-        gateways[0].changed_settings({"rate_limits": {"api_requests": 12, "dns_queries": 11}}),
+        gateways[0].changed_settings({"rate_limits": limits}),
         Gateway(gateways[0].cluster, {"proxy": {"trusted_proxies": ["127.0.0.1/32"]}}) as gateway,
     ):
         yield gateway
@@ -325,3 +326,26 @@ def test_service_has_a_separate_rate_limit_window(gateways: list[Gateway], tmp_p
         assert answer.status == 200
     assert answer.header("RateLimit-Policy") == '"service";q=6000;w=60'
     assert session.remaining()[0] == 600
+
+
+def test_free_preflights_are_bounded(gateway_without_redis: Gateway) -> None:
+    client = ("X-Forwarded-For: 198.51.100.30", "X-Forwarded-Proto: https")
+    preflight = ("Origin: https://shop.example", "Access-Control-Request-Method: GET")
+    answers = [
+        gateway_without_redis.request(issuing.API, RESOLVE, "OPTIONS", *client, *preflight)
+        for _ in range(50)
+    ]
+    # Twice the limit is free, and the rest counts toward the limit of 12.
+    assert statuses(answers) == {204: 24 + 12, 429: 14}
+    assert answers[23].header("X-RateLimit-Remaining") == "12"
+
+
+def test_pages_do_not_use_up_the_credential_checks_of_a_service(
+    gateway_without_redis: Gateway,
+) -> None:
+    gateway = gateway_without_redis
+    client = ("X-Forwarded-For: 198.51.100.31", "X-Forwarded-Proto: https")
+    service = f"Authorization: Bearer {issuing.token('service')}"
+    for _ in range(12 + 200):
+        gateway.request(issuing.API, "/healthz", "GET", *client, "Origin: https://shop.example")
+    assert gateway.request(issuing.API, "/api/v3/whoami", "GET", *client, service).status == 200
