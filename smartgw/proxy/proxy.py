@@ -50,8 +50,10 @@ from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.plugins.caching import made_private
 from smartgw.proxy.readmission import AdmittedRequest
 from smartgw.proxy.response_headers import ResponseHeaders, is_identified
+from smartgw.proxy.selection import Selector
 from smartgw.proxy.targets import Targets
 from smartgw.routing import cors
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
 from smartgw.routing.credentials import SUBPROTOCOLS
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
@@ -138,6 +140,15 @@ class Proxy(ExchangeHandler):
         """Apply settings to new requests."""
         self._apply_settings(settings)
         self.filters.configure(settings)
+
+    def serve_models(
+        self,
+        selector: Selector,
+        receive_deployment: Callable[[Exchange, ForwardToken, bytes], None],
+    ) -> None:
+        """Choose the hosts of model calls with `selector`. See `Filters.receive_deployment`."""
+        self.targets.models = selector
+        self.filters.receive_deployment = receive_deployment
 
     def _apply_settings(self, settings: "Settings") -> None:
         """Apply the settings that do not belong to a filter."""

@@ -12,8 +12,8 @@ from tests.support.paths import REPO
 
 CHECKED = ("app.py", "control/**/*.py", "features/**/*.py")
 """The code that connects the parts of a gateway. The request path is not included."""
-SHARED_OBJECTS = {"context", "core", "gateway", "plane"}
-"""The names under which code receives the context or a data plane."""
+SHARED_OBJECTS = {"context", "core", "gateway", "plane", "proxy"}
+"""The names under which code receives the context, a data plane or its proxy."""
 MAX_DEPTH = 2
 """An object may set its own attributes and those of its parts, as in `self.part.limit = 1`."""
 

@@ -54,8 +54,7 @@ class Metering(Extension):
         models = ModelRouter(proxy, self._catalogs.cooldowns)
         responses = StoredResponses(proxy.targets, load_response_keys(settings, random_key))
         self.calls = CallMeter(settings, proxy, self._catalogs, responses, models)
-        proxy.targets.models = models
-        proxy.filters.receive_deployment = self._catalogs.receive
+        proxy.serve_models(models, self._catalogs.receive)
         proxy.filters.add(Filter("price", self.calls.begin, explain=self._explain))
 
     def configure(self, settings: Settings) -> None:
