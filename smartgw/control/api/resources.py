@@ -81,7 +81,8 @@ class Records:
         name: The noun used in errors and the audit log.
         shown: Returns a record's JSON representation.
         with_etag: Whether to add the `etag` field to that JSON.
-        exists: Returns False for a stored record that `If-None-Match: *` may replace.
+        exists: Returns False for a stored record that a write treats as absent, for
+            `If-None-Match: *` and for status 201.
     """
 
     def __init__(
@@ -239,7 +240,8 @@ class Records:
                 before=current,
                 after=after,
             )
-            return self._write_reply(store, after, 201 if before is None else 200)
+            existed = before is not None and self._exists(before.record)
+            return self._write_reply(store, after, 200 if existed else 201)
         raise conflict_error()
 
     async def delete(

@@ -175,7 +175,8 @@ async def test_a_claim_changes_customers_only_when_confirmed_or_released(call: C
     stored = get_claim(call.store.state, DOMAIN, "shop")
     assert stored is not None
     await call.store.write(domains.released_claim(stored))
-    _, claim = await call("service", "PUT", body=second, If_None_Match="*")
+    status, claim = await call("service", "PUT", body=second, If_None_Match="*")
+    assert status == 201
     assert (claim["state"], claim["labels"]) == ("pending", second["labels"])
 
 
