@@ -452,6 +452,10 @@ def host_reasons() -> set[str]:
                 values += node.args[2:3]
         elif isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "reason":
             values.append(node.value)
+        elif isinstance(node, ast.Return) and isinstance(node.value, ast.Tuple):
+            state, *rest = node.value.elts
+            if ast.unparse(state).startswith("HostState."):
+                values += rest[:1]
         for value in values:
             for part in ast.walk(value):
                 if isinstance(part, ast.Constant) and isinstance(part.value, str) and part.value:
