@@ -103,12 +103,15 @@ class Filters:
         targets: Targets,
         recheck_for: Callable[[Exchange], Recheck],
         issuers: "IssuerSource | None",
+        on_key_used: Callable[[str], None] | None,
     ) -> None:
         self._handler = handler
         self._targets = targets
         self._counters = handler.counters
         self.limits = Limits(settings, handler)
-        self.callers = Authenticator(handler, self._configuration, recheck_for, issuers)
+        self.callers = Authenticator(
+            handler, self._configuration, recheck_for, issuers, on_key_used
+        )
         self.plugins = PluginRunner(handler, targets.pools.dialer, lambda: self.limits.meter.store)
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()

@@ -74,6 +74,9 @@ from smartgw_hosts.http.writer import FlushQueue
 if TYPE_CHECKING:
     from smartgw.proxy.access_log import AccessLog
     from smartgw.proxy.auth.token_cache import IssuerSource
+    from smartgw.routing.clusters.view import ClusterView
+    from smartgw.routing.rules.plugin_entry import PluginEntry
+    from smartgw.routing.snapshot import Snapshot, VirtualHost
     from smartgw.settings.gateway import Settings
     from smartgw.transport.upstream.peer_pool import PeerPools
     from smartgw.transport.upstream.pool import Pools
@@ -106,6 +109,8 @@ class Proxy(ExchangeHandler):
         peers: "PeerPools | None" = None,
         issuers: "IssuerSource | None" = None,
         on_stale_clusters: Callable[[], None] | None = None,
+        on_write_refused: Callable[[str], None] | None = None,
+        on_key_used: Callable[[str], None] | None = None,
     ) -> None:
         """Create the proxy and register it as the event handler of `pools`.
 
@@ -113,6 +118,8 @@ class Proxy(ExchangeHandler):
             peers: The connections to other clusters' gateways.
             issuers: Provides the signing keys of token issuers.
             on_stale_clusters: Called when a host reports a newer cluster list.
+            on_write_refused: Called with the ID of a host whose write guard rejects a write.
+            on_key_used: Called with the IDs of the API keys that are in use.
         """
         self.counters = counters
         self.flush_queue = FlushQueue(pools.loop)
@@ -121,8 +128,11 @@ class Proxy(ExchangeHandler):
         self.cluster = settings.cluster
         self.targets = Targets(self, pools, peers, settings.cluster, on_stale_clusters)
         self.router = self.targets.router
+        self.router.on_write_refused = on_write_refused
         self.chooser = self.targets.chooser
-        self.filters = Filters(settings, self, self.targets, self._recheck_for, issuers)
+        self.filters = Filters(
+            settings, self, self.targets, self._recheck_for, issuers, on_key_used
+        )
         self.limits = self.filters.limits
         self._plugins = self.filters.plugins
         self._credential_watch = self.filters.callers.watch
@@ -150,6 +160,34 @@ class Proxy(ExchangeHandler):
         self.targets.models = selector
         self.filters.receive_deployment = receive_deployment
 
+    def serve_tunnels(self, open_tunnel: Callable[[Exchange], None]) -> None:
+        """Pass the tunnel handshakes of hosts to `open_tunnel`."""
+        self.open_tunnel = open_tunnel
+
+    def answer_probes(self, answer: Callable[[Exchange, bool], bytes | None]) -> None:
+        """Answer reachability probes with `answer`. The class docstring describes it."""
+        self.answer_probe = answer
+
+    def set_snapshot(self, snapshot: "Snapshot") -> None:
+        """Route new requests with this version of the routing table."""
+        self.targets.snapshot = snapshot
+
+    def set_clusters(self, view: "ClusterView") -> None:
+        """Route new requests with this list of clusters."""
+        self.targets.view = view
+
+    def serve_api(self, vhost: "VirtualHost | None") -> None:
+        """Send requests for the gateway's own hostnames to `vhost`. None turns the API off."""
+        self.targets.own_vhost = vhost
+
+    def set_platform_plugins(self, plugins: "tuple[PluginEntry, ...] | None") -> None:
+        """Set the plugins of all apps. None means that they failed to load, so requests fail."""
+        self.filters.platform = plugins
+
+    def set_sign_in_gate(self, gate: "Callable[[], PluginEntry]") -> None:
+        """Set the function that returns the plugin that runs first for apps with `sign_in`."""
+        self.filters.sign_in_gate = gate
+
     def _apply_settings(self, settings: "Settings") -> None:
         """Apply the settings that do not belong to a filter."""
         proxy = settings.proxy
@@ -161,7 +199,7 @@ class Proxy(ExchangeHandler):
             (*proxy.removed_headers, *salt_headers), traced=traced
         )
         self.trusted_request_names = headers.trusted_request_names(salt_headers, traced=traced)
-        self.targets.waiter.restarts.timeout = settings.upstream.restart_timeout
+        self.targets.waiter.set_timeout(settings.upstream.restart_timeout)
         self.targets.base_domains = tuple(domain.encode() for domain in settings.base_domains)
 
     # ---- incoming requests ----

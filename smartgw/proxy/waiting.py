@@ -11,7 +11,7 @@ has no tunnel but is expected to open one. These attributes of `Exchange` recur:
 - `stopped`: the request has ended, or its response is waiting for a plugin.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from smartgw.base.errors import Reason
@@ -76,6 +76,14 @@ class RestartWaiter:
         self._loop = pools.loop
         self.restarts = Restarts()
         self._waiting_by_tenant: dict[str, int] = {}
+
+    def set_timeout(self, seconds: float) -> None:
+        """Set how long a request waits for a host that is restarting."""
+        self.restarts.timeout = seconds
+
+    def set_host_lookup(self, hosts_of: Callable[[str, str], Iterable[str]]) -> None:
+        """Set the function that lists the hosts of an app. See `RoutingTable.hosts_of`."""
+        self.restarts.hosts_of = hosts_of
 
     def note_failure(self, exchange: Exchange, reason: Reason) -> None:
         """After a local failure, save where the request can wait if a host should be back soon.

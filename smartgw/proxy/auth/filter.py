@@ -323,6 +323,7 @@ class Authenticator:
         configuration: Callable[[], object],
         recheck_for: Callable[[Exchange], Recheck],
         source: "IssuerSource | None" = None,
+        on_key_used: Callable[[str], None] | None = None,
     ) -> None:
         self._handler = handler
         self.watch = AccessWatch(handler, configuration, recheck_for, self._is_trusted)
@@ -337,9 +338,13 @@ class Authenticator:
         self._issued = IssuedTokens(())
         self.source = source
         self.stale = False
-        self.on_key_used: Callable[[str], None] | None = None
+        self.on_key_used = on_key_used
         self._reported_keys: set[str] = set()
         self._report_timer: asyncio.TimerHandle | None = None
+
+    def set_stale(self, stale: bool) -> None:
+        """Record whether the shared state is too old to make access decisions."""
+        self.stale = stale
 
     def configure(self, auth: "AuthConfig") -> None:
         """Apply settings to new requests."""

@@ -26,7 +26,6 @@ from smartgw.proxy.worker.table_updater import TableUpdater
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.routing.tunnels import TUNNEL
 from smartgw.settings.gateway import Settings
@@ -37,7 +36,6 @@ from smartgw.transport import peer_tls
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.proxy_protocol import HostProtocol, ProtocolFactory, ProxyPreface
-from smartgw.transport.exchange import Exchange
 from smartgw.transport.listeners import EDGE, HTTP, HTTPS, PEERS, POOL, PRIVATE, ListeningSocket
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import UNIX, ChallengeFields
@@ -266,10 +264,11 @@ class LocalDataPlane:
             peers=self.links,
             issuers=self,
             on_stale_clusters=partial(control.notify, topics.CLUSTERS_STALE, None),
+            on_write_refused=partial(control.notify, topics.WRITE_REFUSED),
+            on_key_used=partial(control.notify, topics.API_KEY_USED),
         )
-        self.proxy.router.on_write_refused = partial(control.notify, topics.WRITE_REFUSED)
         self._api = api
-        self.proxy.targets.own_vhost = _api_vhost(api)
+        self.proxy.serve_api(_api_vhost(api))
         self.listeners = ClientListeners(
             settings, sockets, self.proxy, self._deadlines, self.bounds
         )
@@ -283,11 +282,10 @@ class LocalDataPlane:
         self.handlers.subscribe(topics.CLUSTERS, self._set_clusters)
         self.handlers.subscribe(topics.SIBLINGS, self._set_siblings)
         self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.update_keys)
-        self.proxy.filters.callers.on_key_used = partial(control.notify, topics.API_KEY_USED)
         self.handlers.subscribe(
             topics.API_TOKEN_DIGESTS, partial(topics.merge_into, self.proxy.limits.api_tokens)
         )
-        self.handlers.subscribe(topics.ACCESS_STALE, self._set_access_stale)
+        self.handlers.subscribe(topics.ACCESS_STALE, self.proxy.filters.callers.set_stale)
         self.handlers.subscribe(topics.HAS_SIBLINGS, self.proxy.limits.selector.set_has_siblings)
         self.handlers.handle(topics.EXPLAIN, self._explain)
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
@@ -336,7 +334,7 @@ class LocalDataPlane:
         if api != self._api:
             # Requests in flight recognize the API's virtual host by its identity.
             self._api = api
-            self.proxy.targets.own_vhost = _api_vhost(api)
+            self.proxy.serve_api(_api_vhost(api))
         for part in (self.pools, self.proxy, self.listeners, self.routes):
             part.configure(settings)
         for extension in self.extensions:
@@ -367,18 +365,6 @@ class LocalDataPlane:
         for extension in self.extensions:
             yield from extension.faults()
 
-    def serve_tunnels(self, open_tunnel: Callable[[Exchange], None]) -> None:
-        """Pass the tunnel handshakes of hosts to `open_tunnel`."""
-        self.proxy.open_tunnel = open_tunnel
-
-    def answer_probes(self, answer: Callable[[Exchange, bool], bytes | None]) -> None:
-        """Answer reachability probes. See `Proxy.answer_probe`."""
-        self.proxy.answer_probe = answer
-
-    def set_sign_in_gate(self, gate: Callable[[], PluginEntry]) -> None:
-        """Set the function that returns the plugin that runs first for apps with `sign_in`."""
-        self.proxy.filters.sign_in_gate = gate
-
     def flush_writes(self) -> None:
         """Flush all pending writes before other work."""
         self.proxy.flush_queue.flush_all()
@@ -399,15 +385,12 @@ class LocalDataPlane:
             self._tracer.start()
         self.proxy.filters.set_tracer(self._tracer if is_enabled else None)
 
-    def _set_access_stale(self, stale: bool) -> None:
-        self.proxy.filters.callers.stale = stale
-
     def _set_siblings(self, siblings: SiblingTable) -> None:
         self.links.siblings = siblings
         self.proxy.targets.waiter.restarts.siblings_changed(siblings, self.pools.loop.time())
 
     def _set_clusters(self, view: ClusterView) -> None:
-        self.proxy.targets.view = view
+        self.proxy.set_clusters(view)
         self._resolver.update(view)
         identity = self.listeners.identity
         if identity is not None:

@@ -126,7 +126,7 @@ class TableUpdater:
         self.encryptor = load_encryptor(settings)
         self.changes = ChangeQueue(self, self.table, self.encryptor)
         self.urls = UrlUpstreams(proxy.targets.pools, self.table)
-        proxy.targets.waiter.restarts.hosts_of = self.table.hosts_of
+        proxy.targets.waiter.set_host_lookup(self.table.hosts_of)
         self._proxy = proxy
         self._server = server
         self._platform = proxy.filters.platform
@@ -259,7 +259,7 @@ class TableUpdater:
 
     def publish_apps(self) -> None:
         """Activate all updates from `stage_update`."""
-        self._proxy.filters.platform = self._platform
+        self._proxy.set_platform_plugins(self._platform)
         snapshot = self.table.publish()
         replaced, self.table.replaced = self.table.replaced, []
         memory.free_incrementally(replaced)
@@ -297,7 +297,7 @@ class TableUpdater:
                 fence.resume(app_id, moved=after.owner != before.owner)
 
     def _publish(self, snapshot: Snapshot) -> None:
-        self._proxy.targets.snapshot = snapshot
+        self._proxy.set_snapshot(snapshot)
         if self.table.behind and self._step_timer is None:
             pause = SLICE_SECONDS if self._server.accepting else 0
             self._step_timer = asyncio.get_running_loop().call_later(pause, self._step)

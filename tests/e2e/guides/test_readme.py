@@ -22,7 +22,7 @@ def test_the_app_is_public_without_the_policy(operator: Operator) -> None:
 
         operator.run(guide.next("./install init"))
         invite = guide.next(POLICY)
-        assert f"leave out `{POLICY}`" in guide.text
+        assert "leave out `--policy`" in guide.text
         operator.run(replace(invite, line=invite.line.replace(POLICY, "")))
         operator.run(guide.next("smartgw host"))
     operator.wait_until_served({"shop.apps.example.com": "shop-1"})

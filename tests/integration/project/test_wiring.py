@@ -10,8 +10,8 @@ from smartgw.control.feature import Feature
 from tests.support.features import CORE_FEATURES
 from tests.support.paths import REPO
 
-CHECKED = ("app.py", "control/**/*.py", "features/**/*.py")
-"""The code that connects the parts of a gateway. The request path is not included."""
+CHECKED = ("app.py", "control/**/*.py", "features/**/*.py", "proxy/worker/*.py", "proxy/proxy.py")
+"""The code that connects the parts of a gateway."""
 SHARED_OBJECTS = {"context", "core", "gateway", "plane", "proxy"}
 """The names under which code receives the context, a data plane or its proxy."""
 MAX_DEPTH = 2

@@ -40,7 +40,7 @@ def install(plane: LocalDataPlane) -> None:
         return None
 
     def update(gateway: ProbedGateway) -> None:
-        plane.answer_probes(partial(answer, gateway))
+        plane.proxy.answer_probes(partial(answer, gateway))
 
     plane.handlers.subscribe(PROBED_GATEWAY, update)
 

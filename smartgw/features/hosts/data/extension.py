@@ -157,7 +157,7 @@ class Tunnels(Extension):
         self._keys: Sequence[PublicKey] = ()
         self._set_replicas(())
         self.configure(plane.settings)
-        plane.serve_tunnels(self.open)
+        plane.proxy.serve_tunnels(self.open)
         plane.handlers.subscribe(REPLICAS, self._set_replicas)
         plane.handlers.subscribe(CLUSTERS, self._set_keys)
         plane.handlers.subscribe(NOTICE, self._set_notice)

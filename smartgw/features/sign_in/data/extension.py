@@ -31,5 +31,5 @@ def install(plane: LocalDataPlane) -> None:
 
         return find_user(plane, query)
 
-    plane.set_sign_in_gate(gate)
+    plane.proxy.set_sign_in_gate(gate)
     plane.handlers.handle(FIND_USER, find_user)
