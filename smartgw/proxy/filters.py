@@ -445,8 +445,8 @@ class Filters:
     def admit(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Reject the request if the app is inactive or the gateway is overloaded.
 
-        Capacity is shared by tenant, then by app (see `FairShare`). A preflight is answered here,
-        even if no host is healthy.
+        Capacity is shared by tenant, then by app (see `FairShare`), and on a busy gateway also by
+        client address. A preflight is answered here, even if no host is healthy.
         """
         if exchange.preflight is not None:
             return FilterAction.PREFLIGHT
@@ -461,7 +461,8 @@ class Filters:
         if reason is None and is_crowded and vhost.app_id:
             app_usage = self._in_flight.usage(exchange.tenant, vhost.app_id)
             # An app is admitted only while it holds fewer slots than are free.
-            left_for_app = self._max_requests - other_requests - app_usage
+            free_slots = self._max_requests - other_requests
+            left_for_app = free_slots - app_usage
             if not self._address_shares.admit(exchange, vhost.app_id, left_for_app):
                 exchange.exceeded_limit = CapacityLimit.CLIENT_SHARE
                 return Reason.OVERLOADED

@@ -348,6 +348,7 @@ class Targets(TargetSource):
         if target.policy.named_policy is not None and _skipped_policy(exchange, target):
             return None
         if previous.upstream is None:
+            # This is the app itself, unless a model call has chosen one of its deployments.
             exchange.target = self.for_call(exchange, target)
         else:
             # A route chose some of the app's hosts, or a URL, so keep that choice.
