@@ -13,7 +13,7 @@ from tests.bench.cases import (
     VARIED,
     VARIED_TLS,
 )
-from tests.bench.stats import Row
+from tests.bench.stats import Row, Spread
 
 OURS = "smartgw"
 PROXIES = {
@@ -110,7 +110,7 @@ def svg(rows: Sequence[Row]) -> str:
 def _section(rows: Sequence[Row], setups: Sequence[Setup], *, top: int) -> list[str]:
     """Draw a line for each proxy and a column for each setup."""
     bars = charted(rows, setups)
-    highest = max((row.cpu_us_max or row.cpu_us or 0 for row in bars.values()), default=0)
+    highest = max((row.cpu_spread.high for row in bars.values()), default=0)
     column_width = (_WIDTH - _LEFT) // len(setups)
     scale = (column_width - _LABEL_WIDTH) / (highest or 1)
     parts = [
@@ -132,20 +132,22 @@ def _section(rows: Sequence[Row], setups: Sequence[Setup], *, top: int) -> list[
 
 
 def _bar(row: Row, *, x: int, y: int, scale: float, baseline: float | None) -> list[str]:
-    median = row.cpu_us or 0
-    low = x + round((row.cpu_us_min or median) * scale)
-    high = x + round((row.cpu_us_max or median) * scale)
+    median = row.cpu_spread.median
     label = f"{median:.0f} ({median / baseline:.1f}x)" if baseline else f"{median:.0f}"
+    return bar(row.cpu_spread, label, x=x, y=y, scale=scale, ours=row.proxy.startswith(OURS))
+
+
+def bar(spread: Spread, label: str, *, x: int, y: int, scale: float, ours: bool) -> list[str]:
+    """Draw a bar for the median, a line from the lowest to the highest value, and a label."""
+    color = _OUR_COLOR if ours else _OTHER_COLOR
+    width = round(spread.median * scale)
+    low = x + round(spread.low * scale)
+    high = x + round(spread.high * scale)
     return [
-        bar(x, y, round(median * scale), ours=row.proxy.startswith(OURS)),
+        f'<rect x="{x}" y="{y}" width="{width}" height="18" fill="{color}"/>',
         f'<line x1="{low}" y1="{y + 9}" x2="{high}" y2="{y + 9}" stroke="black"/>',
         text(high + 5, y + 14, label),
     ]
-
-
-def bar(x: int, y: int, width: int, *, ours: bool) -> str:
-    color = _OUR_COLOR if ours else _OTHER_COLOR
-    return f'<rect x="{x}" y="{y}" width="{width}" height="18" fill="{color}"/>'
 
 
 def text(x: int, y: int, content: str, *, bold: bool = False) -> str:

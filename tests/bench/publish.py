@@ -160,7 +160,7 @@ def render(root: Path) -> dict[Path, str]:
         ("compiling", _compiling),
         ("conditions", _conditions),
     ):
-        page = _replace(page, name, section(results) if rows else _NO_RESULTS)
+        page = with_section(page, name, section(results) if rows else _NO_RESULTS)
     releases = (root / HISTORY).read_text()
     if rows:
         releases = history.with_release(releases, results.run["release"], rows)
@@ -171,7 +171,8 @@ def render(root: Path) -> dict[Path, str]:
     }
 
 
-def _replace(page: str, name: str, text: str) -> str:
+def with_section(page: str, name: str, text: str) -> str:
+    """Return the page with `text` between the markers of the section `name`."""
     markers = (f"<!-- {name}: begin -->", f"<!-- {name}: end -->")
     return report.replace_section(page, f"{text}\n", markers)
 
@@ -184,9 +185,14 @@ def _multiple(value: float | None, base: float | None) -> str:
     return f"{value / base:.2f}x" if value and base else _MISSING
 
 
+def _cpu_with_range(row: Row | None) -> str:
+    return _MISSING if row is None else report.with_range(row.cpu_spread, "{:.0f}".format, " µs")
+
+
 def _results(results: Results) -> str:
+    rows = results.usable
     lines = [
-        [setup.title, *(_microseconds(results.cpu_us(setup.key(proxy))) for proxy in plot.PROXIES)]
+        [setup.title, *(_cpu_with_range(rows.get(setup.key(proxy))) for proxy in plot.PROXIES)]
         for setup in plot.SETUPS
     ]
     chart = os.path.relpath(CHART, Path(PAGE).parent)

@@ -4,7 +4,7 @@ Ratios are relative to the best variant of each other proxy in the same case.
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 
 from smartgw_hosts.ownership.clusters import owner
@@ -21,7 +21,7 @@ from tests.bench.cases import (
     SCALE_CASES,
     TUNNEL,
 )
-from tests.bench.stats import Row
+from tests.bench.stats import Row, Spread
 
 OTHERS = {
     "nginx": "nginx",
@@ -82,6 +82,14 @@ def comparison_value(rows: Sequence[Row], case: str, proxy: str) -> float | None
 def ratio(value: float | None, base: float | None) -> str:
     """Format a ratio such as `1.52`, or return "" if either value is missing."""
     return f"{value / base:.2f}" if value is not None and base else ""
+
+
+def with_range(spread: Spread, number: Callable[[float], str], unit: str = "") -> str:
+    """Format a median and its range, such as `13 ms (11 to 20)`. An empty range is left out."""
+    middle = f"{number(spread.median)}{unit}"
+    low = number(spread.low)
+    high = number(spread.high)
+    return middle if low == high else f"{middle} ({low} to {high})"
 
 
 def table(titles: Sequence[str], lines: Sequence[Sequence[str]]) -> str:

@@ -4,14 +4,30 @@ Samples taken while other processes were busy are discarded. If too few remain, 
 are used and the row is flagged as noisy.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import Self
 
 MAX_OTHER_CORES = 0.2
 """A sample is discarded if other processes used more than this many cores."""
 MIN_SAMPLES = 3
 """The minimum number of samples for a median, if that many exist."""
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """The median, lowest and highest value of one figure over several rounds."""
+
+    median: float
+    low: float
+    high: float
+
+    @classmethod
+    def of(cls, values: Iterable[float]) -> Self:
+        """Summarize the values. Raises ValueError if there are none."""
+        ordered = sorted(values)
+        return cls(median=median(ordered), low=ordered[0], high=ordered[-1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +77,12 @@ class Row:
     errors: int = 0
     local_fallback_share: float | None = None
 
+    @property
+    def cpu_spread(self) -> Spread:
+        """The CPU time per request with its range, or zeros if it was not measured."""
+        middle = self.cpu_us or 0
+        return Spread(median=middle, low=self.cpu_us_min or middle, high=self.cpu_us_max or middle)
+
 
 def usable_samples(samples: Sequence[Sample]) -> tuple[list[Sample], bool]:
     """Return the samples to use, and whether even those came from a busy machine."""
@@ -77,12 +99,13 @@ def row(case: str, proxy: str, samples: Sequence[Sample]) -> Row:
     def median_of(value: Callable[[Sample], float]) -> float:
         return median(map(value, used))
 
+    cpu_us = Spread.of(sample.cpu_us for sample in used)
     return Row(
         case=case,
         proxy=proxy,
-        cpu_us=median_of(lambda sample: sample.cpu_us),
-        cpu_us_min=min(sample.cpu_us for sample in used),
-        cpu_us_max=max(sample.cpu_us for sample in used),
+        cpu_us=cpu_us.median,
+        cpu_us_min=cpu_us.low,
+        cpu_us_max=cpu_us.high,
         rps=median_of(lambda sample: sample.rps),
         p50_us=median_of(lambda sample: sample.p50_us),
         p99_us=median_of(lambda sample: sample.p99_us),

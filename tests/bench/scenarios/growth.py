@@ -1,7 +1,8 @@
 """What idling, one change and a restart cost a gateway with 100 to 10,000 tunneled hosts.
 
 The gateway is made by `smartgw init` and has one worker. CPU time and memory count all processes of
-its machine, including NATS and Valkey, but not the hosts.
+its machine, including NATS and Valkey, but not the hosts. The installation only grows, so all
+rounds of one size run before the next size.
 """
 
 import argparse
@@ -19,8 +20,9 @@ import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count, islice
@@ -28,9 +30,11 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.base.fair_share import connection_limits
-from tests.bench import installation, proc, report
+from tests.bench import compare, installation, proc, report, rounds
 from tests.bench.cases import APP, BASE_DOMAIN
 from tests.bench.fleet import Fleet, host_id
+from tests.bench.load import ROOT
+from tests.bench.stats import Spread
 from tests.support.resources import raise_file_limit
 from tests.support.servers import free_port
 
@@ -42,6 +46,23 @@ _IDLE_SECONDS = 10.0
 _PROBE_INTERVAL = 0.25
 _SAMPLED_APPS = 20
 _TIMEOUT = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """A row of the table."""
+
+    title: str
+    unit: str
+    decimals: int = 0
+
+    def cell(self, values: Sequence[float]) -> str:
+        spread = Spread.of(values)
+        return report.with_range(spread, lambda value: f"{value:,.{self.decimals}f}", self.unit)
+
+
+Results = Mapping[int, Mapping[Figure, Sequence[float]]]
+"""The value of each round, by number of hosts and figure."""
 
 
 class _App(BaseHTTPRequestHandler):
@@ -147,8 +168,15 @@ class _Benchmark:
             _wait(lambda: self._fleet.connected() == len(self._fleet), 0.1)
         self._wait_until_served()
 
-    def measure(self) -> dict[str, str]:
-        """Return the figures for the current size, by their titles."""
+    def measure(self) -> Iterator[tuple[Figure, float]]:
+        """Run one round at the current size."""
+        for step in (self._idle_and_change, self._restart):
+            for figure, value in step().items():
+                progress = f"{len(self._fleet):,} hosts: {figure.title}: {figure.cell([value])}"
+                print(progress, file=sys.stderr)
+                yield figure, value
+
+    def _idle_and_change(self) -> dict[Figure, float]:
         time.sleep(_SETTLE_SECONDS)
         cpu, seconds = self._timed(partial(time.sleep, _IDLE_SECONDS))
         idle_cores = cpu / seconds
@@ -157,13 +185,13 @@ class _Benchmark:
         add = self._cost_per_change(self._add, numbers, idle_cores)
         revoke = self._cost_per_change(self._revoke, numbers, idle_cores)
         return {
-            "Idle, share of a core": f"{idle_cores:.1%}",
-            "Memory (PSS)": f"{memory:.0f} MiB",
-            "CPU time to invite and add a host": f"{add * 1e3:.0f} ms",
-            "CPU time to revoke a host": f"{revoke * 1e3:.0f} ms",
+            Figure("Idle, share of a core", "%", decimals=1): 100 * idle_cores,
+            Figure("Memory (PSS)", " MiB"): memory,
+            Figure("CPU time to invite and add a host", " ms"): 1_000 * add,
+            Figure("CPU time to revoke a host", " ms"): 1_000 * revoke,
         }
 
-    def restart(self) -> dict[str, str]:
+    def _restart(self) -> dict[Figure, float]:
         """Kill the gateway, and request another app until all hosts are served again."""
         start = time.monotonic()
         cpu_before = self._gateway.kill()
@@ -179,11 +207,10 @@ class _Benchmark:
         first, *later = probes.result()
         gaps = [after - before for before, after in zip([first, *later], later, strict=False)]
         return {
-            "Restart: all hosts served after": f"{end - start:.0f} s",
-            "Restart: CPU time": f"{cpu:.1f} s",
-            "Restart: another app answers after": f"{first - start:.0f} s",
-            "Restart: its longest gap from then on": f"{max(gaps, default=0):.1f} s",
-            "Load average": f"{os.getloadavg()[0]:.1f}",
+            Figure("After the gateway is killed: all hosts served", " s"): end - start,
+            Figure("CPU time of that recovery", " s", decimals=1): cpu,
+            Figure("A separate test app answers again after", " s"): first - start,
+            Figure("That app's longest later pause", " s", decimals=1): max(gaps, default=0),
         }
 
     def _probe(self, done: threading.Event) -> Iterator[float]:
@@ -235,11 +262,28 @@ class _Benchmark:
         self._fleet.stop(number)
 
 
+def _table(results: Results) -> str:
+    columns = list(results.values())
+    lines = [
+        [figure.title, *(figure.cell(column[figure]) for column in columns)]
+        for figure in columns[0]
+    ]
+    titles = ["Tunneled hosts, each with its own app", *(f"{size:,}" for size in results)]
+    return report.table(titles, lines)
+
+
+def write_results(root: Path, results: Results, conditions: str) -> None:
+    """Update the page in the repository at `root`."""
+    rounds.write_section(root, "growth", _table(results), conditions)
+
+
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its figures."""
     parser = argparse.ArgumentParser("./run bench growth", description=__doc__)
     parser.add_argument("hosts", type=int, nargs="*", default=[100, 1_000, 10_000])
-    sizes = sorted(set(parser.parse_args(argv).hosts))
+    rounds.add_options(parser)
+    args = parser.parse_args(argv)
+    sizes = sorted(set(args.hosts))
     files = raise_file_limit()
     _, max_tunnels = connection_limits(files, configured=files)
     if sizes[-1] + _CHANGES >= max_tunnels - _HOSTS_PER_TOKEN:
@@ -247,12 +291,14 @@ def main(argv: Sequence[str]) -> int:
             f"bench: a gateway with {files:,} open files holds fewer than {max_tunnels:,} tunnels; "
             "raise the limit with `ulimit -Hn`, or name smaller sizes"
         )
+    method = rounds.prepare(args, "at each size")
+    machine = compare.machine()
     os.environ["no_proxy"] = "*"
     logging.getLogger("smartgw_hosts").setLevel(logging.ERROR)  # every host reports the restart
     app = ThreadingHTTPServer(("127.0.0.1", 0), _App)
     threading.Thread(target=app.serve_forever, daemon=True).start()
     ports = {"https": free_port(), "internal": free_port()}
-    columns = []
+    results = {}
     with (
         tempfile.TemporaryDirectory(prefix="growth", ignore_cleanup_errors=True) as name,
         installation.running(
@@ -263,11 +309,8 @@ def main(argv: Sequence[str]) -> int:
         benchmark = _Benchmark(gateway, Fleet(Path(name), app.server_port))
         for size in sizes:
             benchmark.grow_to(size)
-            column: dict[str, str] = {}
-            for step in (benchmark.measure, benchmark.restart):
-                print(f"{size:,} hosts: {(figures := step())}", file=sys.stderr)
-                column |= figures
-            columns.append(column)
-    lines = [[title, *(column[title] for column in columns)] for title in columns[0]]
-    print(report.table(["Tunneled hosts", *(f"{size:,}" for size in sizes)], lines))
+            results[size] = rounds.repeat(args.rounds, benchmark.measure)
+    print(_table(results))
+    if args.chart:
+        write_results(ROOT, results, report.conditions(machine, method))
     return 0

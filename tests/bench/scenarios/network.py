@@ -13,17 +13,17 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict
-from datetime import UTC, datetime
+from dataclasses import asdict, astuple
 from functools import partial
 from pathlib import Path
 
 from smartgw.base.os.parent import die_with
-from tests.bench import compare, plot, publish, report
+from tests.bench import compare, plot, report, rounds
 from tests.bench.load import ROOT
 from tests.bench.network_stage import PAGE_TIMEOUT, PROGRAMS, Figures, Site, Stage
+from tests.bench.stats import Spread
 from tests.support.children import ProcessGuard
 from tests.support.slow_link import Conditions, SlowLink
 
@@ -55,13 +55,28 @@ _COLUMNS = {
 _TITLE = (
     "Emulated links. Shorter is better for times (ms), and longer is better for rates (Mbit/s)."
 )
+_LEGEND = "Bars are medians. Lines span the lowest and highest round."
 _LEFT = 250
 _COLUMN_WIDTH = 175
 _BAR_WIDTH = 110
 _LINE_HEIGHT = 22
 
-Results = Mapping[str, Mapping[str, Figures]]
-"""The figures by link and setup."""
+Rows = Mapping[str, Sequence[Figures]]
+"""The figures of each round on one link, by setup."""
+Results = Mapping[str, Rows]
+"""The rows of each link."""
+
+
+def _measure_links(
+    links: Sequence[str], setups: Sequence[str], seconds: float
+) -> Iterator[tuple[tuple[str, str], Figures]]:
+    """Run one round with new links and gateways, and yield the figures by link and setup."""
+    context = multiprocessing.get_context("fork")
+    with ProcessPoolExecutor(len(links), context, partial(die_with, os.getpid())) as pool:
+        measured = pool.map(partial(_measure, setups=setups, seconds=seconds), links)
+        for link, rows in zip(links, measured, strict=True):
+            for setup, figures in rows.items():
+                yield (link, setup), figures
 
 
 def _measure(name: str, setups: Sequence[str], seconds: float) -> dict[str, Figures]:
@@ -84,7 +99,7 @@ def _measure(name: str, setups: Sequence[str], seconds: float) -> dict[str, Figu
                 _, start = _SETUPS[setup]
                 with stage.scope():
                     results[setup] = stage.measure(start(stage), seconds)
-                print(f"{name}, {setup}: {', '.join(_cells(results[setup]))}", file=sys.stderr)
+                print(f"{name}, {setup}: {', '.join(_cells([results[setup]]))}", file=sys.stderr)
     return results
 
 
@@ -103,16 +118,25 @@ def _label(value: float) -> str:
     return f"{value:.1f}" if value < 10 else f"{value:,.0f}"
 
 
-def _cells(figures: Figures) -> list[str]:
-    return [_label(getattr(figures, column)) for column in _COLUMNS]
+def _spread(runs: Sequence[Figures], column: str) -> Spread:
+    return Spread.of(getattr(figures, column) for figures in runs)
 
 
-def _table(name: str, rows: Mapping[str, Figures]) -> str:
-    lines = [[_SETUPS[setup][0], *_cells(figures)] for setup, figures in rows.items()]
+def _cells(runs: Sequence[Figures]) -> list[str]:
+    return [report.with_range(_spread(runs, column), _label) for column in _COLUMNS]
+
+
+def _table(name: str, rows: Rows) -> str:
+    lines = [[_SETUPS[setup][0], *_cells(runs)] for setup, runs in rows.items()]
     return report.table([_heading(name), *_COLUMNS.values()], lines)
 
 
-def _section(rows: Mapping[str, Figures], top: int) -> list[str]:
+def _capped(spread: Spread) -> Spread:
+    """Replace infinite times with the timeout, so that they can be drawn."""
+    return Spread(*(min(value, 1_000 * PAGE_TIMEOUT) for value in astuple(spread)))
+
+
+def _section(rows: Rows, top: int) -> list[str]:
     """Draw a line for each setup and a column, with its own scale, for each workload."""
     titles = [_SETUPS[setup][0] for setup in rows]
     parts = [
@@ -121,18 +145,19 @@ def _section(rows: Mapping[str, Figures], top: int) -> list[str]:
     for index, (column, heading) in enumerate(_COLUMNS.items()):
         x = _LEFT + index * _COLUMN_WIDTH
         parts.append(plot.text(x, top - 8, heading))
-        values: list[float] = [getattr(figures, column) for figures in rows.values()]
-        lengths = [min(value, 1_000 * PAGE_TIMEOUT) for value in values]
+        spreads = [_spread(runs, column) for runs in rows.values()]
+        lengths = [_capped(spread) for spread in spreads]
+        scale = _BAR_WIDTH / (max(length.high for length in lengths) or 1)
         for line, title in enumerate(titles):
             y = top + line * _LINE_HEIGHT
-            width = round(_BAR_WIDTH * lengths[line] / (max(lengths) or 1))
-            parts.append(plot.bar(x, y, width, ours=title.startswith(_OURS)))
-            parts.append(plot.text(x + width + 5, y + 14, _label(values[line])))
+            label = _label(spreads[line].median)
+            ours = title.startswith(_OURS)
+            parts += plot.bar(lengths[line], label, x=x, y=y, scale=scale, ours=ours)
     return parts
 
 
 def _svg(results: Results) -> str:
-    parts = [plot.text(8, 22, _TITLE)]
+    parts = [plot.text(8, 22, f"{_TITLE} {_LEGEND}")]
     y = 54
     for name, rows in results.items():
         parts.append(plot.text(8, y, _heading(name), bold=True))
@@ -158,22 +183,18 @@ def _rounded(figures: Figures) -> dict[str, float | None]:
 def write_results(root: Path, results: Results, machine: Mapping[str, str], method: str) -> None:
     """Write the data file and the chart, and update the page, in the repository at `root`."""
     rows = [
-        {"link": name, "setup": setup, **_rounded(figures)}
+        {"link": name, "setup": setup, "round": number, **_rounded(figures)}
         for name, setups in results.items()
-        for setup, figures in setups.items()
+        for setup, runs in setups.items()
+        for number, figures in enumerate(runs, 1)
     ]
     links = {name: asdict(_LINKS[name]) for name in results}
     data = {"method": method, "machine": dict(machine), "links": links, "rows": rows}
     (root / _DATA).write_text(json.dumps(data, indent=1) + "\n")
     (root / _CHART).write_text(_svg(results))
-    section = (
-        "![Page load times and transfer rates on three emulated links](../assets/network.svg)\n\n"
-        "The raw results are in [network.json](../assets/network.json).\n"
-        f"{report.conditions(machine, method)}\n"
-    )
-    page = root / publish.PAGE
-    markers = ("<!-- network: begin -->", "<!-- network: end -->")
-    page.write_text(report.replace_section(page.read_text(), section, markers))
+    chart = "![Page load times and transfer rates on three emulated links](../assets/network.svg)"
+    source = "The raw results are in [network.json](../assets/network.json)."
+    rounds.write_section(root, "network", chart, f"{source}\n{report.conditions(machine, method)}")
 
 
 def main(argv: Sequence[str]) -> int:
@@ -182,7 +203,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--links", nargs="+", choices=_LINKS, default=list(_LINKS))
     parser.add_argument("--setups", nargs="+", choices=_SETUPS, default=list(_SETUPS))
     parser.add_argument("--seconds", type=float, default=6, help="for each workload (default: 6)")
-    parser.add_argument("--chart", action="store_true", help=f"compile, and update {publish.PAGE}")
+    rounds.add_options(parser)
     args = parser.parse_args(argv)
     links = [name for name in _LINKS if name in args.links]
     setups = [name for name in _SETUPS if name in args.setups]
@@ -192,16 +213,9 @@ def main(argv: Sequence[str]) -> int:
         sys.exit("bench: emulating a link requires root")
     if missing := [program for program in PROGRAMS if not shutil.which(program)]:
         sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --slow")
-    if args.chart and (build := compare.compile_data_path()) != compare.COMPILED:
-        sys.exit(f"bench: only a compiled gateway is published, not {build}")
-    method = (
-        f"Measured on {datetime.now(UTC).date()} at commit {compare.commit()}, with one run of "
-        f"{args.seconds:g} s per workload. Load average: {os.getloadavg()[0]:.1f} before the run."
-    )
-    context = multiprocessing.get_context("fork")
-    with ProcessPoolExecutor(len(links), context, partial(die_with, os.getpid())) as pool:
-        measured = pool.map(partial(_measure, setups=setups, seconds=args.seconds), links)
-        results = dict(zip(links, measured, strict=True))
+    method = rounds.prepare(args, f"of {args.seconds:g} s per workload")
+    runs = rounds.repeat(args.rounds, partial(_measure_links, links, setups, args.seconds))
+    results = {link: {setup: runs[link, setup] for setup in setups} for link in links}
     print("\n\n".join(_table(name, rows) for name, rows in results.items()))
     if args.chart:
         write_results(ROOT, results, compare.machine(), method)

@@ -12,22 +12,22 @@ import resource
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
-from tests.bench import compare, load, plot, publish, report
+from tests.bench import compare, load, plot, report, rounds
 from tests.bench.cases import CASES, TUNNELED
 from tests.bench.load import ROOT, Result
 from tests.bench.proxies import PROXIES
 from tests.bench.rig import Cores, Rig
+from tests.bench.stats import Spread
 from tests.support.children import ProcessGuard
 
 _CHART = "docs/assets/overload.svg"
 _SECONDS = {32: 3, 128: 3, 400: 4, 900: 6, 4_000: 15}
 """The length of a run by its connections, which must leave time for their handshakes."""
-_CONNECTIONS = tuple(_SECONDS)
 _SETTLE_SECONDS = 1.0
 _LINES = {
     "smartgw_init-1": ("Smart Gateway", "#d1495b"),
@@ -40,23 +40,26 @@ _PANEL_WIDTH = 340
 _PANEL_HEIGHT = 240
 _BOTTOM = 285
 
-Results = Mapping[str, Sequence[Result]]
-"""For each proxy, a result for each of `_CONNECTIONS`."""
+Results = Mapping[tuple[str, int], Sequence[Result]]
+"""The result of each round, by proxy and number of connections."""
 
 
-def _measure(rig: Rig) -> Results:
+def _measure(rig: Rig, sizes: Sequence[int]) -> Iterator[tuple[tuple[str, int], Result]]:
+    """Run one round, in which the proxies take turns at each size."""
     (case,) = (case for case in CASES if case.name == TUNNELED)
-    results: dict[str, list[Result]] = {name: [] for name in _LINES}
     for running in rig.running:
         load.run(case, running.site.tls_port, 1, None)  # warm up
-    for connections in _CONNECTIONS:
+    for connections in sizes:
         for running in rig.running:
             crowd = replace(case, connections=connections)
             result = load.run(crowd, running.site.tls_port, _SECONDS[connections], None)
-            results[running.proxy.name].append(result)
             print(f"{connections} x {running.proxy.name}: {result}", file=sys.stderr)
+            yield (running.proxy.name, connections), result
             time.sleep(_SETTLE_SECONDS)
-    return results
+
+
+def _sizes(results: Results) -> list[int]:
+    return sorted({connections for _, connections in results})
 
 
 def _successful(result: Result) -> float:
@@ -66,37 +69,38 @@ def _successful(result: Result) -> float:
 
 
 def _p99_ms(result: Result) -> float:
-    return result.p99_us / 1_000
+    return result.p99_us / 1_000 if result.requests else math.inf
 
 
 def _panel(results: Results, value: Callable[[Result], float], left: int, title: str) -> list[str]:
-    """Draw a line for each proxy. Both axes are logarithmic."""
-    series = {
-        name: [
-            (n, value(row)) for n, row in zip(_CONNECTIONS, rows, strict=True) if _successful(row)
-        ]
-        for name, rows in results.items()
-    }
-    powers = [math.log10(number) for points in series.values() for _, number in points]
-    low = math.floor(min(powers))
-    high = math.floor(max(powers)) + 1
+    """Draw a line through each proxy's medians, with their ranges. Both axes are logarithmic."""
+    sizes = _sizes(results)
+    samples = {key: [value(result) for result in runs] for key, runs in results.items()}
+    drawable = [number for values in samples.values() for number in values if 0 < number < math.inf]
+    low = math.floor(math.log10(min(drawable)))
+    high = math.floor(math.log10(max(drawable))) + 1
 
     def x(connections: int) -> int:
-        share = math.log(connections / _CONNECTIONS[0], _CONNECTIONS[-1] / _CONNECTIONS[0])
+        share = math.log(connections / min(_SECONDS), max(_SECONDS) / min(_SECONDS))
         return left + round(_PANEL_WIDTH * share)
 
     def y(number: float) -> int:
-        return _BOTTOM - round(_PANEL_HEIGHT * (math.log10(number) - low) / (high - low))
+        # A round without responses is drawn at the edge of the panel.
+        power = math.log10(min(max(number, 10**low), 10**high))
+        return _BOTTOM - round(_PANEL_HEIGHT * (power - low) / (high - low))
 
     parts = [plot.text(left - 55, 22, title, bold=True)]
     for tick in (10**power for power in range(low, high + 1)):
         parts.append(f'<path d="M{left} {y(tick)}h{_PANEL_WIDTH}" stroke="#ddd"/>')
         parts.append(plot.text(left - 55, y(tick) + 4, f"{tick:,}"))
-    parts += [plot.text(x(n) - 12, _BOTTOM + 20, f"{n:,}") for n in _CONNECTIONS]
+    parts += [plot.text(x(n) - 12, _BOTTOM + 20, f"{n:,}") for n in sizes]
     parts.append(plot.text(left + 130, _BOTTOM + 40, "Connections"))
-    for name, points in series.items():
-        path = " ".join(f"{x(n)},{y(number)}" for n, number in points)
-        color = _LINES[name][1]
+    for name, (_, color) in _LINES.items():
+        points = {n: Spread.of(samples[name, n]) for n in sizes}
+        path = " ".join(f"{x(n)},{y(spread.median)}" for n, spread in points.items())
+        for n, spread in points.items():
+            whisker = f"M{x(n) - 4} {y(spread.low)}h8m-4 0V{y(spread.high)}m-4 0h8"
+            parts.append(f'<path d="{whisker}" fill="none" stroke="{color}"/>')
         parts.append(f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="3"/>')
     return parts
 
@@ -116,42 +120,51 @@ def _svg(results: Results) -> str:
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _cell(result: Result) -> str:
-    if not result.requests:
-        return "no responses"
-    errors = f", {result.errors:,} errors" if result.errors else ""
-    return f"{_successful(result):,.0f}/s, {_p99_ms(result):,.0f} ms{errors}"
+def _number(value: float) -> str:
+    return "no responses" if math.isinf(value) else f"{value:,.0f}"
 
 
-def _table(results: Results) -> str:
-    lines = [
-        [f"{connections:,}", *(_cell(rows[index]) for rows in results.values())]
-        for index, connections in enumerate(_CONNECTIONS)
-    ]
-    return report.table(["Connections", *(name for name, _ in _LINES.values())], lines)
+def _rate_cell(runs: Sequence[Result]) -> str:
+    rate = report.with_range(Spread.of(map(_successful, runs)), _number)
+    errors = sum(result.errors for result in runs)
+    return f"{rate}, {errors:,} errors in all" if errors else rate
 
 
-def _publish(results: Results, conditions: str) -> None:
-    (ROOT / _CHART).write_text(_svg(results))
+def _latency_cell(runs: Sequence[Result]) -> str:
+    return report.with_range(Spread.of(map(_p99_ms, runs)), _number)
+
+
+def _tables(results: Results) -> str:
+    tables = []
+    for title, cell in (
+        ("Successful requests per second", _rate_cell),
+        ("99th percentile latency, ms", _latency_cell),
+    ):
+        lines = [
+            [f"{connections:,} connections", *(cell(results[name, connections]) for name in _LINES)]
+            for connections in _sizes(results)
+        ]
+        tables.append(report.table([title, *(name for name, _ in _LINES.values())], lines))
+    return "\n\n".join(tables)
+
+
+def write_results(root: Path, results: Results, conditions: str) -> None:
+    """Write the chart and update the page, in the repository at `root`."""
+    (root / _CHART).write_text(_svg(results))
     chart = "![Successful requests per second and latency by connections](../assets/overload.svg)"
-    section = f"{chart}\n\n{_table(results)}\n\n{conditions}\n"
-    page = ROOT / publish.PAGE
-    markers = ("<!-- overload: begin -->", "<!-- overload: end -->")
-    page.write_text(report.replace_section(page.read_text(), section, markers))
+    rounds.write_section(root, "overload", chart, _tables(results), conditions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its figures."""
     parser = argparse.ArgumentParser("./run bench overload", description=__doc__)
-    parser.add_argument("--chart", action="store_true", help=f"compile, and update {publish.PAGE}")
-    args = parser.parse_args(argv)
-    if args.chart and (build := compare.compile_data_path()) != compare.COMPILED:
-        sys.exit(f"bench: only a compiled gateway is published, not {build}")
-    method = (
-        f"Measured on {datetime.now(UTC).date()} at commit {compare.commit()}, with one run "
-        f"of {min(_SECONDS.values())} to {max(_SECONDS.values())} s per point. "
-        f"Load average: {os.getloadavg()[0]:.1f} before the run."
+    parser.add_argument(
+        "--connections", nargs="+", type=int, choices=_SECONDS, default=list(_SECONDS)
     )
+    rounds.add_options(parser)
+    args = parser.parse_args(argv)
+    sizes = sorted(set(args.connections))
+    method = rounds.prepare(args, f"of {_SECONDS[sizes[0]]} to {_SECONDS[sizes[-1]]} s per point")
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     cores = Cores.of_this_process()
@@ -164,8 +177,8 @@ def main(argv: Sequence[str]) -> int:
         rig.start([(proxy, None) for proxy in PROXIES if proxy.name in _LINES])
         if rig.skipped:
             sys.exit(f"bench: {rig.skipped}")
-        results = _measure(rig)
-    print(_table(results))
+        results = rounds.repeat(args.rounds, partial(_measure, rig, sizes))
+    print(_tables(results))
     if args.chart:
-        _publish(results, report.conditions(compare.machine(), method))
+        write_results(ROOT, results, report.conditions(compare.machine(), method))
     return 0

@@ -109,6 +109,11 @@ def test_one_run_updates_every_figure(root: Path) -> None:
     assert not any("no result" in text.lower() for text in files.values())
 
 
+def test_the_results_show_the_range_of_the_rounds(root: Path) -> None:
+    run_chart([replace(row, cpu_us_min=40.0, cpu_us_max=700.0) for row in ROWS])
+    assert "plain HTTP/1.1 | 50 µs (40 to 700) |" in (root / publish.PAGE).read_text()
+
+
 def test_rendering_is_repeatable_without_measuring(root: Path) -> None:
     """The data file alone determines the figures."""
     before = contents(root)

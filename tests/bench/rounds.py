@@ -1,0 +1,66 @@
+"""Runs a scenario in rounds, and publishes its section of the performance page."""
+
+import argparse
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TypeVar
+
+from tests.bench import compare, publish
+
+_Key = TypeVar("_Key")
+_Result = TypeVar("_Result")
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add `--rounds` and `--chart`."""
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        choices=range(1, 61),
+        default=3,
+        metavar="N",
+        help="how often to measure each figure (default: 3)",
+    )
+    parser.add_argument("--chart", action="store_true", help=f"compile, and update {publish.PAGE}")
+
+
+def prepare(args: argparse.Namespace, detail: str) -> str:
+    """Compile the gateway if the run will be published, and return a description of the method.
+
+    Args:
+        args: The parsed options from `add_options`.
+        detail: The words that follow "3 rounds" in the description.
+    """
+    load = os.getloadavg()[0]
+    if args.chart and (build := compare.compile_data_path()) != compare.COMPILED:
+        sys.exit(f"bench: only a compiled gateway is published, not {build}")
+    rounds = "1 round" if args.rounds == 1 else f"{args.rounds} rounds"
+    return (
+        f"Measured on {datetime.now(UTC).date()} at commit {compare.commit()}, with {rounds} "
+        f"{detail}. Figures are medians, and ranges go from the lowest to the highest round. "
+        f"Load average: {load:.1f} before the run."
+    )
+
+
+def repeat(
+    rounds: int, measure_all: Callable[[], Iterable[tuple[_Key, _Result]]]
+) -> Mapping[_Key, list[_Result]]:
+    """Return the results of all rounds for each key.
+
+    A round measures everything once, so that a drift in the machine's speed affects all keys alike.
+    """
+    results: dict[_Key, list[_Result]] = {}
+    for number in range(1, rounds + 1):
+        print(f"round {number} of {rounds}", file=sys.stderr)
+        for key, result in measure_all():
+            results.setdefault(key, []).append(result)
+    return results
+
+
+def write_section(root: Path, name: str, *paragraphs: str) -> None:
+    """Replace a section of the performance page in the repository at `root`."""
+    page = root / publish.PAGE
+    page.write_text(publish.with_section(page.read_text(), name, "\n\n".join(paragraphs)))

@@ -1,0 +1,73 @@
+"""Tests what the overload, growth and network benchmarks publish from their rounds."""
+
+import json
+import math
+import shutil
+import xml.etree.ElementTree as ET
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from tests.bench import publish, rounds
+from tests.bench.load import Result
+from tests.bench.network_stage import Figures
+from tests.bench.scenarios import growth, network, overload
+from tests.support.paths import REPO
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    page = tmp_path / publish.PAGE
+    page.parent.mkdir(parents=True)
+    shutil.copy(REPO / publish.PAGE, page)
+    (tmp_path / "docs/assets").mkdir()
+    return tmp_path
+
+
+def test_every_round_measures_every_proxy() -> None:
+    clock = count()
+    results = rounds.repeat(3, lambda: ((proxy, next(clock)) for proxy in ("ours", "nginx")))
+    assert results == {"ours": [0, 2, 4], "nginx": [1, 3, 5]}
+
+
+def test_overload_shows_medians_ranges_and_rounds_without_responses(root: Path) -> None:
+    good = Result(requests=900, rps=300, p50_us=1_000, p99_us=20_000, errors=0)
+    silent = Result(requests=0, rps=0, p50_us=0, p99_us=0, errors=7, socket_errors=7)
+    runs = [replace(good, rps=2_000, p99_us=5_000), silent, good]
+    proxies = ("smartgw_init-1", "envoy_chain", "caddy_chain", "nginx_chain")
+    results = {(proxy, size): runs for proxy in proxies for size in (32, 4_000)}
+    overload.write_results(root, results, "The method.")
+    page = (root / publish.PAGE).read_text()
+    assert "| 4,000 connections | 300 (0 to 2,000), 7 errors in all |" in page
+    assert "| 4,000 connections | 20 (5 to no responses) |" in page
+    chart = ET.parse(root / "docs/assets/overload.svg")
+    paths = chart.iter("{http://www.w3.org/2000/svg}path")
+    ranges = [path for path in paths if "V" in path.attrib["d"]]
+    assert len(ranges) == 2 * len(results)
+
+
+def test_growth_shows_medians_and_ranges(root: Path) -> None:
+    memory = growth.Figure("Memory (PSS)", " MiB")
+    results = {100: {memory: [150, 140, 190]}, 1_000: {memory: [200, 200.2, 200]}}
+    growth.write_results(root, results, "The method.")
+    page = (root / publish.PAGE).read_text()
+    assert "| Memory (PSS) | 150 MiB (140 to 190) | 200 MiB |\n\nThe method." in page
+
+
+def test_network_shows_medians_and_keeps_every_round(root: Path) -> None:
+    """A timeout is published as a timeout."""
+    figures = Figures(
+        page_load=259, one_download=84, eight_downloads=95, upload=0, page_during_downloads=math.inf
+    )
+    runs = [replace(figures, page_load=900), figures, replace(figures, page_load=100)]
+    network.write_results(root, {"lossy": {"tunnel": runs}}, {"cores": "2"}, "The method.")
+    rows = json.loads((root / "docs/assets/network.json").read_text())["rows"]
+    assert [row["page_load"] for row in rows] == [900, 259, 100]
+    assert rows[0]["page_during_downloads"] is None
+    chart = (root / "docs/assets/network.svg").read_text()
+    assert ">259<" in chart
+    assert ">&gt; 15,000<" in chart
+    assert '<line x1="262" y1="91" x2="360"' in chart
+    assert "The method. cores: 2." in (root / publish.PAGE).read_text()
