@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 # These caches are only optimizations, so they are simply cleared when full.
 _MAX_CALLERS: Final = 16_384
 _MAX_POLICIES: Final = 1_024
+
+_MAX_ACCEPTED_JWTS: Final = 10_000
 _CORS_LIMIT_FACTOR: Final = 2
 """Allows a preflight for each request within the limit, and as many again for rejections."""
 
@@ -62,6 +64,8 @@ class Limits:
         selector: owns the counters.
         meter: charges several budgets atomically.
         api_tokens: the ID of each API token, by the hex SHA-256 of its secret.
+        _accepted_jwts: the hex SHA-256 of the JWTs that the API has accepted from services, with
+            the most recently used one last.
     """
 
     def __init__(self, settings: "Settings", handler: ExchangeHandler) -> None:
@@ -79,6 +83,7 @@ class Limits:
         )
         self.meter = self.selector.meter
         self.api_tokens: dict[str, str] = {}
+        self._accepted_jwts: dict[str, None] = {}
         self._callers: dict[str, str] = {}
         self._policies: dict[tuple[str, int], LimitPolicy] = {}
         self._unknown_limit = self._gateway_limit = self._app_limit = self._credential_limit = 0
@@ -152,6 +157,8 @@ class Limits:
         """
         caller = head.captured.get(CALLER)
         is_accepted_preflight = exchange.request.method == b"OPTIONS" and head.status == 204
+        if caller == b"service" or head.status == 401:
+            self._record_verdict(exchange, is_accepted=caller == b"service")
         if caller == b"service":
             if exchange.charged:
                 charge = self._charge_for(exchange.vhost, exchange.client)
@@ -240,18 +247,31 @@ class Limits:
 
         Only the API knows whether credentials belong to a service, and whether a page on another
         origin may read the rejection. Credential checks are rate limited, because each one can cost
-        a signature verification. Each API token has its own limit, so that others at the same
-        address cannot lock it out.
+        a signature verification. Each API token, and each JWT that the API has accepted before, has
+        its own limit, so that others at the same address cannot lock it out.
         """
         request = exchange.request
-        authorization = first_value(request.lines, b"authorization")
-        if authorization is None:
+        digest = _credential_digest(exchange)
+        if digest is None:
             changes_nothing = api_enforces_limit or request.method in SAFE_METHODS
             return ORIGIN in request.captured and changes_nothing and self._admit_for_cors(exchange)
-        token_id = self.api_tokens.get(sha256(authorization.partition(b" ")[2]).hexdigest())
-        caller = token_id or self._caller(exchange.client)
+        if digest in self._accepted_jwts:
+            caller = digest
+        else:
+            caller = self.api_tokens.get(digest) or self._caller(exchange.client)
         charge = Charge(CREDENTIAL_WINDOW, "", caller, self._credential_limit)
         return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED
+
+    def _record_verdict(self, exchange: Exchange, *, is_accepted: bool) -> None:
+        """Remember a JWT that the API has accepted, or forget one that it has rejected."""
+        digest = _credential_digest(exchange)
+        if digest is None or digest in self.api_tokens:
+            return
+        self._accepted_jwts.pop(digest, None)
+        if is_accepted:
+            self._accepted_jwts[digest] = None
+            if len(self._accepted_jwts) > _MAX_ACCEPTED_JWTS:
+                del self._accepted_jwts[next(iter(self._accepted_jwts))]
 
     def _admit_for_cors(self, exchange: Exchange) -> bool:
         """Count a request that reaches the API only because of CORS. Return whether it may.
@@ -313,3 +333,11 @@ class Limits:
         if not 0 <= seconds <= self._seconds:
             seconds = self._seconds
         return LimitHeaders(policy, used, seconds)
+
+
+def _credential_digest(exchange: Exchange) -> str | None:
+    """Return the hex SHA-256 of the credential in the Authorization header, if there is one."""
+    authorization = first_value(exchange.request.lines, b"authorization")
+    if authorization is None:
+        return None
+    return sha256(authorization.partition(b" ")[2]).hexdigest()

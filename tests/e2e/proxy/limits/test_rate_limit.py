@@ -497,3 +497,35 @@ def test_credential_checks_are_rate_limited(limits_cluster: Cluster) -> None:
         assert metric(gateway, "smartgw_upstream_connections_total") < 40
     finally:
         gateway.stop()
+
+
+def test_invalid_credentials_do_not_lock_out_a_known_jwt(limits_cluster: Cluster) -> None:
+    """Any web page can make a browser at the service's address send such credentials."""
+    issuer = {
+        "issuer": issuing.NAME,
+        "audience": issuing.AUDIENCE,
+        "jwks": issuing.key_set("k1").decode(),
+        "roles": ["service"],
+    }
+    changes = {
+        "auth": {"issuer": [issuer]},
+        "rate_limits": {**LOW_LIMITS, "service_requests": 12},
+        "hostnames": [API_HOSTNAME],
+        **TRUSTED_PROXY_SETTINGS,
+    }
+    gateway = limits_cluster.gateway(changes)
+    try:
+        caller = new_caller()
+
+        def status_with(token: str) -> int:
+            authorization = f"Authorization: Bearer {token}"
+            return request_gateway_api(gateway, "/api/v3/whoami", caller, authorization).status
+
+        known = issuing.token()
+        assert status_with(known) == 200
+        # Repeating a rejected credential must not earn it a window of its own.
+        assert [status_with("none") for _ in range(24)] == [401] * 8 + [429] * 16
+        assert status_with(issuing.token(sub="new")) == 429
+        assert status_with(known) == 200
+    finally:
+        gateway.stop()
