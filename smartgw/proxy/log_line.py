@@ -11,7 +11,7 @@ from typing import Final
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters import peer_hello
 from smartgw.routing.credentials import masked
-from smartgw.routing.wellknown import PROBE_PATH
+from smartgw.routing.wellknown import PROBE_PATH, is_reserved
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR
 from smartgw.telemetry.model_counts import CallReport, labels_of
 from smartgw.telemetry.outcomes import FAILURE_REASONS, outcome_of
@@ -296,7 +296,9 @@ class RequestSampler:
 
 def _is_own(entry: Entry) -> bool:
     """Return whether a request is a handshake or a probe, which never reaches a host."""
-    return entry[_HOST] is None and entry[TARGET].startswith(_OWN_PATHS)
+    target = entry[TARGET]
+    # The prefix alone would let a client hide a request for `/.well-known/smartgw/peer/../../../x`.
+    return entry[_HOST] is None and target.startswith(_OWN_PATHS) and is_reserved(target)
 
 
 def _is_listed_by_peer(entry: Entry) -> bool:

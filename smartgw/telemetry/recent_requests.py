@@ -256,11 +256,9 @@ class RecentRequestLog:
 
         def is_selected(key: _Key) -> bool:
             tenant, app, kind = key
-            return (
-                app_id in ("", app)
-                and reason in ("", kind)
-                and (tenants is None or tenant in tenants)
-            )
+            # Requests without a tenant are the platform's, even if a JWT names the tenant "".
+            is_visible = tenants is None or (tenant != "" and tenant in tenants)
+            return is_visible and app_id in ("", app) and reason in ("", kind)
 
         request_filter = is_match if request_id or host_id or status or text else None
         candidates: list[list[FinishedRequest]] = []

@@ -95,6 +95,19 @@ def test_the_kind_says_who_answered(logged: Entry, kinds: list[str]) -> None:
     assert [request.kind for request in kept([logged])] == kinds
 
 
+def test_a_client_cannot_hide_a_refusal_behind_the_path_of_a_handshake() -> None:
+    target = b"/.well-known/smartgw/tunnel/../../../admin"
+    guess = entry(target=target, status=401, reason="password_required", host_id=None)
+    assert [request.kind for request in kept([guess])] == ["password_required"]
+
+
+async def test_an_empty_tenant_name_matches_no_request() -> None:
+    log = RecentRequestLog()
+    log.add(kept([entry(status=401, app_id="", cluster=None)]))
+    assert len(await log.find(10)) == 1
+    assert await log.find(10, tenants=[""]) == []
+
+
 def test_a_wrong_password_is_told_from_a_token() -> None:
     assert "password is wrong" in _password_cause([b"Authorization: Basic YTpi"])
     assert "token" in _password_cause([b"Authorization: Bearer own"])
