@@ -159,6 +159,20 @@ def _sends_anonymous_requests(state: ConfigState, sender: App, target: str) -> b
     )
 
 
+def skips_guards(state: ConfigState, sender: str, target: str) -> bool:
+    """Return whether an app's routes to `target` may let in callers that `target` keeps out."""
+    level = direct_access(state, target).level
+    if level is AccessLevel.PUBLIC or not direct_access(state, sender).is_open:
+        return False
+    if level is not AccessLevel.PARTLY_PUBLIC:
+        return True
+    # Two apps with the same address filter are both partly public, and neither exposes the other.
+    return any(
+        reach.level is AccessLevel.PUBLIC and target in route.apps
+        for route, reach in _reach_by_route(state, sender)
+    )
+
+
 def direct_access(state: ConfigState, app_id: str) -> Access:
     """Return who can reach an app under its own hostnames."""
     if is_internal_app(state, app_id):

@@ -105,15 +105,18 @@ def _fate(guard: _Guard, old: Sequence[_Guard], new: Sequence[_Guard]) -> _Fate:
     successors = [other for other in new if other.name == guard.name]
     if any(other.admits == NOBODY for other in new):
         return _Fate.KEPT
-    if not successors:
-        return _Fate.LOST
     if any(other.is_as_strict_as(guard) for other in successors):
         return _Fate.KEPT
+    # An app's `sign_in` for all staff does not replace a route's `sign_in` for administrators.
+    old_of_its_kind = {other.text for other in old if other.name == guard.name}
+    if len({other.text for other in successors}) < len(old_of_its_kind):
+        return _Fate.LOST
     if any(not other.admits.anonymous_callers for other in successors):
         return _Fate.WIDENED
-    old_texts = {other.text for other in old}
     edited = [
-        each for each in successors if each.route == guard.route and each.text not in old_texts
+        each
+        for each in successors
+        if each.route == guard.route and each.text not in old_of_its_kind
     ]
     if not edited:
         return _Fate.REPLACED
@@ -379,7 +382,8 @@ class _Comparison:
         is_public = all(guard.admits.anyone for guard in self._new.guards(new))
         is_public &= not self._new.table.error_statuses(new)
         has_name = new is not DEFAULT_ROUTE
-        if is_public:
+        was_public = all(guard.admits.anyone for guard in losses)
+        if is_public and not was_public:
             through = f" through route {new.name}" if has_name else ""
             result = f"{example} would become public{through}"
         elif has_name:

@@ -6,7 +6,7 @@ Losing a guard needs `force`. Admitting more callers, such as a new colleague, i
 from collections.abc import Iterable, Iterator
 
 from smartgw.base.secrets import Secret, split_secret_reference
-from smartgw.features.apps.exposure import AccessLevel, direct_access
+from smartgw.features.apps.exposure import AccessLevel, direct_access, skips_guards
 from smartgw.features.apps.guard_changes import guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.parsed import readable_rules
@@ -54,7 +54,7 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
             continue
         if bypasses_policy(get_app(after, app_id), get_app(after, target)):
             yield bypass_effect(app_id, target)
-        elif not direct_access(after, target).is_open and direct_access(after, app_id).is_open:
+        elif skips_guards(after, app_id, target):
             message = f"the public {subject} sends requests to the protected app {target}"
             yield Effect(app_key(target), "exposed", message)
 

@@ -1,5 +1,6 @@
 """Which changes to rules are reported as the loss of a guard."""
 
+import json
 from itertools import product
 from typing import Any
 
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.guard_changes import GuardChange, compare_rules
 from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
+from smartgw.features.apps.rule_effects import rule_effects
 from smartgw.proxy.app_rules import read
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import PLUGINS
@@ -128,6 +130,58 @@ def test_a_guard_of_the_whole_app_is_reported_once() -> None:
 def test_another_routes_address_list_is_no_substitute() -> None:
     wider = route("new", prefix="/admin/x", plugins=[{"ip_filter": {"deny": ["::1"]}}])
     assert [needs_force for _, needs_force in changes([ADMIN], [ADMIN, wider])] == [True]
+
+
+@pytest.mark.parametrize(
+    ("name", "field"), [("sign_in", "groups"), ("require_caller", "ids"), ("ip_filter", "allow")]
+)
+def test_the_apps_guard_is_no_substitute_for_a_routes_own(name: str, field: str) -> None:
+    admins, staff, more_staff = (
+        [{name: {field: ["::1", "::2", "::3"][:size]}}] for size in (1, 2, 3)
+    )
+    admin = {**ADMIN, "plugins": admins}
+    for plugins, routes in (
+        (staff, [REST]),
+        (more_staff, [REST]),
+        (staff, [admin, REST, route("new", prefix="/admin/x")]),
+    ):
+        old = {"plugins": staff, "routes": [admin, REST]}
+        message, needs_force = changes(old, {"plugins": plugins, "routes": routes})[0]
+        assert message.startswith(f"requests for route admin of shop lose the guard {name}; ")
+        assert needs_force
+    assert changes({"plugins": staff + admins}, {"plugins": staff})[0].needs_force
+    assert not changes({"plugins": staff + admins}, {"plugins": admins})
+    assert not changes({"plugins": staff + admins}, {"plugins": more_staff + admins})
+
+
+def test_a_public_app_is_not_said_to_become_public() -> None:
+    assert changes({"plugins": [{"ip_filter": {"deny": ["::1"]}}]}, {}) == [
+        ("shop loses the guard ip_filter; for example, this affects GET /", True)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("target", "plugins", "warns"),
+    [
+        ({"plugins": GUARD}, [], True),
+        ({"routes": [ADMIN, REST]}, [], True),
+        ({"plugins": GUARD}, GUARD, False),
+        ({"routes": [REST]}, [], False),
+    ],
+)
+def test_a_route_past_another_apps_guard_is_reported(
+    target: Json, plugins: list[Json], warns: bool
+) -> None:
+    def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
+        head = RulesHead(app_id, json.dumps(rules).encode())
+        return state.with_change({app_key(app_id): App(app_id), rules_key(app_id): head})[0]
+
+    before = with_rules(ConfigState(), "shop", target)
+    routes = [{**REST, "to": "shop", "plugins": plugins}]
+    after = with_rules(before, "blog", {"routes": routes, "upstreams": {"shop": {"app": "shop"}}})
+    messages = [effect.message for effect in rule_effects(before, after, rules_key("blog"))]
+    warning = "the public app blog sends requests to the protected app shop"
+    assert messages == ([warning] if warns else [])
 
 
 def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
