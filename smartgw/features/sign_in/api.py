@@ -142,7 +142,7 @@ class SignInPages:
         username = fields.get("username", "").strip()
         name, password = username.encode(), fields.get("password", "").encode()
         tenant, app_id, _ = ticket.audience
-        query = UserQuery(tenant, app_id, ticket.rule, name, request[CLIENT])
+        query = UserQuery(tenant, app_id, ticket.rule, ticket.route, name, request[CLIENT])
         user = next(filter(None, await self._context.data_plane.call_all(FIND_USER, query)), None)
         if user is None:
             link = f'<a href="{escape(ticket.origin)}/">Sign in again</a>'

@@ -17,8 +17,13 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
     filters = plane.proxy.filters
     plugins = [*(filters.platform or ()), *(() if rules is None else rules.sign_ins)]
     plugins += filters.rollout_sign_ins(query.app_id)
-    app_wide = (*(filters.platform or ()), *(() if rules is None else rules.rules.plugins))
-    ip_filters = [plugin for plugin in app_wide if isinstance(plugin, IpFilterPlugin)]
+    applied = [*(filters.platform or ())]
+    if rules is not None:
+        applied += rules.rules.plugins
+        for route in rules.rules.routes:
+            if route.name == query.route:
+                applied += route.plugins
+    ip_filters = [plugin for plugin in applied if isinstance(plugin, IpFilterPlugin)]
     is_allowed = all(ip_filter.allows(query.client) for ip_filter in ip_filters)
     for rule in plugins:
         if isinstance(rule, SignInPlugin) and digest(rule.text) == query.rule:

@@ -228,7 +228,11 @@ class Sessions(Extension):
         )
         new_cookies = browser.add_state(cookies, state)
         if rule.users:
-            sealed = self._tickets.seal(Purpose.FORM, replace(request, rule=digest(rule.text)))
+            assert exchange.routed is not None
+            found = exchange.routed.found
+            route = "" if found is None else found.route.name
+            request = replace(request, rule=digest(rule.text), route=route)
+            sealed = self._tickets.seal(Purpose.FORM, request)
             return f"{api}{PASSWORD_PATH}?request={sealed}", new_cookies
         groups = self._named_groups(exchange)
         request = replace(

@@ -50,6 +50,7 @@ class Ticket:
         wanted: the `group_hint` of each group in the app's rules, or "*" for too many to list.
         scope: a digest of those groups, which shows whether a session predates a new group.
         rule: the digest of the `sign_in` entry whose password the form asks for.
+        route: the name of the route that led to the form, if the app has routes.
         account: the `account_id` of a visitor who has entered a password.
         signed_in: when the visitor was identified, in Unix milliseconds.
         user, email, groups: the visitor. `email` is empty unless it is verified.
@@ -68,6 +69,7 @@ class Ticket:
     wanted: str = ""
     scope: str = ""
     rule: str = ""
+    route: str = ""
     account: str = ""
     signed_in: int = 0
     user: str = ""

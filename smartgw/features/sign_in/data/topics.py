@@ -8,11 +8,12 @@ from smartgw.proxy.worker.topics import ChannelEvent, KeyedTopic, Rpc, Stage
 
 
 class UserQuery(NamedTuple):
-    """A name in the `sign_in` entry of an app. `rule` is as in a ticket."""
+    """A name in the `sign_in` entry of an app. `rule` and `route` are as in a ticket."""
 
     tenant: str
     app_id: str
     rule: str
+    route: str
     name: bytes
     client: str
 
@@ -21,8 +22,8 @@ class UserHash(NamedTuple):
     """A check that lacks only the password, and the tenant as the data plane spells it.
 
     Attributes:
-        is_allowed: Whether the app's and the platform's `ip_filter` plugins admit the client, who
-            may have obtained the form at another address.
+        is_allowed: Whether the `ip_filter` plugins of the platform, the app and the route admit the
+            client, who may have obtained the form at another address.
     """
 
     check: CheckPassword

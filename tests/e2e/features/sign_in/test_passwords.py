@@ -200,12 +200,14 @@ def test_the_form_limits_guessing(app: App, client: Client) -> None:
     Client(client.gateway).sign_in(f"{app.url}/")
 
 
+@pytest.mark.parametrize("on_route", [False, True])
 def test_a_denied_address_cannot_use_a_form_from_elsewhere(
-    platform: Platform, client: Client
+    platform: Platform, client: Client, on_route: bool
 ) -> None:
     app, outsider = App(platform), Client(platform.gateway)
     plugins = [{"sign_in": RULE}, {"ip_filter": {"allow": [f"{client.address}/32"]}}]
-    platform.call_ok("PUT", f"apps/{app.id}/rules?wait=30&force=true", {"plugins": plugins})
+    rules = {"routes": [{"name": "all", "plugins": plugins}]} if on_route else {"plugins": plugins}
+    platform.call_ok("PUT", f"apps/{app.id}/rules?wait=30&force=true", rules)
     assert outsider.send(app.url, "Accept: text/html").status == 403
     form = client.follow(app.url)
     for password in ("wrong", PASSWORD):
