@@ -430,6 +430,15 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
         histograms.observe(report, entry[_DURATION], prompt, output)
 
 
+def _listed_path(target: bytes) -> str:
+    """Return a request target without its query, and without a user name and password."""
+    path = target.partition(b"?")[0]
+    if not path.startswith(b"/"):
+        # An absolute URL or a CONNECT target may have credentials in front of its hostname.
+        path = path.rpartition(b"@")[2]
+    return path[:MAX_PATH].decode("latin-1")
+
+
 def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest:
     """Return the summary of a request that operators see."""
     cost, user = entry[_COST], entry[_USER]
@@ -442,7 +451,7 @@ def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest
         client=entry[_CLIENT],
         method=entry[_METHOD][:_MAX_METHOD].decode("latin-1"),
         hostname=entry[4].decode("latin-1"),
-        path=entry[TARGET].partition(b"?")[0][:MAX_PATH].decode("latin-1"),
+        path=_listed_path(entry[TARGET]),
         status=entry[_STATUS],
         app_id=entry[_APP] or "",
         host_id=entry[_HOST] or "",

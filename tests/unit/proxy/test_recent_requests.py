@@ -101,6 +101,18 @@ def test_a_client_cannot_hide_a_refusal_behind_the_path_of_a_handshake() -> None
     assert [request.kind for request in kept([guess])] == ["password_required"]
 
 
+@pytest.mark.parametrize(
+    ("target", "path"),
+    [
+        (b"anna:secret@example.com:443", "example.com:443"),
+        (b"http://anna:secret@example.com/a?b=@", "example.com/a"),
+        (b"/@anna/posts", "/@anna/posts"),
+    ],
+)
+def test_credentials_in_a_target_are_not_listed(target: bytes, path: str) -> None:
+    assert [request.path for request in kept([entry(target=target, status=400)])] == [path]
+
+
 async def test_an_empty_tenant_name_matches_no_request() -> None:
     log = RecentRequestLog()
     log.add(kept([entry(status=401, app_id="", cluster=None)]))
