@@ -11,10 +11,15 @@ import subprocess
 import sys
 import tomllib
 from importlib.metadata import version
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.internal.conjecture import providers
+from hypothesis.internal.constants_ast import Constants
 
 from smartgw.client.parser import Parser, _Formatter
 from smartgw.control.api.server import Runner, _Connection, _Router, _Server
@@ -115,6 +120,21 @@ async def test_asyncio_keeps_only_plain_streams_half_open(over_tls: bool) -> Non
     protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader())
     protocol._over_ssl = over_tls  # type: ignore[attr-defined]
     assert protocol.eof_received() is not over_tls
+
+
+def test_hypothesis_gets_its_local_constants_from_the_replaced_function(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    get_constants = Mock(return_value=Constants())
+    monkeypatch.setattr(providers, "_get_local_constants", get_constants)
+
+    @settings(max_examples=50, derandomize=True)
+    @given(st.lists(st.integers(), min_size=10))
+    def draw_integers(numbers: list[int]) -> None:
+        pass
+
+    draw_integers()
+    get_constants.assert_called_with()
 
 
 def test_nats_loads_without_aiohttp_which_stays_importable() -> None:
