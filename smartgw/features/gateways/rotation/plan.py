@@ -159,8 +159,10 @@ def _needs_new_key(membership: Membership, rotation: Rotation) -> bool:
     cluster = None if rotation.cluster is None else membership.cluster(rotation.cluster)
     if cluster is not None and rotation.new_key not in cluster.keys:
         return True
-    boxes = {machine.keys.box for machine in _holders(membership, rotation)}
-    return rotation.phase == "add" and boxes != dict(rotation.sealed).keys()
+    current_recipients = {machine.keys.box for machine in _holders(membership, rotation)}
+    sealed_recipients = {box for box, _ in rotation.sealed}
+    machines_changed = current_recipients != sealed_recipients
+    return rotation.phase == "add" and machines_changed
 
 
 def _holders(membership: Membership, rotation: Rotation) -> tuple[Machine, ...]:
