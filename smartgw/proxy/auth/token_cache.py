@@ -199,6 +199,7 @@ class AppTokens:
         consumer = verdict.consumer
         if consumer is None or verdict.access is not access or verdict.optional != optional:
             consumer = authorize_consumer(verdict.caller, access, optional=optional)
+            # Cache the result until the token is used with another access policy.
             verdict.access = access
             verdict.optional = optional
             verdict.consumer = consumer
