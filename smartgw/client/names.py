@@ -84,12 +84,14 @@ def already_exists(noun: str, name: str, verb: str = "set") -> CommandError:
     return CommandError(f"{noun} {name} already exists; to change it, use `{verb}` instead")
 
 
-def not_found(api: ApiClient, noun: str, name: str, action: str = "") -> CommandError:
+def not_found(
+    api: ApiClient, noun: str, name: str, action: str = "", *, list_hint: str = LIST_HINT
+) -> CommandError:
     """Return an error that points to a similar name, and for `set`, to others with this name."""
     names = existing_names(api, noun)
     advice = " for this tenant; check --tenant." if name in names else did_you_mean(name, names)
     if action != "set":
-        return CommandError(f"{noun} {name} not found{advice or LIST_HINT}")
+        return CommandError(f"{noun} {name} not found{advice or list_hint}")
     advice = advice or "."
     for other, kind in _KINDS.items():
         if other != noun and name in existing_names(api, other):
