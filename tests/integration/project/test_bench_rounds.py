@@ -50,7 +50,7 @@ def test_overload_shows_medians_ranges_and_rounds_without_responses(root: Path) 
 
 def test_growth_shows_medians_and_ranges(root: Path) -> None:
     memory = growth.Figure("Memory (PSS)", " MiB")
-    results = {100: {memory: [150, 140, 190]}, 1_000: {memory: [200, 200.2, 200]}}
+    results: growth.Results = {100: {memory: [150, 140, 190]}, 1_000: {memory: [200, 200.2, 200]}}
     growth.write_results(root, results, "The method.")
     page = (root / publish.PAGE).read_text()
     assert "| Memory (PSS) | 150 MiB (140 to 190) | 200 MiB |\n\nThe method." in page
