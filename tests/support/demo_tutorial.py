@@ -5,7 +5,7 @@ import re
 from tests.support.gateway import wait_until
 from tests.support.guides import follow
 from tests.support.paths import REPO
-from tests.support.walkthroughs import Demo
+from tests.support.walkthroughs import Demo, read
 
 
 def follow_demo_tutorial(demo: Demo) -> None:
@@ -14,13 +14,20 @@ def follow_demo_tutorial(demo: Demo) -> None:
     west = demo.manifest()["clusters"][2]
     values = {"MACHINE_PID": west["pids"]["machine"], "DEMO_PID": demo.process.pid}
 
+    outputs: list[str] = []
+
+    def type_command(line: str) -> tuple[int, str]:
+        code, output = demo.type(line)
+        outputs.append(output)
+        return code, output
+
     with follow("tutorials/demo.md") as guide:
 
         def run(fragment: str, pattern: str = "") -> str:
             line = guide.next(fragment).line
             for name, value in values.items():
                 line = line.replace(name, str(value))
-            code, output = demo.type(line)
+            code, output = type_command(line)
             assert code == 0, output
             assert re.search(pattern, output, re.DOTALL | re.IGNORECASE), output
             return output
@@ -28,7 +35,7 @@ def follow_demo_tutorial(demo: Demo) -> None:
         def repeat(fragment: str, text: str) -> None:
             line = guide.next(fragment).line
             wait_until(
-                lambda: text.lower() in demo.type(line)[1].lower(),
+                lambda: text.lower() in type_command(line)[1].lower(),
                 timeout=60,
                 description=lambda: demo.type(line),
             )
@@ -62,3 +69,13 @@ def follow_demo_tutorial(demo: Demo) -> None:
         run("/counter", "HTTP/1.1 502 .*X-Smartgw-Request-Sent: none")
         run("kill -USR1")
         repeat("/counter", '"count": 3')
+
+    _check_readme_transcript("\n".join(outputs))
+
+
+def _check_readme_transcript(output: str) -> None:
+    """Check that the tutorial's commands printed each line of the README's failover example."""
+    (transcript,) = re.findall(r"^```text\n(.*?)^```", read("README.md"), re.MULTILINE | re.DOTALL)
+    for line in transcript.splitlines():
+        if not line.startswith("$ "):
+            assert line.removeprefix("{... ").removesuffix(" ...}") in output, line
