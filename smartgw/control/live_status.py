@@ -56,6 +56,7 @@ class Status:
     Attributes:
         reason: A stable code for the cause, or None if the state is `LIVE`.
         since: When the state began, in Unix seconds.
+        reads_fail_over: Whether another cluster serves the reads of an app that is down.
     """
 
     state: LiveState
@@ -63,6 +64,7 @@ class Status:
     message: str
     next_step: str | None = None
     since: float
+    reads_fail_over: bool = False
 
     @property
     def live(self) -> bool:

@@ -120,7 +120,7 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     ),
     "hosts_unreachable": (
         'The hosts of "{app}"{where} are unavailable.',
-        "Check that smartgw host is running. For each host's reason: smartgw hosts",
+        "Check that the hosts are running. For each host's reason: smartgw hosts",
     ),
     "no_matching_hosts": (
         'No healthy host of "{app}"{where} has the required version, region, path or deployment.',
@@ -393,8 +393,9 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
     if not status.live and view.failover and (others := serving & listed):
         reads = f"Writes fail, and reads fail over to {', '.join(sorted(others))}."
         reason = "no_hosts_in_owner" if status.reason == "no_hosts" else status.reason
+        message = f"{status.message} {reads}"
         return replace(
-            status, state=LiveState.DOWN, reason=reason, message=f"{status.message} {reads}"
+            status, state=LiveState.DOWN, reason=reason, message=message, reads_fail_over=True
         )
     return status
 

@@ -109,13 +109,24 @@ async def app_findings(
             }
             subject = Subject("cause", reason)
             findings.append(Finding(kind, facts, subject, severity, tenant_apps=rest))
+
+    def serves_reads(app_id: str) -> bool:
+        return statuses[app_id].reads_fail_over
+
     for reason, unsorted in by_reason.items():
         apps = await slices.sort(unsorted, key=str)
-        first = apps[0]
+        read_only = await slices.select(apps, serves_reads)
+        unserved = await slices.select(apps, lambda app_id: not serves_reads(app_id))
+        # One app's message stands for all, so it must not promise a failover that others lack.
+        first = (unserved or read_only)[0]
         facts = {"why": statuses[first].message, "next": statuses[first].next_step}
         if reason.startswith(("no_hosts", *HOST_FAULTS)) and (advice := _host_advice(hosts, apps)):
             facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
-        effect = f"Requests to {summarize_names(apps)} fail."
+        effect = " ".join(
+            f"{requests} to {summarize_names(names)} fail."
+            for requests, names in (("Requests", unserved), ("Writes", read_only))
+            if names
+        )
         if all(map(context.apps.is_catalog_only, apps)):
             effect = f"Model calls for {summarize_names(apps)} need another deployment."
         if apps[1:]:

@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
@@ -235,6 +236,24 @@ async def test_a_temporary_app_is_no_problem_once_its_host_is_gone(
     )
     down = {"share": fault(reason, "share", where="", option="")}
     assert len(await app_findings(context, hosts, down, down, now=END)) == problems
+
+
+async def test_a_shared_problem_says_which_apps_still_serve_reads() -> None:
+    apps = SimpleNamespace(
+        is_temporary=lambda _: False, owner=lambda _: "east", is_catalog_only=lambda _: False
+    )
+    context: Any = SimpleNamespace(
+        apps=apps, view=SimpleNamespace(peers={}), settings=SimpleNamespace(cluster="east")
+    )
+    down = {
+        "files": replace(
+            fault("upstream_unreachable", "files"), message="Reads fail over.", reads_fail_over=True
+        ),
+        "shop": fault("upstream_unreachable", "shop"),
+    }
+    (finding,) = await app_findings(context, cast(Any, None), down, down, now=END)
+    assert finding.facts["effect"] == "Requests to shop fail. Writes to files fail."
+    assert "fail over" not in str(finding.facts["why"])
 
 
 async def test_failing_apps_leave_room_for_other_problems() -> None:
