@@ -51,7 +51,7 @@ _FIXES: Final = {
     },
 }
 _HOST_FIX: Final = (
-    "check that smartgw host is running and can reach every gateway. With systemd: "
+    "check that the host is running and can reach every gateway. If you used --install: "
     "systemctl status 'smartgw-host@*'"
 )
 _MIXED_FIX: Final = "check the host process and the app. For each host's reason: smartgw hosts"
@@ -99,6 +99,11 @@ class HostMonitor:
         if after is not None and after.state is HostState.HEALTHY:
             for app_id in after.apps if self._last_lost else ():
                 self._last_lost.pop(app_id, None)
+        elif after is not None and after.reason == RejectionReason.NOT_ENROLLED:
+            # Starting a revoked host again would not help.
+            for app_id in before.apps if before else ():
+                if (last := self._last_lost.get(app_id)) and last.host_id == host_id:
+                    del self._last_lost[app_id]
         elif before is not None and (
             before.state is HostState.HEALTHY or before.reason == "restored"  # it used to serve
         ):
@@ -181,8 +186,8 @@ class HostMonitor:
         if container:
             return sentence, f"Start a container of the app, and check that its agent {agent} runs."
         return sentence, (
-            f"On {address.rpartition(':')[0] or 'its machine'}: start smartgw host again. "
-            f"With systemd: systemctl start smartgw-host@{last.host_id}"
+            f"On {address.rpartition(':')[0] or 'its machine'}: start the host again. "
+            f"If you used --install: systemctl start smartgw-host@{last.host_id}"
         )
 
     @property

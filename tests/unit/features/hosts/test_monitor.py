@@ -70,12 +70,21 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     list(monitor.forget_apps(expected=lambda app: True))
     assert monitor.restart_advice(["shop"]) == (
         "The last host was h0 at 10.0.0.6:9000.",
-        "On 10.0.0.6: start smartgw host again. With systemd: systemctl start smartgw-host@h0",
+        "On 10.0.0.6: start the host again. If you used --install: systemctl start smartgw-host@h0",
     )
     monitor.apply_changes([host("h0")], [])
     assert monitor.restart_advice(["shop"]) is None
     monitor.apply_changes([], ["h0"])
     list(monitor.forget_apps(expected=lambda app: False))
+    assert monitor.restart_advice(["shop"]) is None
+
+
+@pytest.mark.parametrize("reasons", [["not_enrolled"], ["left", "not_enrolled"]])
+def test_a_revoked_host_is_not_the_one_to_start_again(reasons: list[str]) -> None:
+    monitor = HostMonitor("east", EventLog())
+    monitor.apply_changes([host("h0")], [])
+    for reason in reasons:
+        monitor.apply_changes([host("h0", reason)], [])
     assert monitor.restart_advice(["shop"]) is None
 
 
@@ -104,8 +113,8 @@ def test_a_host_that_died_during_a_restart_is_the_last_host(reason: str, is_name
         ),
         (
             "tunnels_lost",
-            "On their machines: check that smartgw host is running and can reach every gateway. "
-            "With systemd: "
+            "On their machines: check that the host is running and can reach every gateway. "
+            "If you used --install: "
             "systemctl status 'smartgw-host@*'",
         ),
     ],
