@@ -49,15 +49,14 @@ _OPERATOR_ATTEMPT_DELAYS = (0.0, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8)
 """Seconds before each attempt to authenticate as the operator. During a handover, two processes
 with different tokens briefly share the listener. A request that got a 401 is safe to repeat."""
 _LIST_ENDPOINTS = {
-    "unknown_app": ("/api/v3/apps", "apps", "app_id"),
-    "unknown_host": ("/api/v3/hosts", "hosts", "host_id"),
-    "unknown_enrollment": ("/api/v3/enrollments", "enrollments", "host_id"),
-    "unknown_key": ("/api/v3/keys", "keys", "id"),
-    "unknown_policy": ("/api/v3/policies", "policies", "name"),
-    "unknown_zone": ("/api/v3/dns/zones", "zones", "zone"),
+    "unknown_app": ("/api/v3/apps", "apps", "app_id", "apps list"),
+    "unknown_host": ("/api/v3/hosts", "hosts", "host_id", "hosts list"),
+    "unknown_enrollment": ("/api/v3/enrollments", "enrollments", "host_id", "hosts enrollments"),
+    "unknown_key": ("/api/v3/keys", "keys", "id", "api-keys list"),
+    "unknown_policy": ("/api/v3/policies", "policies", "name", "policies list"),
+    "unknown_zone": ("/api/v3/dns/zones", "zones", "zone", "zones list"),
 }
-"""For each 404 reason, the endpoint that lists the valid names: path, list field and ID field."""
-LIST_HINT = "; use `list` to see the names"
+"""For each 404 reason, what lists the valid names: path, list field, ID field and command."""
 _RELAYED_PATHS = re.compile(r"/api/v3/(?:status|explain|hosts/[^/?]+)(?:\?.*)?")
 """Matches the operations that a gateway can relay to another gateway."""
 _ADDRESS = re.compile(
@@ -506,9 +505,11 @@ class ApiClient:
         """Return the body of a successful response."""
         reason = answer.detail("reason")
         if name is not None and answer.status == 404:
-            advice = suggestion(name, self.names(reason)) if reason in _LIST_ENDPOINTS else ""
-            fallback = LIST_HINT if answer.error.endswith("not found") else ""
-            raise CommandError(answer.error + (advice or fallback))
+            if reason in _LIST_ENDPOINTS:
+                raise CommandError(answer.error + self.name_advice(reason, name))
+            # Only a resource's own command reports the other reasons, and it has a `list` action.
+            hint = "; use `list` to see the names" if answer.error.endswith("not found") else ""
+            raise CommandError(answer.error + hint)
         return response_body(answer, (200, 201, 204))
 
     def get(
@@ -605,8 +606,13 @@ class ApiClient:
 
     def names(self, reason: str) -> Iterator[str]:
         """Yield the existing names of the resource type that a 404 `reason` refers to."""
-        path, key, id_field = _LIST_ENDPOINTS[reason]
+        path, key, id_field, _ = _LIST_ENDPOINTS[reason]
         return (str(item[id_field]) for page in self.pages(path) for item in page[key])
+
+    def name_advice(self, reason: str, typed: str) -> str:
+        """Return a suffix for a 404 with this `reason`: a similar name, or how to list them."""
+        *_, command = _LIST_ENDPOINTS[reason]
+        return suggestion(typed, self.names(reason)) or f"; see: smartgw {command}"
 
     def app_hostnames(self) -> Iterator[tuple[str, list[str]]]:
         """Yield the apps that the token may list, with their hostnames."""

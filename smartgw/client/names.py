@@ -9,7 +9,7 @@ from string import digits
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.client.client import LIST_HINT, MAX_NAMES, ApiClient
+from smartgw.client.client import MAX_NAMES, ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.client.suggest import did_you_mean, nearest
 
@@ -84,14 +84,13 @@ def already_exists(noun: str, name: str, verb: str = "set") -> CommandError:
     return CommandError(f"{noun} {name} already exists; to change it, use `{verb}` instead")
 
 
-def not_found(
-    api: ApiClient, noun: str, name: str, action: str = "", *, list_hint: str = LIST_HINT
-) -> CommandError:
+def not_found(api: ApiClient, noun: str, name: str, action: str = "") -> CommandError:
     """Return an error that points to a similar name, and for `set`, to others with this name."""
     names = existing_names(api, noun)
     advice = " for this tenant; check --tenant." if name in names else did_you_mean(name, names)
     if action != "set":
-        return CommandError(f"{noun} {name} not found{advice or list_hint}")
+        advice = advice or f"; see: smartgw {_KINDS[noun].command} list"
+        return CommandError(f"{noun} {name} not found{advice}")
     advice = advice or "."
     for other, kind in _KINDS.items():
         if other != noun and name in existing_names(api, other):

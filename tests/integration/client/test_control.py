@@ -205,7 +205,7 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     assert " private " in out
     assert await run("apps", "delete", "shop") == (0, "Deleted app shop.\n", "")
     code, _, err = await run("apps", "show", "shop")
-    assert (code, err) == (1, "smartgw apps: app shop not found; use `list` to see the names\n")
+    assert (code, err) == (1, "smartgw apps: app shop not found; see: smartgw apps list\n")
 
 
 @pytest.mark.parametrize(
@@ -303,9 +303,9 @@ async def test_an_unauthorized_user_gets_a_hint(run: Run, tmp_path: Path) -> Non
         ("apps show shpo", "app shpo not found; did you mean shop?"),
         ("apps delete shpo", "app shpo not found; did you mean shop?"),
         ("apps suspend shpo", "app shpo not found; did you mean shop?"),
-        ("apps retire zebra", "app zebra not found; use `list` to see the names"),
+        ("apps retire zebra", "app zebra not found; see: smartgw apps list"),
         ("hosts show ship-1", "host ship-1 was not found; did you mean shop-1?"),
-        ("hosts show zebra", "host zebra was not found; use `list` to see the names"),
+        ("hosts show zebra", "host zebra was not found; see: smartgw hosts list"),
         ("hosts drain shop1", "host shop1 was not found; did you mean shop-1?"),
         ("hosts revoke shop-11", "host shop-11 not found; see: smartgw hosts enrollments"),
     ],

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from smartgw.client.client import LIST_HINT, ApiClient, action, segment, select_gateway, suggestion
+from smartgw.client.client import ApiClient, action, segment, select_gateway
 from smartgw.client.errors import CommandError
 from smartgw.client.output import abbreviate, duration, print_result, with_label
 from smartgw.client.parser import Command, argument
@@ -36,8 +36,8 @@ def run(args: argparse.Namespace) -> int:
         return print_result(args, {"hosts": hosts}, _list_lines(hosts, args.state))
     hosts = [_with_details(api, host) for host in hosts if host["host_id"] == args.host]
     if not hosts:
-        hint = suggestion(args.host, api.names("unknown_host"))
-        raise CommandError(f"host {args.host} was not found{hint or LIST_HINT}")
+        hint = api.name_advice("unknown_host", args.host)
+        raise CommandError(f"host {args.host} was not found{hint}")
     return print_result(args, {"hosts": hosts}, _detail_lines(hosts))
 
 

@@ -108,11 +108,11 @@ def run(args: argparse.Namespace) -> int:
     if args.follow:
         params["limit"] = max(args.limit, _FOLLOW_LIMIT)
     path = f"/api/v3/requests?{urlencode(params)}"
-    response = api.get(path)
+    response = api.get(path, name=args.app)
     # A deleted app may still have requests, so the name is checked only if there are none.
     is_empty = args.app and not response["requests"]
     if is_empty and api.request("GET", f"/api/v3/apps/{segment(args.app)}").status == 404:
-        raise not_found(api, "app", args.app, list_hint="; run `smartgw apps` to see the names")
+        raise not_found(api, "app", args.app)
     _warn(response, None)
     shown = response["requests"][: args.limit][::-1]
     if not response["sampled"] and any(request["sampled"] for request in shown):

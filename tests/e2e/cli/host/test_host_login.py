@@ -211,4 +211,4 @@ def test_the_requests_of_a_mistyped_app_are_an_error(
     assert main(["requests", "--app", "galery"]) == 1
     assert "did you mean gallery?" in capsys.readouterr().err
     assert main(["requests", "--app", "zzz"]) == 1
-    assert "run `smartgw apps` to see the names" in capsys.readouterr().err
+    assert "see: smartgw apps list" in capsys.readouterr().err

@@ -64,7 +64,10 @@ async def test_a_zone_is_created_edited_shown_and_deleted(run: Run) -> None:
     code, out, _ = await run("zones", "delete", "example.com", "--all")
     assert out.startswith("example.com. is deleted\n")
     code, _, err = await run("zones", "show", "example.com")
-    assert (code, err) == (1, "smartgw zones: zone example.com. does not exist\n")
+    assert (code, err) == (
+        1,
+        "smartgw zones: zone example.com. does not exist; see: smartgw zones list\n",
+    )
 
 
 async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path) -> None:
@@ -294,4 +297,7 @@ async def test_usage_errors_are_reported(run: Run) -> None:
     assert code == 1
     assert err.startswith("smartgw zones: /rdata/0: '::1' is invalid A rdata: ")
     code, _, err = await run("zones", "set", "example.com", "www", "A", "192.0.2.1")
-    assert (code, err) == (1, "smartgw zones: zone example.com. does not exist\n")
+    assert (code, err) == (
+        1,
+        "smartgw zones: zone example.com. does not exist; see: smartgw zones list\n",
+    )
