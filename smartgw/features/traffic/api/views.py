@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any, Final, TypeVar
 
 from smartgw.base import slices
+from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
@@ -422,8 +423,11 @@ class View:
             limit=query.limit if self._gateway else min(query.limit, _ROWS_PER_QUERY),
         )
         answers = (await self._query(messages.REQUESTS, peer_query)).values()
-        found = _without_forwarding_copies([item for answer in answers for item in answer.requests])
-        found = _fair_share(found, query.limit, self._now)
+        found = [item for answer in answers for item in answer.requests]
+        # The search for one request, and the list of one gateway, show every step.
+        if not (query.id or self._gateway):
+            found = [item for item in found if not _is_declined_forward(item)]
+        found = _fair_share(_without_forwarding_copies(found), query.limit, self._now)
         rows = [self._request_row(item) async for item in slices.sliced(found)]
         # The filter must not reveal the name of a host that the rows hide.
         rows = [row for row in rows if query.host in ("", row["host_id"])]
@@ -529,6 +533,15 @@ def _deployment_health(
     if calls.failed and (ratio := calls.failed / calls.requests) >= _DEGRADED_RATIO:
         return "degraded", f"{ratio:.0%} of calls failed in the last {period}."
     return status.state.value, status.message
+
+
+def _is_declined_forward(request: models.RecentRequest) -> bool:
+    """Return whether a gateway had no host for a request that another gateway forwarded to it.
+
+    The sender then tries again or elsewhere, so only its record says what the client received.
+    """
+    has_no_host = request.reason == Reason.NO_UPSTREAM and not request.attempts
+    return has_no_host and request.from_cluster is not None
 
 
 def _without_forwarding_copies(requests: list[models.RecentRequest]) -> list[models.RecentRequest]:

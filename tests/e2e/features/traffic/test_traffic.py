@@ -345,6 +345,27 @@ def test_a_webhook_is_followed_while_another_app_is_busy(
     assert main(["explain", webhook["request_id"], *access]) == 0
     assert "The app itself returned this status" in " ".join(capsys.readouterr().out.split())
     assert main(["requests", "--app", "typo", *access]) == 1
-    assert "typo" in capsys.readouterr().err
+    assert "app typo not found; see: smartgw apps list" in capsys.readouterr().err
     assert "secret" not in output.read_text()
     assert "smartgw/peer" not in str(installation.west.get("requests?match=well-known"))
+
+
+def test_the_list_shows_what_the_client_got_when_the_owner_has_no_host(
+    installation: Installation,
+) -> None:
+    west = installation.west
+    app = installation.federation.app("east")
+    west.call_ok("PUT", f"apps/{app}?wait=30", {})
+    installation.federation.clusters["west"].host(per_request(reply_or_fail), [app])
+    wait_until(lambda: west.get(f"traffic/apps/{app}")["hosts"]["healthy"] == 1)
+    hostname = f"{app}.{BASE_DOMAIN}"
+    assert west.gateway.request(hostname, "/read").status == 200
+    assert west.gateway.request(hostname, "/write", "POST").status == 503
+
+    def listed() -> list[tuple[str, int, str | None]]:
+        requests = west.get(f"requests?app={app}")["requests"]
+        return sorted((item["path"], item["status"], item["from_cluster"]) for item in requests)
+
+    wait_until(
+        lambda: listed() == [("/read", 200, None), ("/write", 503, None)], description=listed
+    )
