@@ -47,7 +47,9 @@ _UNLISTED_KEY: Final = PluginRefusal(
     Reason.NOT_ALLOWED, "the key is in none of sign_in's key_groups"
 )
 _UNLISTED_HOSTNAME: Final = PluginRefusal(
-    Reason.NOT_ALLOWED, "nobody can sign in on this hostname, which sign_in's hostnames do not list"
+    Reason.NOT_ALLOWED,
+    "nobody can sign in on this hostname; if you trust its owner, add it to sign_in's hostnames: "
+    "smartgw policies set POLICY --allow-hostname NAME",
 )
 _UNLISTED_ACCOUNT: Final = "the account matches none of sign_in's emails, domains or groups"
 """Names nobody, because a tenant must not learn who was refused by the platform's policy."""
