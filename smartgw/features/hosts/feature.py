@@ -264,7 +264,6 @@ class HostsFeature(Feature):
         await slices.run(self.monitor.forget_apps(context.apps.expects_hosts))
         faults = list(self.registrar.findings())
         faults += self.monitor.faults(
-            now,
             skewed=discovery.clock_skew.status_records((), now),
             duplicates=[
                 *discovery.duplicates.confirmed(now),

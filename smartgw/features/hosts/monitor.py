@@ -27,9 +27,6 @@ from smartgw_hosts.protocol.messages import (
 from smartgw_hosts.protocol.release import is_outdated
 from smartgw_hosts.tunnel.inventory import split_host_id
 
-_REVOKED_SECONDS: Final = 60.0
-"""How long a host whose enrollment was removed is reported after it stopped serving."""
-
 _VERIFICATION: Final = "verification: "
 _UNTRUSTED: Final = frozenset(
     {
@@ -75,6 +72,7 @@ class HostMonitor:
         self._release = release
         self._hosts: dict[str, HostRecord] = {}
         self._unhealthy: dict[str, HostRecord] = {}
+        self._revoked: set[str] = set()
         self._last_lost: dict[str, HostRecord] = {}
 
     @property
@@ -108,6 +106,10 @@ class HostMonitor:
             before.state is HostState.HEALTHY or before.reason == "restored"  # it used to serve
         ):
             self._last_lost.update(dict.fromkeys(before.apps, before))
+        if after is None or after.reason != RejectionReason.NOT_ENROLLED:
+            self._revoked.discard(host_id)
+        elif _was_enrolled(after) or (before is not None and _was_enrolled(before)):
+            self._revoked.add(host_id)
         self._unhealthy.pop(host_id, None)
         self.outdated.pop(host_id, None)
         if after is None:
@@ -123,7 +125,6 @@ class HostMonitor:
 
     def faults(
         self,
-        now: float,
         *,
         skewed: Sequence[HostRecord],
         duplicates: Iterable[Duplicate] = (),
@@ -150,7 +151,8 @@ class HostMonitor:
         lost = []
         skewed_ids = {record.host_id for record in skewed}
         for record in self._unhealthy.values():
-            if record.host_id in skewed_ids or _is_retired(record, now):
+            # A revocation is deliberate, so it leaves nothing for an operator to fix.
+            if record.host_id in skewed_ids or record.host_id in self._revoked:
                 continue
             if record.reason in _UNTRUSTED:
                 untrusted[record.reason].append(record)
@@ -212,13 +214,9 @@ class HostMonitor:
         return Finding(HOSTS_UNREACHABLE, facts, self._subject)
 
 
-def _is_retired(record: HostRecord, now: float) -> bool:
-    """Return whether a host was revoked a while ago, which leaves nothing for an operator to fix.
-
-    Its record outlives a replacement, because a host with a new key joins under a new ID.
-    """
-    revoked = record.reason == RejectionReason.NOT_ENROLLED and record.verified_at is not None
-    return revoked and now - record.since >= _REVOKED_SECONDS
+def _was_enrolled(record: HostRecord) -> bool:
+    """Return whether a host has had an enrollment, without which it gets no apps or challenges."""
+    return bool(record.apps) or record.verified_at is not None
 
 
 def _is_lost(record: HostRecord) -> bool:

@@ -31,8 +31,6 @@ def host(name: str, reason: str = "verified", detail: str = "") -> HostRecord:
     )
 
 
-def problems(
-    watch: HostMonitor, now: float = 0.0, skewed: tuple[HostRecord, ...] = ()
-) -> list[Problem]:
+def problems(watch: HostMonitor, skewed: tuple[HostRecord, ...] = ()) -> list[Problem]:
     """Return the problems reported about the hosts."""
-    return list(root_causes(watch.faults(now, skewed=skewed), GATEWAY))
+    return list(root_causes(watch.faults(skewed=skewed), GATEWAY))

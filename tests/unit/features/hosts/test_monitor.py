@@ -16,7 +16,6 @@ from tests.support.reported_errors import GATEWAY
 def test_a_host_with_two_processes() -> None:
     """The problem has the addresses of both processes."""
     findings = HostMonitor("east", EventLog()).faults(
-        0.0,
         skewed=(),
         duplicates=[Duplicate("h1", "10.0.0.5:9000", "10.0.0.6:9000", 0.0, 0.0)],
     )
@@ -124,7 +123,7 @@ def test_next_step_names_no_address_for_a_tunnel_host(reason: str, next_step: st
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([replace(host("h0"), address="")], [])
     monitor.apply_changes([replace(host("h0", reason), address="")], [])
-    (problem,) = problems(monitor, 10.0)
+    (problem,) = problems(monitor)
     assert problem.next == next_step
 
 
@@ -134,38 +133,39 @@ def test_a_wrong_clock_explains_a_lost_host() -> None:
     monitor.apply_changes([host("h0")], [])
     gone = host("h0", "lease_expired")
     monitor.apply_changes([gone], [])
-    (problem,) = problems(monitor, 100.0, (replace(gone, detail="41 s behind"),))
+    (problem,) = problems(monitor, (replace(gone, detail="41 s behind"),))
     assert problem.message == "The clock of h0 is wrong: 41 s behind."
 
 
 def test_unenrolled_hosts_are_ignored() -> None:
     """An unenrolled host neither serves an app nor is reported as lost."""
     monitor = HostMonitor("east", EventLog())
-    monitor.apply_changes([replace(host("x", "not_enrolled"), verified_at=None)], [])
-    (problem,) = problems(monitor, 100.0)
+    monitor.apply_changes([replace(host("x", "not_enrolled"), apps=(), verified_at=None)], [])
+    (problem,) = problems(monitor)
     assert (problem.id, problem.severity) == ("host_untrusted", "info")
 
 
-@pytest.mark.parametrize(
-    ("reason", "replaced", "lasting"),
-    [
-        ("not_enrolled", True, []),
-        ("not_enrolled", False, []),
-        ("expired_enrollment", True, ["host_untrusted"]),
-    ],
-)
-def test_the_warning_about_a_revoked_host_clears(
-    reason: str, replaced: bool, lasting: list[str]
-) -> None:
-    """A wiped machine returns under a new ID, while its old record is still listed."""
+@pytest.mark.parametrize("reason", ["verified", "left"])
+@pytest.mark.parametrize("verified_at", [1.0, None])
+def test_a_revoked_host_is_no_problem(reason: str, verified_at: float | None) -> None:
+    """A host whose app was never up has not been verified."""
     monitor = HostMonitor("east", EventLog())
-    monitor.apply_changes([host("old")], [])
-    monitor.apply_changes([replace(host("old", reason), apps=(), since=100.0)], [])
-    if replaced:
-        monitor.apply_changes([host("new")], [])
-    (problem,) = problems(monitor, 105.0)
+    enrolled = replace(host("h0", reason), verified_at=verified_at)
+    revoked = replace(host("h0", "not_enrolled"), apps=(), verified_at=verified_at)
+    for record in (enrolled, revoked, revoked):
+        monitor.apply_changes([record], [])
+        assert not problems(monitor)
+    monitor.apply_changes([], ["h0"])
+    monitor.apply_changes([replace(revoked, verified_at=None)], [])
+    assert [problem.severity for problem in problems(monitor)] == ["info"]
+
+
+def test_an_expired_enrollment_is_a_warning() -> None:
+    monitor = HostMonitor("east", EventLog())
+    monitor.apply_changes([host("h0")], [])
+    monitor.apply_changes([replace(host("h0", "expired_enrollment"), apps=())], [])
+    (problem,) = problems(monitor)
     assert (problem.id, problem.severity) == ("host_untrusted", "warning")
-    assert [problem.id for problem in problems(monitor, 160.0)] == lasting
 
 
 def test_hosts_that_are_lost_for_different_reasons_are_all_named() -> None:
@@ -181,9 +181,9 @@ def test_the_hosts_of_an_app_that_is_down_explain_it_instead_of_being_a_problem(
     monitor = HostMonitor("east", EventLog())
     shared = replace(host("b", "lease_expired"), apps=("shop", "blog"))
     monitor.apply_changes([host("a", "app_unreachable"), shared], ())
-    (finding,) = monitor.faults(0.0, skewed=(), is_down=lambda app_id: app_id == "shop")
+    (finding,) = monitor.faults(skewed=(), is_down=lambda app_id: app_id == "shop")
     assert finding.facts["hosts"] == "b"
-    assert not list(monitor.faults(0.0, skewed=(), is_down=lambda app_id: True))
+    assert not list(monitor.faults(skewed=(), is_down=lambda app_id: True))
     assert "unavailable: a, b (app_unreachable, lease_expired)" in str(
         monitor.restart_advice(["shop"])
     )

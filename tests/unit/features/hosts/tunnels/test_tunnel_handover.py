@@ -70,7 +70,7 @@ def test_handovers_do_not_hide_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> N
     hosts.tick(lambda _: GRANT, now)
     monitor = HostMonitor("eu-1", Mock(spec=EventLog))
     monitor.apply_changes(*hosts.changes())
-    (finding,) = monitor.faults(now, skewed=())
+    (finding,) = monitor.faults(skewed=())
     assert (finding.facts["hosts"], finding.facts["why"]) == ("gpu-7", "tunnels_lost")
 
 
