@@ -135,8 +135,8 @@ def ensure_user(name: str, *, home: Path) -> None:
         run("useradd", *options, "--home-dir", str(home), name)
 
 
-def run(*command: str) -> None:
-    """Run a program. Raises CommandError if it fails."""
+def run(*command: str) -> str:
+    """Run a program and return its output. Raises CommandError if it fails."""
     try:
         result = subprocess.run(command, capture_output=True, text=True, check=False)
     except OSError as error:
@@ -147,6 +147,7 @@ def run(*command: str) -> None:
         # systemd does not sync the link that decides whether a service starts after a power loss.
         with suppress(OSError):
             sync_path(_ENABLED_UNITS)
+    return result.stdout
 
 
 def is_hidden(path: Path) -> bool:

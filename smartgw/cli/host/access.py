@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Final
 
+from smartgw.base.os import notify
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
@@ -19,6 +20,8 @@ UNKNOWN: Final = ""
 """The access level of an app about which no gateway has answered."""
 CLOSED_LEVELS: Final = ("private", "internal")
 LOOKUP_SECONDS: Final = 5.0
+STARTED_STATUS: Final = "Started serving"
+"""What a service tells systemd once it has connected. `--install` waits for this status."""
 
 _log = logging.getLogger("smartgw.host")
 
@@ -63,6 +66,7 @@ def describe(app: str, level: str, address: object) -> str:
 
 async def report_started(args: argparse.Namespace, url: str) -> None:
     """Print the local address and the access level of each app, and the first app's URL."""
+    notify.send(f"STATUS={STARTED_STATUS}")
     levels = await access_levels(args, args.app)
     first = args.app[0]
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output

@@ -12,6 +12,7 @@ import shutil
 import ssl
 import stat
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -42,7 +43,10 @@ STATE = Path("/var/lib/smartgw-host")
 _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
 _RUNS_ELSEWHERE: Final = "it is connected from another machine"
+_CONNECT_SECONDS: Final = 15.0
+_POLL_SECONDS: Final = 0.2
 _SETTINGS: Final = """\
+NotifyAccess=main
 RestartSec=2
 TimeoutStartSec=300
 TimeoutStopSec={stop_timeout}
@@ -315,6 +319,9 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
         app = asyncio.run(check_app(args.provider, http2=args.http2))
         if app.fix:
             print_error("smartgw host", f"warning: {app.text}; {app.fix}")
+        elif enrolled.app_url and not enrolled.app_refusal and not _wait_until_serving(service):
+            fix = f"see: journalctl -u {service.name}"
+            print_error("smartgw host", f"warning: the service has not connected yet; {fix}")
     if args.json:
         result = access.started_json(args, enrolled.app_url, enrolled.app_access)
         print(json.dumps({**result, "unit": service.name}))
@@ -328,6 +335,23 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     if enrolled.app_url:
         print(enrolled.app_url)
     return 0
+
+
+def _wait_until_serving(service: Service) -> bool:
+    """Return whether a service starts to serve its app before it exits or the wait times out."""
+    deadline = time.monotonic() + _CONNECT_SECONDS
+    with suppress(CommandError):
+        while time.monotonic() < deadline:
+            shown = systemd.run(
+                "systemctl", "show", "--property=ActiveState,StatusText", service.name
+            )
+            properties = shown.splitlines()
+            if f"StatusText={access.STARTED_STATUS}" in properties:
+                return True
+            if "ActiveState=active" not in properties:
+                return False
+            time.sleep(_POLL_SECONDS)
+    return False
 
 
 def uninstall(host_id: str) -> int:

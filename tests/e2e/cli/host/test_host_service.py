@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 from contextlib import closing
 from dataclasses import replace
@@ -12,13 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.cli.host import service
+from smartgw.cli.host import access, service
 from smartgw.cli.main import main
 from smartgw.client import systemd
 from smartgw_hosts.joining.token import JoinToken
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
 from tests.support.container_agent import listing_engine
 from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Upstream
 
 __all__ = ["tunnel_setup"]
@@ -31,7 +33,10 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("bin", "units"):
         (tmp_path / name).mkdir()
     for program in ("systemctl", "useradd"):
-        (tmp_path / "bin" / program).write_text(f'#!/bin/sh\necho "$*" >> {log}\n')
+        (tmp_path / "bin" / program).write_text(
+            f'#!/bin/sh\ntest "$1" = show && exec echo StatusText={access.STARTED_STATUS}\n'
+            f'echo "$*" >> {log}\n'
+        )
         (tmp_path / "bin" / program).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
@@ -52,6 +57,13 @@ def command_of(installed: service.Service) -> list[str]:
     text = installed.unit.read_text()
     line = text.partition("ExecStart=")[2].partition("\n")[0]
     return shlex.split(line.replace("%%", "%").replace("$$", "$"))
+
+
+def listen_for_notifications(manager: socket.socket) -> str:
+    """Bind a socket to an abstract name, and return that name as `NOTIFY_SOCKET` spells it."""
+    manager.bind("")
+    manager.settimeout(WAIT_TIMEOUT)
+    return f"@{manager.getsockname()[1:].decode()}"
 
 
 def test_the_installed_command_serves_the_app(
@@ -92,8 +104,18 @@ def test_the_installed_command_serves_the_app(
     shutil.rmtree(tmp_path / "home")
     command = command_of(first)
     assert '--region=100% "$HOME"' in command
-    with subprocess.Popen(command, cwd="/", stdout=subprocess.DEVNULL) as process:
+    assert "\nNotifyAccess=main\n" in unit
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager,
+        subprocess.Popen(
+            command,
+            cwd="/",
+            stdout=subprocess.DEVNULL,
+            env=os.environ | {"NOTIFY_SOCKET": listen_for_notifications(manager)},
+        ) as process,
+    ):
         try:
+            assert manager.recv(4096).decode() == f"STATUS={access.STARTED_STATUS}"
             wait_until(lambda: tunnel_setup.serves(f"unit.{BASE_DOMAIN}"))
         finally:
             process.kill()
@@ -146,14 +168,14 @@ def test_the_docker_agent_joins_the_sockets_group_but_never_roots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     argv = ("docker", "--join", join_string(tunnel_setup, capsys, "--docker", "--app", "group"))
-    socket = tmp_path / "docker.sock"
-    socket.touch()
-    socket.chmod(0o660)
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket}")
+    path = tmp_path / "docker.sock"
+    path.touch()
+    path.chmod(0o660)
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{path}")
     monkeypatch.setattr(systemd, "is_hidden", lambda _: False)
     assert main(["host", *argv, "--install"]) == 1
     assert "could not use" in " ".join(capsys.readouterr().err.split())
-    os.chown(socket, 0, 997)
+    os.chown(path, 0, 997)
     assert "\nSupplementaryGroups=997\n" in install(capsys, *argv).unit.read_text()
 
 
@@ -292,6 +314,30 @@ def test_install_warns_about_a_wrong_port(
     assert "warning: cannot connect to http://localhost:1" in capsys.readouterr().err
     assert main(["host", tunnel_setup.app.address, *options]) == 0
     assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("states", "warns"),
+    [
+        (["ActiveState=active", "ActiveState=active", "StatusText=Started serving"], False),
+        (["ActiveState=active", "ActiveState=failed"], True),
+    ],
+)
+def test_install_waits_until_the_service_has_connected(
+    tunnel_setup: TunnelSetup,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    states: list[str],
+    warns: bool,
+) -> None:
+    remaining = iter(states)
+    monkeypatch.setattr(systemd, "run", lambda *words: next(remaining) if "show" in words else "")
+    token = join_string(tunnel_setup, capsys, "--app", "awaited")
+    assert main(["host", tunnel_setup.app.address, "--join", token, "--install"]) == 0
+    assert not list(remaining)
+    output, errors = capsys.readouterr()
+    assert f"awaited.{BASE_DOMAIN}" in output
+    assert ("has not connected yet" in errors) == warns
 
 
 def test_the_sudo_hint_has_the_path_of_a_users_installation(

@@ -40,6 +40,7 @@ def test_a_service_is_replaced_and_uninstalled(tmp_path: Path) -> None:
         assert count_services() == 0
 
         operator.run(install("http://127.0.0.1:3001"))
+        assert "Started serving" in machine.run("systemctl show -p StatusText 'smartgw-host@*'")
         operator.wait_until_served({SHOP: "private"})
         operator.run(install("http://127.0.0.1:3000"))
         operator.wait_until_served({SHOP: "shop-1"})
