@@ -24,7 +24,7 @@ def fetch_traffic(api: ApiClient, app_id: str) -> dict[str, Any]:
 
 
 def failed_requests(api: ApiClient, **filters: str) -> list[dict[str, Any]]:
-    """Return the most recent failed requests for an `app` or `host`, newest first."""
+    """Return the most recent failed or slow requests for an `app` or `host`, newest first."""
     query = urlencode({**filters, "failed": "true", "limit": MAX_REQUESTS})
     response = api.request("GET", f"/api/v3/requests?{query}")
     # A token that is limited to apps cannot read them.
@@ -66,10 +66,11 @@ def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
 
 
 def failed_requests_table(requests: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield a blank line and a table of failed requests, or nothing if there are none."""
+    """Yield a blank line and a table of failed or slow requests, or nothing if there are none."""
     if requests:
         yield ""
-        headings = ("FAILED AT", "STATUS", "REASON", "HOST", "REQUEST ID")
+        yield "Recent failed or slow requests:"
+        headings = ("TIME", "STATUS", "REASON", "HOST", "REQUEST ID")
         lines = [
             (
                 request["time"][11:19],

@@ -387,12 +387,13 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
     )
     code, out, _ = await run("apps", "show", "shop")
     lines = [" ".join(line.split()) for line in out.splitlines()]
-    assert (code, lines[-8]) == (0, "errors 1 no_upstream in the last minute")
-    assert lines[-6:-3] == [
+    assert (code, lines[-9]) == (0, "errors 1 no_upstream in the last minute")
+    assert lines[-7:-4] == [
         "HOST CLUSTER STATE REQUESTS FAILED MEDIAN",
         "h1 east healthy 2 1 10 ms",
         "h2 east unhealthy 0 0 -",
     ]
+    assert lines[-3:-1] == ["Recent failed or slow requests:", "TIME STATUS REASON HOST REQUEST ID"]
     assert lines[-1].endswith("500 app_error h1 4be1-2a")
     assert (await run("hosts", "show", "h1"))[1].splitlines()[-1].endswith("  4be1-2a")
     assert "4be1-2a" not in (await run("hosts", "show", "h2"))[1]
