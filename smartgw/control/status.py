@@ -128,6 +128,7 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
             "connections": counters.connections,
             "upstream_connections": counters.upstream_connections,
             "by_status": {f"{n}xx": count for n, count in enumerate(counters.requests) if n},
+            "declined_forwards": counters.declined_forwards,
             "gateway_errors": {
                 reason.value: count for reason, count in counters.gateway_errors.items() if count
             },

@@ -852,6 +852,9 @@ class Proxy(ExchangeHandler):
         if exchange.reason is not None:
             counters.gateway_errors[exchange.reason] += 1
             counters.refused[status_class] += 1
+            has_no_host = exchange.reason is Reason.NO_UPSTREAM and status_class == 5
+            if has_no_host and exchange.forward_token is not None:
+                counters.declined_forwards += 1
 
     # ---- internal errors ----
 

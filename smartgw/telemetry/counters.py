@@ -126,12 +126,15 @@ class Counters:
     Attributes:
         requests: finished requests by the first digit of the status, 0 without a response.
         refused: those requests that ended with an error response from the gateway itself.
+        declined_forwards: those 5xx responses that told another gateway that there is no host here.
+            That gateway may try elsewhere, and it counts what the client received.
         peer_connections_opened, peer_connections_accepted: connections to and from other clusters'
             gateways.
     """
 
     requests: list[int] = field(default_factory=([0] * 6).copy)
     refused: list[int] = field(default_factory=([0] * 6).copy)
+    declined_forwards: int = 0
     duration: Histogram = field(default_factory=Histogram)
     peer_connections_opened: int = 0
     peer_connections_accepted: int = 0

@@ -105,7 +105,11 @@ class GatewayFigures(ReportModel):
     healthy_hosts: Count = Field(examples=[3])
     apps: Count = Field(examples=[2], description="The number of apps that its hosts announce.")
     requests: Count = Field(examples=[1200], description="Requests since the gateway started.")
-    failed: Count = Field(examples=[0], description="Responses with status 5xx since it started.")
+    failed: Count = Field(
+        examples=[0],
+        description="Responses with status 5xx since it started, except to forwarded requests "
+        "for which it had no host.",
+    )
     redis: RedisUse | None
 
 
@@ -460,6 +464,6 @@ def _figures(status: Mapping[str, Any]) -> GatewayFigures:
         healthy_hosts=status["hosts"]["by_state"].get("healthy", 0),
         apps=status["apps"]["total"],
         requests=traffic.get("requests", 0),
-        failed=traffic.get("by_status", {}).get("5xx", 0),
+        failed=traffic.get("by_status", {}).get("5xx", 0) - traffic.get("declined_forwards", 0),
         redis=redis,
     )

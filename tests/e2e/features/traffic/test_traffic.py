@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -359,6 +360,14 @@ def test_the_list_shows_what_the_client_got_when_the_owner_has_no_host(
     installation.federation.clusters["west"].host(per_request(reply_or_fail), [app])
     wait_until(lambda: west.get(f"traffic/apps/{app}")["hosts"]["healthy"] == 1)
     hostname = f"{app}.{BASE_DOMAIN}"
+
+    def failed() -> Counter[str]:
+        counts = Counter[str]()
+        for gateway in west.get("gateways")["gateways"]:
+            counts[gateway["cluster"]] += gateway["stats"]["failed"] if gateway["stats"] else 0
+        return counts
+
+    failed_before = failed()
     assert west.gateway.request(hostname, "/read").status == 200
     assert west.gateway.request(hostname, "/write", "POST").status == 503
 
@@ -369,3 +378,5 @@ def test_the_list_shows_what_the_client_got_when_the_owner_has_no_host(
     wait_until(
         lambda: listed() == [("/read", 200, None), ("/write", 503, None)], description=listed
     )
+    # Only the write counts as a 5xx, and only where the client sent it.
+    wait_until(lambda: failed() == failed_before + Counter(west=1), description=failed)
