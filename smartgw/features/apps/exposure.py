@@ -173,6 +173,20 @@ def skips_guards(state: ConfigState, sender: str, target: str) -> bool:
     )
 
 
+def unguarded_targets(state: ConfigState, sender: str) -> set[str]:
+    """Return the apps to which an app sends requests that have passed no guard."""
+    if not direct_access(state, sender).is_open:
+        return set()
+    source = get_app(state, sender)
+    return {
+        target
+        for route, reach in _reach_by_route(state, sender)
+        if reach.level is AccessLevel.PUBLIC
+        for target in route.apps
+        if not bypasses_policy(source, get_app(state, target))
+    }
+
+
 def direct_access(state: ConfigState, app_id: str) -> Access:
     """Return who can reach an app under its own hostnames."""
     if is_internal_app(state, app_id):

@@ -6,7 +6,12 @@ Losing a guard needs `force`. Admitting more callers, such as a new colleague, i
 from collections.abc import Iterable, Iterator
 
 from smartgw.base.secrets import Secret, split_secret_reference
-from smartgw.features.apps.exposure import AccessLevel, direct_access, skips_guards
+from smartgw.features.apps.exposure import (
+    AccessLevel,
+    direct_access,
+    skips_guards,
+    unguarded_targets,
+)
 from smartgw.features.apps.guard_changes import guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.parsed import readable_rules
@@ -48,7 +53,9 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
     yield from guard_effects(before, after, key, app_id)
     listed = (app.app_id for app in after.listed_records(APPS, App))
     yield from spending_effects(before, after, listed if app_id == PLATFORM else [app_id])
-    for target in sorted({*upstream_apps(new).values()} - {*upstream_apps(old).values()}):
+    targets = {*upstream_apps(new).values()}
+    opened = _opened_apps(before, after, app_id) if targets else set()
+    for target in sorted((targets - {*upstream_apps(old).values()}) | opened):
         # A Kubernetes backend is internal only so that its site is the one way to reach it.
         if app_id.startswith(SITE_PREFIX) and target.startswith(BACKEND_PREFIX):
             continue
@@ -56,7 +63,17 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
             yield bypass_effect(app_id, target)
         elif skips_guards(after, app_id, target):
             message = f"the public {subject} sends requests to the protected app {target}"
-            yield Effect(app_key(target), "exposed", message)
+            yield Effect(app_key(target), "exposed", message, needs_force=target in opened)
+
+
+def _opened_apps(before: ConfigState, after: ConfigState, app_id: str) -> set[str]:
+    """Return the guarded apps that anyone can newly reach through the routes of an app.
+
+    An internal app does not count, because a route is the usual way to publish it.
+    """
+    guarded = (AccessLevel.PRIVATE, AccessLevel.PARTLY_PUBLIC)
+    added = unguarded_targets(after, app_id) - unguarded_targets(before, app_id)
+    return {target for target in added if direct_access(after, target).level in guarded}
 
 
 def spending_effects(

@@ -160,6 +160,11 @@ def test_a_public_app_is_not_said_to_become_public() -> None:
     ]
 
 
+def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
+    head = RulesHead(app_id, json.dumps(rules).encode())
+    return state.with_change({app_key(app_id): App(app_id), rules_key(app_id): head})[0]
+
+
 @pytest.mark.parametrize(
     ("target", "plugins", "warns"),
     [
@@ -172,16 +177,30 @@ def test_a_public_app_is_not_said_to_become_public() -> None:
 def test_a_route_past_another_apps_guard_is_reported(
     target: Json, plugins: list[Json], warns: bool
 ) -> None:
-    def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
-        head = RulesHead(app_id, json.dumps(rules).encode())
-        return state.with_change({app_key(app_id): App(app_id), rules_key(app_id): head})[0]
-
     before = with_rules(ConfigState(), "shop", target)
     routes = [{**REST, "to": "shop", "plugins": plugins}]
     after = with_rules(before, "blog", {"routes": routes, "upstreams": {"shop": {"app": "shop"}}})
-    messages = [effect.message for effect in rule_effects(before, after, rules_key("blog"))]
+    effects = rule_effects(before, after, rules_key("blog"))
     warning = "the public app blog sends requests to the protected app shop"
-    assert messages == ([warning] if warns else [])
+    assert [(effect.message, effect.needs_force) for effect in effects] == (
+        [(warning, True)] if warns else []
+    )
+
+
+def test_only_the_first_unguarded_route_to_a_guarded_app_needs_force() -> None:
+    state = with_rules(ConfigState(), "shop", {"plugins": GUARD})
+    routes = [REST]
+    for added, expected in (
+        (route("staff", prefix="/staff", plugins=GUARD), []),
+        (route("open", prefix="/open"), [True]),
+        (route("more", prefix="/more"), []),
+    ):
+        routes.append({**added, "to": "shop"})
+        before = state
+        rules = {"routes": routes, "upstreams": {"shop": {"app": "shop"}}}
+        state = with_rules(before, "blog", rules)
+        effects = rule_effects(before, state, rules_key("blog"))
+        assert [effect.needs_force for effect in effects] == expected
 
 
 def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
