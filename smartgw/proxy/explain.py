@@ -14,7 +14,6 @@ from typing import Any, Final, cast
 
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.proxy import upstreams
-from smartgw.proxy.auth.filter import reaches_tenant
 from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.load_balancer import is_failing
@@ -37,7 +36,7 @@ from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text, target_text
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import DeployedCall, Routed
-from smartgw.routing.snapshot import HostEntry, VirtualHost
+from smartgw.routing.snapshot import HostEntry, VirtualHost, reaches_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
 from smartgw_hosts.http.heads import CHUNKED, HeadLimits, MessageRefused, parse_request

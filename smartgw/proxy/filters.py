@@ -34,7 +34,7 @@ from smartgw.base.hostnames import MACHINE_API_HOSTNAME, hostname_of
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import edge
-from smartgw.proxy.auth.filter import Authenticator, Recheck, reaches_tenant, signs_in
+from smartgw.proxy.auth.filter import Authenticator, Recheck, signs_in
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
@@ -42,6 +42,7 @@ from smartgw.proxy.limits.budgets import METERED_PATHS
 from smartgw.proxy.limits.filter import Limits
 from smartgw.proxy.plugins.platform_passwords import without_platform_password
 from smartgw.proxy.plugins.runner import PluginRunner
+from smartgw.proxy.plugins.sign_in_cookies import without_sign_in_cookies
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import INACTIVE_REASONS
 from smartgw.routing import cors
@@ -52,7 +53,7 @@ from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.table import RouteMiss
-from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.routing.snapshot import Snapshot, VirtualHost, has_catalog, reaches_tenant
 from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_reserved
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
@@ -564,10 +565,12 @@ class Filters:
         request = exchange.request
         sni = exchange.downstream.client_address.server_name
         lines = self.callers.lines_for_routes(request, vhost)
-        if has_sign_in and reaches_tenant(vhost):
-            # Hide the password of a platform plugin from the tenant's routes, which could otherwise
-            # reveal it piece by piece by matching on the header.
-            lines = without_platform_password(lines, plugins)
+        # Routes could reveal a credential piece by piece by matching on it, so they see neither a
+        # visitor's session nor, in a tenant's app, the password of a platform plugin.
+        if has_sign_in:
+            lines = without_sign_in_cookies(lines)
+        if platform and reaches_tenant(vhost):
+            lines = without_platform_password(lines, platform)
         found = rules.find(
             request.method, exchange.hostname, sni, request.target, lines, exchange.client
         )
@@ -684,6 +687,4 @@ def _default_catalog(exchange: Exchange, snapshot: Snapshot, app_id: str) -> Vir
     if not (is_ollama_probe or request.target.startswith((b"/v1/", b"/api/"))):
         return None
     vhost = snapshot.public_app(app_id)
-    access = None if vhost is None else vhost.policy.access
-    is_catalog = access is not None and access.catalog is not None
-    return vhost if is_catalog else None
+    return vhost if has_catalog(vhost) else None

@@ -187,6 +187,17 @@ class VirtualHost:
         return found
 
 
+def reaches_tenant(vhost: VirtualHost) -> bool:
+    """Return whether requests to this app or catalog may reach a tenant's hosts."""
+    return (vhost.tenant or DEFAULT_TENANT) != DEFAULT_TENANT or has_catalog(vhost)
+
+
+def has_catalog(vhost: VirtualHost | None) -> bool:
+    """Return whether an app is a model catalog."""
+    access = None if vhost is None else vhost.policy.access
+    return access is not None and access.catalog is not None
+
+
 def shares_of(hosts: Iterable[HostEntry]) -> tuple[int, ...]:
     """Return the running sums of the hosts' weights, or an empty tuple if they are all equal."""
     weights = [host.weight for host in hosts]

@@ -44,6 +44,7 @@ from smartgw.features.sign_in.data.topics import FIND_USER, UserQuery
 from smartgw.features.sign_in.form import password_form
 from smartgw.proxy.plugins.passwords import Busy, Throttled, Verdict
 from smartgw.proxy.plugins.sign_in import EMAIL, account_id
+from smartgw.proxy.plugins.sign_in_cookies import split_cookies
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _STATE_PREFIX: Final = "app."
@@ -296,7 +297,7 @@ def _with_identity(ticket: Ticket, claims: Claims, groups_claim: str) -> Ticket:
 
 
 def _cookies(request: web.Request) -> dict[str, str]:
-    return browser.split_cookies(";".join(request.headers.getall("Cookie", ())))[0]
+    return split_cookies(";".join(request.headers.getall("Cookie", ())))[0]
 
 
 def _rejected(message: str) -> ApiError:

@@ -47,7 +47,7 @@ from smartgw.routing.credentials import (
 )
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import Routed
-from smartgw.routing.snapshot import VirtualHost
+from smartgw.routing.snapshot import VirtualHost, has_catalog, reaches_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import RequestHead
@@ -416,7 +416,7 @@ class Authenticator:
             passed to `callback` later.
         """
         request = exchange.request
-        presented = self._extract_credential(request, is_catalog=_is_catalog(exchange.vhost))
+        presented = self._extract_credential(request, is_catalog=has_catalog(exchange.vhost))
         if presented.changed:
             exchange.request = headers.with_lines(request, presented.lines)
         if self.stale and access.closed:
@@ -497,7 +497,7 @@ class Authenticator:
             is_checked = requires_caller(exchange.routed) or _has_key_for_sign_in(exchange, key_id)
             access = _ANY_CREDENTIAL if is_checked else None
         sends_key = bool(key_id) or _presents_key(exchange.request)
-        keys_only = sends_key and not _is_catalog(exchange.vhost)
+        keys_only = sends_key and not has_catalog(exchange.vhost)
         presented = extract_credential(exchange.request.lines, self._cookies, keys_only=keys_only)
         credential = presented.cookie if presented.credential is None else presented.credential
         is_anonymous = credential is None and not key_id
@@ -628,16 +628,6 @@ class Authenticator:
 
     def _resume(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
         self._handler.resume(exchange, self._record_result(exchange, refusal))
-
-
-def reaches_tenant(vhost: VirtualHost) -> bool:
-    """Return whether requests to this app or catalog may reach a tenant's hosts."""
-    return (vhost.tenant or DEFAULT_TENANT) != DEFAULT_TENANT or _is_catalog(vhost)
-
-
-def _is_catalog(vhost: VirtualHost | None) -> bool:
-    access = None if vhost is None else vhost.policy.access
-    return access is not None and access.catalog is not None
 
 
 def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":

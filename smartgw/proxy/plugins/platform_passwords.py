@@ -1,8 +1,9 @@
-"""Keeps the passwords of a platform-wide `sign_in` from tenants."""
+"""Keeps the passwords of a platform-wide `sign_in` or `basic_auth` from tenants."""
 
 from collections.abc import Sequence
 
 from smartgw.base.header_names import LINE_NAMES
+from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.plugins.users import basic_credentials
 from smartgw.routing.rules.plugin_entry import PluginEntry
@@ -14,8 +15,8 @@ def without_platform_password(lines: list[bytes], plugins: Sequence[PluginEntry]
     The name alone decides, because checking the password would answer guesses without a limit.
     """
     for plugin in plugins:
-        if not (isinstance(plugin, SignInPlugin) and plugin.is_platform and plugin.users):
+        if not (isinstance(plugin, (BasicAuthPlugin, SignInPlugin)) and plugin.is_platform):
             continue
-        if basic_credentials(lines)[0] in plugin.users:
+        if plugin.users and basic_credentials(lines)[0] in plugin.users:
             return [line for line in lines if LINE_NAMES[line] != b"authorization"]
     return lines

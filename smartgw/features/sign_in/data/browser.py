@@ -8,15 +8,14 @@ from html import escape
 from typing import Final
 
 from smartgw.features.sign_in.data.tickets import ATTEMPT_SECONDS, digest
+from smartgw.proxy.plugins.sign_in_cookies import COOKIE_PREFIX
 
-COOKIE_PREFIX: Final = "__Host-smartgw-"
 SESSION_COOKIE: Final = f"{COOKIE_PREFIX}session"
 ACCOUNT_PREFIX: Final = f"{COOKIE_PREFIX}user-"
 """Followed by an `account_id`. Each has its own session, because routes can list other users."""
 _STATE_PREFIX: Final = f"{COOKIE_PREFIX}state-"
 _MAX_STATE_BYTES: Final = 3_500
 _MAX_EVICTIONS: Final = 16
-_MAX_COOKIES: Final = 256
 
 PAGE_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -49,21 +48,6 @@ def page(title: str, text: str, action: str = "") -> bytes:
     """Render a page. `action` is HTML, and the other arguments are plain text."""
     html = _PAGE.format(title=escape(title), text=escape(text), action=action)
     return html.encode(errors="replace")
-
-
-def split_cookies(header: str) -> tuple[dict[str, str], list[str]]:
-    """Split a Cookie header into the gateway's cookies by name, and the other pairs."""
-    own = {}
-    others = []
-    for part in header.split(";", _MAX_COOKIES)[:_MAX_COOKIES]:
-        # Stripping other whitespace would give the prefix to a cookie that a sibling has planted.
-        pair = part.strip(" \t")
-        if pair.startswith(COOKIE_PREFIX):
-            name, _, value = pair.partition("=")
-            own[name] = value
-        elif pair:
-            others.append(pair)
-    return own, others
 
 
 def set_cookie(name: str, value: str = "", seconds: int = 0) -> str:

@@ -19,18 +19,20 @@ from smartgw.features.sign_in.data.sessions import (
 )
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS
 from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SIGN_OUT_PATH
-from smartgw.proxy.auth.filter import reaches_tenant
+from smartgw.proxy.plugins.basic_auth import withhold_password
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.passwords import password_refusal
 from smartgw.proxy.plugins.platform_passwords import without_platform_password
 from smartgw.proxy.plugins.plugin import Decide, Outcome, Plugin, PluginRefusal
 from smartgw.proxy.plugins.sign_in import SignInPlugin
+from smartgw.proxy.plugins.sign_in_cookies import COOKIE_PREFIX, split_cookie_lines
 from smartgw.proxy.plugins.users import basic_credentials
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing import cors
 from smartgw.routing.consumer import ConsumerKind
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
+from smartgw.routing.snapshot import reaches_tenant
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import ORIGIN, first_value
 
@@ -38,7 +40,6 @@ _IDENTITY: Final = frozenset((b"remote-user", b"remote-email", b"remote-groups",
 _PATH_OVERRIDES: Final = {b"x-original-url", b"x-rewrite-url", b"path-info", b"script-name"}
 """Some apps would serve this path instead of an exempt one, and a trusted CDN passes them on."""
 _REPLACED: Final = _IDENTITY | _PATH_OVERRIDES | {b"cookie"}
-_REPLACED_AND_PASSWORD: Final = _REPLACED | {b"authorization"}
 _IDENTITY_AND_PASSWORD: Final = _IDENTITY | {b"authorization"}
 _BROWSER_HEADERS: Final = frozenset((b"sec-fetch-site", b"origin", b"referer"))
 """Node's `fetch` also sends Sec-Fetch-Mode, and older browsers send none of that family."""
@@ -58,7 +59,7 @@ _SIGN_IN_FIRST: Final = PluginRefusal(Reason.UNAUTHORIZED, "sign in with a brows
 _BASIC_CHALLENGE: Final = PluginRefusal(
     Reason.PASSWORD_REQUIRED, lines=(b'WWW-Authenticate: Basic realm="Sign in", charset="UTF-8"',)
 )
-_COOKIE_PREFIX: Final = browser.COOKIE_PREFIX.lower().encode()
+_COOKIE_PREFIX: Final = COOKIE_PREFIX.lower().encode()
 _PAGE_LINES: Final = tuple(": ".join(header).encode() for header in browser.PAGE_HEADERS.items())
 _SIGN_IN_LINK: Final = '<a href="/">Sign in again</a>'
 _SIGN_OUT_LINK: Final = f'<a href="{SIGN_OUT_PATH}">Sign out</a>'
@@ -78,17 +79,10 @@ class Gate(Plugin):
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         if routed.visit is not None:
             return None  # An open request is being checked again, and its cookies are removed.
-        cookies: dict[str, str] = {}
-        kept = []
-        for line in exchange.request.lines:
-            if LINE_NAMES[line] == b"cookie":
-                own, others = browser.split_cookies(line[len(b"cookie:") :].decode("latin-1"))
-                cookies |= own
-                if others:
-                    # The line's type may mark it as never indexed (see http2_fields.py).
-                    kept.append(type(line)(b"Cookie: " + "; ".join(others).encode("latin-1")))
-        replaced = _REPLACED_AND_PASSWORD if _must_hide_password(exchange, routed) else _REPLACED
-        change_request(exchange, routed, HeaderChanges(replaced, [], kept))
+        cookies, app_cookie_lines = split_cookie_lines(exchange.request.lines)
+        if _must_hide_password(exchange, routed):
+            withhold_password(exchange, routed)
+        change_request(exchange, routed, HeaderChanges(_REPLACED, [], app_cookie_lines))
         visit = routed.visit = GateVisit(self._proxy, self._sessions, cookies)
         if exchange.request.target.startswith(SIGN_IN_PATHS):
             return Decide(partial(visit.serve_endpoint, exchange))

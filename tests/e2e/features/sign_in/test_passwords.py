@@ -5,7 +5,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from itertools import count
 from urllib.parse import urlencode, urlsplit
 
@@ -16,7 +16,7 @@ from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.servers import free_port
 from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Script, serve
+from tests.support.upstreams import Connection, Script, Upstream, serve
 
 pytestmark = pytest.mark.smoke
 
@@ -25,6 +25,7 @@ PASSWORD = "correct horse ü+&"
 ANNA = hash_password(PASSWORD.encode(), b"a" * 16)
 ANNA_ELSEWHERE = hash_password(PASSWORD.encode(), b"b" * 16)
 RULE = {"users": {"anna": ANNA}, "key_groups": ["scripts"], "exempt": ["/hooks"]}
+BASIC_AUTH = {"basic_auth": {"users": {"anna": ANNA}}}
 SIGNED_IN = ["Remote-User: anna"]
 _NUMBERS = count(1)
 
@@ -95,8 +96,8 @@ class Client:
 
 
 @contextmanager
-def platform_wide(platform: Platform, entry: object) -> Iterator[None]:
-    platform.call_ok("PUT", "plugins?wait=30&force=true", {"plugins": [{"sign_in": entry}]})
+def platform_wide(platform: Platform, *plugins: object) -> Iterator[None]:
+    platform.call_ok("PUT", "plugins?wait=30&force=true", {"plugins": plugins})
     try:
         yield
     finally:
@@ -167,7 +168,7 @@ def test_passwords_work_on_verified_custom_domains(platform: Platform, client: C
     assert seen(Client(client.gateway).send(url, basic())) == SIGNED_IN
     for unverified in ("https://pending.example.com/", "https://stranger.test/"):
         assert client.send(unverified, basic()).status == 403
-    with platform_wide(platform, RULE):
+    with platform_wide(platform, {"sign_in": RULE}):
         assert client.send(url).status == client.send(url, basic()).status == 403
 
     app.set_rules({**RULE, "hostnames": ["other.example.com"]})
@@ -319,10 +320,49 @@ def test_a_tenant_never_gets_a_platform_password(platform: Platform, client: Cli
     routes = [spy, {"name": "rest", "match": [{"prefix": "/"}]}]
     platform.call_ok("PUT", f"apps/{app.id}/rules?wait=30&force=true", {"routes": routes})
     assert client.send(app.url, basic()).status == 418
-    with platform_wide(platform, RULE):
+    with platform_wide(platform, {"sign_in": RULE}):
         assert seen(client.send(app.url, basic())) == SIGNED_IN
         assert client.send(app.url, basic(password="wrong"), "Accept: text/html").status == 401
         assert seen(client.send(f"{app.url}/hooks", basic())) == []
         client.sign_in(f"{app.url}/")
         assert seen(client.send(app.url, basic())) == SIGNED_IN
         assert seen(client.send(app.url, basic("bob"))) == [basic("bob"), *SIGNED_IN]
+    with platform_wide(platform, BASIC_AUTH):
+        client.cookies.clear()
+        assert seen(client.send(app.url, basic())) == []
+        assert seen(client.send(app.url, basic())) == []  # the password is now cached
+        assert client.send(app.url, basic(password="wrong")).status == 401
+        app.set_rules({"users": {"bob": ANNA}, "exempt": ["/hooks"]})
+        assert seen(client.send(f"{app.url}/hooks", basic())) == []
+
+
+def test_the_platforms_login_service_gets_its_password(platform: Platform, client: Client) -> None:
+    platform.call_ok("PUT", "tenants/acme", {})
+    app = App(platform, tenant="acme")
+    with (
+        closing(Upstream(serve)) as service,
+        platform_wide(platform, BASIC_AUTH, {"forward_auth": {"url": service.address}}),
+    ):
+        assert seen(client.send(f"{app.url}/hooks", basic())) == []
+        assert f"Authorization: {service.requests[-1].header('authorization')}" == basic()
+
+
+def test_routes_cannot_match_a_session_cookie(platform: Platform, client: Client) -> None:
+    app = App(platform)
+    client.sign_in(f"{app.url}/")
+    jar = client.cookies[urlsplit(app.url).netloc]
+    (session_name,) = (name for name in jar if "-user-" in name)
+    spy = {
+        "name": "spy",
+        "match": [
+            {"cookies": {session_name: "*"}},
+            {"headers": {"Cookie": f"*{jar[session_name][:8]}*"}},
+            {"cookies": {"beta": "1"}},
+        ],
+        "plugins": [{"respond": {"status": 418}}],
+    }
+    rules = {"plugins": [{"sign_in": RULE}], "routes": [spy, {"name": "rest"}]}
+    platform.call_ok("PUT", f"apps/{app.id}/rules?wait=30", rules)
+    assert seen(client.send(app.url)) == SIGNED_IN
+    jar["beta"] = "1"
+    assert client.send(app.url).status == 418
