@@ -458,7 +458,7 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         phrase="Bad Gateway",
         source=_UPSTREAM,
         error="destination_not_found",
-        text="The upstream app for this route no longer exists.",
+        text="The upstream app for this route no longer exists, or requires another policy.",
     ),
     Reason.OVERLOADED: ErrorSpec(
         status=503,

@@ -18,7 +18,12 @@ from smartgw.features.apps.queries import (
     providers_of,
 )
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.apps.rule_effects import bypass_effect, guard_effects, spending_effects
+from smartgw.features.apps.rule_effects import (
+    bypass_effect,
+    cross_app_effects,
+    guard_effects,
+    spending_effects,
+)
 from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
@@ -46,6 +51,7 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
         yield Effect(key, "ineffective", message)
     yield from _catalog_effects(before, after, old, new)
     yield from spending_effects(before, after, [new.app_id])
+    yield from cross_app_effects(before, after, new.app_id)
     if old is None or (old.policy, old.tenant) != (new.policy, new.tenant):
         yield from _policy_effects(before, after, new)
     if old is None:

@@ -5,9 +5,10 @@ app's route table. Every warning, problem and report about access asks this modu
 counts as more public than it is.
 """
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Set
+from dataclasses import dataclass, replace
 from enum import StrEnum
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 from pydantic import Field
@@ -91,11 +92,22 @@ class _Reach(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """A route that gets requests, with the apps that it sends them to."""
+    """A route that gets requests.
+
+    Attributes:
+        guards: The text of each guard that its requests pass, apart from the platform's.
+        apps: The other apps that it sends requests to.
+        guards_for_apps: Those of `guards` that mean the same for the paths that these apps get.
+        mappings: A digest of each of its matches, with the settings that change the path. Equal
+            digests lead to the same pages of another app. Empty if `apps` is.
+    """
 
     name: str
     reach: _Reach
+    guards: frozenset[str] = frozenset()
     apps: frozenset[str] = frozenset()
+    guards_for_apps: frozenset[str] = frozenset()
+    mappings: frozenset[bytes] = frozenset()
 
 
 DEFAULT_ROUTE: Final = Route("(default)", (RouteMatch(PathPattern()),))
@@ -159,32 +171,58 @@ def _sends_anonymous_requests(state: ConfigState, sender: App, target: str) -> b
     )
 
 
-def skips_guards(state: ConfigState, sender: str, target: str) -> bool:
-    """Return whether an app's routes to `target` may let in callers that `target` keeps out."""
+def apps_routing_to(state: ConfigState, target: str) -> list[str]:
+    """Return the IDs of a limited number of apps whose rules name an app as an upstream."""
+    keys = sorted(state.index(SENDERS).get(target) or ())
+    return [app_id for key in keys if (app_id := app_of_rules_key(key))][:_MAX_SENDERS]
+
+
+def new_bypasses(
+    before: ConfigState, after: ConfigState, sender: str, targets: Set[str]
+) -> Iterator[tuple[str, set[str]]]:
+    """Yield each target whose guards `sender` newly skips, with the names of the routes."""
+    old, new = (_open_routes_by_target(state, sender, targets) for state in (before, after))
+    for target in sorted(new):
+        accepted: set[bytes] = set()
+        for route in _bypassing_routes(before, sender, target, old.get(target, [])):
+            accepted |= route.mappings
+        bypassing = _bypassing_routes(after, sender, target, new[target])
+        if names := {route.name for route in bypassing if not route.mappings <= accepted}:
+            yield target, names
+
+
+def _open_routes_by_target(
+    state: ConfigState, sender: str, targets: Set[str]
+) -> dict[str, list[_Route]]:
+    """Return the routes that may pass requests without a credential to each of `targets`."""
+    routes: dict[str, list[_Route]] = {}
+    if targets and direct_access(state, sender).is_open:
+        for route, reach in _reach_by_route(state, sender):
+            if reach.level is not AccessLevel.PRIVATE:
+                for target in route.apps & targets:
+                    routes.setdefault(target, []).append(route)
+    return routes
+
+
+def _bypassing_routes(
+    state: ConfigState, sender: str, target: str, open_routes: list[_Route]
+) -> list[_Route]:
+    """Return those of an app's open routes to `target` that lack one of its guards.
+
+    An internal target does not count, because a route is the usual way to publish it.
+    """
+    source, app = get_app(state, sender), get_app(state, target)
+    if source is None or app is None:
+        return []
+    if source.effective_tenant != app.effective_tenant or bypasses_policy(source, app):
+        return []  # the gateway refuses these requests
     level = direct_access(state, target).level
-    if level is AccessLevel.PUBLIC or not direct_access(state, sender).is_open:
-        return False
+    if level is AccessLevel.PRIVATE:
+        return open_routes
     if level is not AccessLevel.PARTLY_PUBLIC:
-        return True
-    # Two apps with the same address filter are both partly public, and neither exposes the other.
-    return any(
-        reach.level is AccessLevel.PUBLIC and target in route.apps
-        for route, reach in _reach_by_route(state, sender)
-    )
-
-
-def unguarded_targets(state: ConfigState, sender: str) -> set[str]:
-    """Return the apps to which an app sends requests that have passed no guard."""
-    if not direct_access(state, sender).is_open:
-        return set()
-    source = get_app(state, sender)
-    return {
-        target
-        for route, reach in _reach_by_route(state, sender)
-        if reach.level is AccessLevel.PUBLIC
-        for target in route.apps
-        if not bypasses_policy(source, get_app(state, target))
-    }
+        return []
+    guards = {guard for route, _ in _reach_by_route(state, target) for guard in route.guards}
+    return [route for route in open_routes if not guards <= route.guards_for_apps]
 
 
 def direct_access(state: ConfigState, app_id: str) -> Access:
@@ -243,6 +281,7 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
         return
     table = RouteTable("", rules)
     shared = _reach(rules.plugins)
+    shared_guards = _guards(rules.plugins)
     shadowed = shadowed_routes(table)
     for route in rules.routes or (DEFAULT_ROUTE,):
         if route.name in shadowed:
@@ -252,7 +291,30 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
             reach = reach.then(_FIXED_ERROR)
         upstreams = (table.upstreams.get(name) for name, _ in route.to)
         apps = frozenset(each.app_id for each in upstreams if isinstance(each, AppUpstream))
-        yield _Route(route.name, reach, apps)
+        summary = _Route(route.name, reach, shared_guards | _guards(route.plugins), apps)
+        yield _with_path_changes(summary, route, rules.plugins) if apps else summary
+
+
+def _with_path_changes(summary: _Route, route: Route, shared: Iterable[PluginEntry]) -> _Route:
+    """Add the fields that describe which pages of other apps a route leads to."""
+    plugins = (*shared, *route.plugins)
+    rewrites = [plugin.text for plugin in plugins if plugin.rewrites]
+    guards_for_apps = summary.guards
+    if route.strip_path or rewrites:
+        # A path that `sign_in` exempts here can become one that it guards in the other app.
+        guards_for_apps -= {plugin.text for plugin in plugins if plugin.signs_in}
+    path_changes = _digest(route.strip_path, rewrites)
+    mappings = frozenset(_digest(match, path_changes) for match in route.matches)
+    return replace(summary, guards_for_apps=guards_for_apps, mappings=mappings)
+
+
+def _guards(plugins: Iterable[PluginEntry]) -> frozenset[str]:
+    restricting = (each for each in plugins if _reach_through(each).level is not AccessLevel.PUBLIC)
+    return frozenset(plugin.text for plugin in restricting)
+
+
+def _digest(*values: object) -> bytes:
+    return sha256(repr(values).encode()).digest()
 
 
 def _reach(plugins: Iterable[PluginEntry]) -> _Reach:

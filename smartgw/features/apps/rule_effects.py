@@ -6,12 +6,7 @@ Losing a guard needs `force`. Admitting more callers, such as a new colleague, i
 from collections.abc import Iterable, Iterator
 
 from smartgw.base.secrets import Secret, split_secret_reference
-from smartgw.features.apps.exposure import (
-    AccessLevel,
-    direct_access,
-    skips_guards,
-    unguarded_targets,
-)
+from smartgw.features.apps.exposure import AccessLevel, apps_routing_to, direct_access, new_bypasses
 from smartgw.features.apps.guard_changes import guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.parsed import readable_rules
@@ -22,6 +17,7 @@ from smartgw.features.apps.queries import (
     effective_rules,
     get_app,
     get_rules,
+    is_internal_app,
     keyed_providers,
     policies_using,
     policy_keys_of,
@@ -49,31 +45,51 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
     if app_id is None or (app_id != PLATFORM and get_app(after, app_id) is None):
         return
     old, new = get_rules(before, app_id), get_rules(after, app_id)
-    subject = "every app" if app_id == PLATFORM else f"app {app_id}"
     yield from guard_effects(before, after, key, app_id)
     listed = (app.app_id for app in after.listed_records(APPS, App))
     yield from spending_effects(before, after, listed if app_id == PLATFORM else [app_id])
-    targets = {*upstream_apps(new).values()}
-    opened = _opened_apps(before, after, app_id) if targets else set()
-    for target in sorted((targets - {*upstream_apps(old).values()}) | opened):
+    yield from cross_app_effects(before, after, app_id)
+    for target in sorted({*upstream_apps(new).values()} - {*upstream_apps(old).values()}):
         # A Kubernetes backend is internal only so that its site is the one way to reach it.
         if app_id.startswith(SITE_PREFIX) and target.startswith(BACKEND_PREFIX):
             continue
         if bypasses_policy(get_app(after, app_id), get_app(after, target)):
             yield bypass_effect(app_id, target)
-        elif skips_guards(after, app_id, target):
-            message = f"the public {subject} sends requests to the protected app {target}"
-            yield Effect(app_key(target), "exposed", message, needs_force=target in opened)
+        elif is_internal_app(after, target) and direct_access(after, app_id).is_open:
+            message = f"the public app {app_id} sends requests to the protected app {target}"
+            yield Effect(app_key(target), "exposed", message)
 
 
-def _opened_apps(before: ConfigState, after: ConfigState, app_id: str) -> set[str]:
-    """Return the guarded apps that anyone can newly reach through the routes of an app.
+def cross_app_effects(before: ConfigState, after: ConfigState, app_id: str) -> Iterator[Effect]:
+    """Yield the effects of a change to an app on the routes between it and other apps."""
+    if (app := get_app(after, app_id)) is None:
+        return
+    # The effects belong to this app, because its author may have no access to the other one.
+    key = app_key(app_id)
+    targets = {*upstream_apps(get_rules(after, app_id)).values()}
+    for message in _describe_bypasses(before, after, app_id, targets):
+        yield Effect(key, "exposed", message, needs_force=True)
+    for sender in apps_routing_to(after, app_id):
+        source = get_app(after, sender)
+        if source is None or source.effective_tenant != app.effective_tenant:
+            continue  # a tenant must not learn the names of other tenants' apps
+        was_refused = bypasses_policy(get_app(before, sender), get_app(before, app_id))
+        if bypasses_policy(source, app) and not was_refused:
+            yield bypass_effect(sender, app_id)
+        # Adding a guard never needs force, even if it leaves a way in.
+        for message in _describe_bypasses(before, after, sender, {app_id}):
+            yield Effect(key, "exposed", message)
 
-    An internal app does not count, because a route is the usual way to publish it.
-    """
-    guarded = (AccessLevel.PRIVATE, AccessLevel.PARTLY_PUBLIC)
-    added = unguarded_targets(after, app_id) - unguarded_targets(before, app_id)
-    return {target for target in added if direct_access(after, target).level in guarded}
+
+def _describe_bypasses(
+    before: ConfigState, after: ConfigState, sender: str, targets: set[str]
+) -> Iterator[str]:
+    for target, routes in new_bypasses(before, after, sender, targets):
+        noun = "route" if len(routes) == 1 else "routes"
+        yield (
+            f"requests can skip the guards of app {target} "
+            f"through {noun} {name_some(routes)} of app {sender}"
+        )
 
 
 def spending_effects(
@@ -122,6 +138,8 @@ def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
     if new is None or not (users := apps_with_policies(before, {key})):
         return
     yield from spending_effects(before, after, users)
+    for app_id in users:
+        yield from cross_app_effects(before, after, app_id)
     apps = name_some(users)
     if old is None:
         yield Effect(key, "notice", f"{describe_key(key)} now applies to {apps}")

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.guard_changes import GuardChange, compare_rules
 from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
@@ -15,6 +16,8 @@ from smartgw.features.apps.rule_effects import rule_effects
 from smartgw.proxy.app_rules import read
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import PLUGINS
+from smartgw.proxy.plugins.scrypt import hash_password
+from smartgw.routing.access_policy import AccessPolicy
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.table import FoundRoute, RouteTable
@@ -22,6 +25,11 @@ from smartgw.state.config_state import ConfigState
 
 Json = dict[str, Any]
 GUARD = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
+USERS = {"anna": hash_password(b"secret", bytes(16))}
+PASSWORD = [{"basic_auth": {"users": USERS}}]
+EXEMPT_HOOKS = [{"sign_in": {"users": USERS, "exempt": ["/hooks"]}}]
+BYPASS = "requests can skip the guards of app shop through route rest of app blog"
+TO_SHOP = {"routes": [{"name": "rest", "to": "shop"}], "upstreams": {"shop": {"app": "shop"}}}
 REST = {"name": "rest"}
 
 
@@ -171,6 +179,15 @@ def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
         ({"plugins": GUARD}, [], True),
         ({"routes": [ADMIN, REST]}, [], True),
         ({"plugins": GUARD}, GUARD, False),
+        ({"plugins": GUARD}, EXEMPT_HOOKS, True),
+        ({"plugins": PASSWORD}, EXEMPT_HOOKS, True),
+        ({"plugins": PASSWORD}, GUARD, True),
+        ({"plugins": PASSWORD}, PASSWORD, False),
+        ({"plugins": GUARD}, [{"ip_filter": {"allow": ["8.0.0.0/8"]}}], True),
+        ({"plugins": GUARD}, GUARD + EXEMPT_HOOKS, False),
+        ({"plugins": EXEMPT_HOOKS + GUARD}, GUARD, True),
+        ({"plugins": EXEMPT_HOOKS}, EXEMPT_HOOKS, False),
+        ({"plugins": EXEMPT_HOOKS}, [{"sign_in": {"users": USERS, "exempt": ["/admin"]}}], True),
         ({"routes": [REST]}, [], False),
     ],
 )
@@ -181,26 +198,62 @@ def test_a_route_past_another_apps_guard_is_reported(
     routes = [{**REST, "to": "shop", "plugins": plugins}]
     after = with_rules(before, "blog", {"routes": routes, "upstreams": {"shop": {"app": "shop"}}})
     effects = rule_effects(before, after, rules_key("blog"))
-    warning = "the public app blog sends requests to the protected app shop"
     assert [(effect.message, effect.needs_force) for effect in effects] == (
-        [(warning, True)] if warns else []
+        [(BYPASS, True)] if warns else []
     )
 
 
-def test_only_the_first_unguarded_route_to_a_guarded_app_needs_force() -> None:
+def test_each_new_way_past_another_apps_guard_needs_force() -> None:
     state = with_rules(ConfigState(), "shop", {"plugins": GUARD})
-    routes = [REST]
-    for added, expected in (
-        (route("staff", prefix="/staff", plugins=GUARD), []),
-        (route("open", prefix="/open"), [True]),
-        (route("more", prefix="/more"), []),
+    health = route("health", prefix="/health", headers={"User-Agent": "probe*"})
+    for routes, needs_force in (
+        ([route("staff", prefix="/staff", plugins=GUARD)], False),
+        ([health], True),
+        ([{**health, "name": "renamed"}], False),
+        ([health, route("more", prefix="/more")], True),
+        ([health], False),
+        ([{**health, "strip_path": True}], True),
     ):
-        routes.append({**added, "to": "shop"})
         before = state
-        rules = {"routes": routes, "upstreams": {"shop": {"app": "shop"}}}
+        rules = {**TO_SHOP, "routes": [{**each, "to": "shop"} for each in routes]}
         state = with_rules(before, "blog", rules)
         effects = rule_effects(before, state, rules_key("blog"))
-        assert [effect.needs_force for effect in effects] == expected
+        # A token for blog alone would not be shown an effect on shop.
+        expected = [app_key("blog")] if needs_force else []
+        assert [effect.key for effect in effects if effect.needs_force] == expected, routes
+
+
+def test_publishing_an_app_with_a_route_past_a_guard_needs_force() -> None:
+    after = with_rules(with_rules(ConfigState(), "shop", {"plugins": PASSWORD}), "blog", TO_SHOP)
+    internal = App("blog", access=AccessPolicy(internal=True))
+    before, _ = after.with_change({app_key("blog"): internal})
+    effects = app_effects(before, after, app_key("blog"))
+    assert [effect.message for effect in effects if effect.needs_force] == [BYPASS]
+
+
+def test_an_exempt_path_that_is_stripped_skips_the_same_guard() -> None:
+    before = with_rules(ConfigState(), "shop", {"plugins": EXEMPT_HOOKS})
+    hooks = {**route("rest", prefix="/hooks"), "to": "shop", "strip_path": True}
+    after = with_rules(before, "blog", {**TO_SHOP, "routes": [hooks], "plugins": EXEMPT_HOOKS})
+    (effect,) = rule_effects(before, after, rules_key("blog"))
+    assert (effect.message, effect.needs_force) == (BYPASS, True)
+
+
+@pytest.mark.parametrize("plugins", [PASSWORD, GUARD])
+def test_a_new_guard_that_an_existing_route_skips_is_reported(plugins: list[Json]) -> None:
+    before = with_rules(with_rules(ConfigState(), "shop", {}), "blog", TO_SHOP)
+    after = with_rules(before, "shop", {"plugins": plugins})
+    (effect,) = rule_effects(before, after, rules_key("shop"))
+    assert (effect.message, effect.needs_force) == (BYPASS, False)
+
+
+def test_a_policy_that_closes_or_reopens_another_apps_route_is_reported() -> None:
+    key = app_key("shop")
+    without = with_rules(with_rules(ConfigState(), "shop", {"plugins": PASSWORD}), "blog", TO_SHOP)
+    with_policy, _ = without.with_change({key: App("shop", policy="staff")})
+    closed = "app blog cannot send requests to app shop unless it has the same policy"
+    assert closed in [effect.message for effect in app_effects(without, with_policy, key)]
+    assert BYPASS in [effect.message for effect in app_effects(with_policy, without, key)]
 
 
 def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
