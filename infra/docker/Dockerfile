@@ -70,7 +70,9 @@ EXPOSE 8080 9080
 # A graceful stop takes up to processes.shutdown_delay plus processes.drain_timeout, so allow for both:
 # docker stop --time 60
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=3s --start-period=10s CMD \
+# The first start includes `smartgw init`. If a slow machine became unhealthy meanwhile, Compose would
+# never start the services that depend on it. The start period ends at the first successful check.
+HEALTHCHECK --interval=10s --timeout=3s --start-period=300s CMD \
   ["python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:9080/healthz', timeout=2)"]
 ENTRYPOINT ["smartgw"]
 CMD ["serve", "--config", "/etc/smartgw/smartgw.toml"]
