@@ -222,7 +222,9 @@ def test_share_a_machine_with_nginx_and_then_switch(operator: Operator) -> None:
         signal_nginx(reload)
         challenge = "http://trial.apps.example.com/.well-known/acme-challenge/none"
         operator.repeat(Command(f"curl -si {challenge}", "laptop"), " 404 ")
-        operator.type("gw-1", "smartgw certs renew trial.apps.example.com")
+        # The command is refused while the gateway's own retry is in progress.
+        renew = "smartgw certs renew trial.apps.example.com && echo renewal accepted"
+        operator.repeat(Command(renew, "gw-1"), "renewal accepted")
         operator.repeat(guide.next("curl"), "gw-1")
         operator.start_app("home")
         operator.type("gw-1", "smartgw invite host --app remote")
