@@ -39,9 +39,12 @@ class DemoHost(Server):
 
 async def exercise_demo_page(page: Page, host: DemoHost) -> None:
     """Exercise every feature of the demo page."""
-    details = await page.wait_for("document.querySelector('dl')?.innerText")
-    assert host.host_id in details
-    assert "127.0.0.1" in details
+    # A busy browser can pause its parser halfway through the list.
+    details = await page.wait_for(
+        "document.readyState != 'loading' && document.querySelector('dl')?.innerText"
+    )
+    assert host.host_id in details, details
+    assert "127.0.0.1" in details, details
     assert await page.wait_for("document.getElementById('sse-state').textContent == 'connected'")
     assert await page.wait_for("document.querySelectorAll('#sse li').length >= 2")
     assert await page.wait_for("document.getElementById('ws-state').textContent == 'connected'")
