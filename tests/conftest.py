@@ -20,6 +20,7 @@ pytest_plugins = [
     "tests.support.tiers",
     "tests.support.fixtures",
     "tests.support.missing_programs",
+    "tests.support.searches",
     "tests.support.shared_collection",
     "tests.support.timeouts",
     "tests.support.tracebacks",
@@ -39,9 +40,6 @@ settings.register_profile(
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow],
 )
-settings.register_profile(
-    "thorough", settings.get_profile("smartgw"), max_examples=1_000, derandomize=False
-)
 settings.load_profile("smartgw")
 
 
@@ -50,10 +48,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # translations three times each.
     patch = pytest.MonkeyPatch()
     patch.setattr("argparse._", functools.cache(gettext.gettext))
-    if config.getoption("hypothesis_profile") is None:
-        # Hypothesis also draws constants from the modules that happen to be imported, so the
-        # examples would depend on which tests ran earlier.
-        patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
+    # Hypothesis also draws constants from the modules that happen to be imported, so the
+    # examples would depend on which tests ran earlier.
+    patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
     config.add_cleanup(patch.undo)
     if config.getoption("cov_source"):
         from tests.support import nursery  # records the environment, so it comes after isolate()

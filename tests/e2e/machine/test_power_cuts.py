@@ -1,11 +1,10 @@
 """Machines lose power, and with it their unsynced writes, while they are storing changes.
 
-`POWER_CUTS` sets the number of cuts. Run with `-s` to see each one.
+Run with `-s` to see each cut.
 """
 
 import itertools
 import os
-import random
 import signal
 import tempfile
 import threading
@@ -16,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -24,10 +24,10 @@ from smartgw.client.errors import CommandError
 from tests.support.disks import Disk, can_create_disks
 from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
+from tests.support.searches import Search
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mkfs.ext4")]
 
-CUTS = int(os.environ.get("POWER_CUTS", "50"))
 BATCH_SIZE = 5
 START_TIMEOUT = 180
 
@@ -102,8 +102,9 @@ class Writer:
         revoked: The secrets of the revoked tokens, by name.
     """
 
-    def __init__(self, machine: InstalledMachine) -> None:
+    def __init__(self, machine: InstalledMachine, seed: int) -> None:
         self.machine = machine
+        self._random = Random(f"{seed}/{machine.id}")
         self.apps: set[str] = set()
         self.revoked: dict[str, str] = {}
         self._names = (f"{machine.id}-{number}" for number in itertools.count())
@@ -111,7 +112,7 @@ class Writer:
     def run(self, stop: threading.Event) -> None:
         while not stop.wait(0.01):
             with suppress(CommandError):
-                random.choice((self.create_app, self.apply_batch, self.revoke_token))()
+                self._random.choice((self.create_app, self.apply_batch, self.revoke_token))()
 
     def create_app(self) -> None:
         name = next(self._names)
@@ -174,17 +175,21 @@ def assert_intact(machine: InstalledMachine, writers: Sequence[Writer]) -> None:
     wait_until(lambda: not damage(machine, writers), 30, lambda: str(damage(machine, writers)))
 
 
-@pytest.mark.timeout(3600)
+@pytest.mark.search
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("size", [1, 3])
-def test_acknowledged_changes_survive_power_cuts(size: int) -> None:
+def test_acknowledged_changes_survive_power_cuts(size: int, search: Search) -> None:
+    random = Random(search.seed)
+    cuts = search.length(short=3 if size == 1 else 2, long=50)
     with installation(size) as site, ThreadPoolExecutor(size) as pool:
-        writers = [Writer(machine) for machine in site]
-        for cut in range(1, CUTS + 1):
+        writers = [Writer(machine, search.seed) for machine in site]
+        for cut in range(1, cuts + 1):
             # Every other cut hits all machines, so that no survivor can repair the others.
             victims = random.sample(list(site), size if cut % 2 else random.randint(1, size))
             stop = threading.Event()
             running = [pool.submit(writer.run, stop) for writer in writers]
             try:
+                wait_until(lambda: all(writer.revoked for writer in writers), START_TIMEOUT)
                 time.sleep(random.uniform(0.1, 1.5))
                 cut_power(site, victims)
             finally:
@@ -202,7 +207,6 @@ def test_acknowledged_changes_survive_power_cuts(size: int) -> None:
                 f"{sum(len(writer.apps) for writer in writers)} apps and",
                 f"{sum(len(writer.revoked) for writer in writers)} revocations are intact",
             )
-        assert all(writer.revoked for writer in writers)
 
 
 def test_a_gateway_that_restarts_without_nats_remembers_a_revocation() -> None:

@@ -22,6 +22,7 @@ from tests.support.greedy_client import GreedyClient, Source
 from tests.support.http2_hosts import Http2HostConnection, http2_script
 from tests.support.raw_http import Downstream
 from tests.support.resources import metrics, raise_file_limit
+from tests.support.searches import Search
 from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tunnel_hosts import tunneled_host
 from tests.support.upstreams import Connection, Upstream
@@ -221,13 +222,13 @@ def test_the_heads_of_open_streams_cannot_fill_the_memory(site: Site, length: in
 
 
 @pytest.mark.parametrize(
-    "seconds", [0, pytest.param(600, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
+    "seconds", [0, pytest.param(30, marks=[pytest.mark.slow, pytest.mark.search])]
 )
-def test_a_slow_upload_outlasts_attacks(site: Site, seconds: int) -> None:
+def test_a_slow_upload_outlasts_attacks(site: Site, seconds: int, search: Search) -> None:
     """The upload is older and slower than any request that is evicted."""
     with site.target("tunnel") as target, site.begin_upload(HONEST, target.hostname) as upload:
         wait_until(lambda: target.upstream.requests[-1].method == "POST")
-        end = time.monotonic() + seconds
+        end = time.monotonic() + search.length(short=seconds, long=600)
         sent = 1
         while sent == 1 or time.monotonic() < end:
             with site.attacked(target.hostname, ATTACKS["slow_bodies"], "http1"):

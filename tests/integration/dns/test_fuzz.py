@@ -8,7 +8,6 @@ import pytest
 
 from smartgw_dns.query import read
 from smartgw_dns.respond import Responder
-from tests.support.fuzzing import long_runs
 from tests.support.fuzzing.dns import (
     Packets,
     compare_with_fresh,
@@ -16,19 +15,21 @@ from tests.support.fuzzing.dns import (
     response_error,
     run,
 )
+from tests.support.searches import Search
 
-FUZZ_SECONDS = 2.0
+SHORT_SEARCH_PACKETS = 12_000
 
 
 def test_a_short_fuzzing_run_finds_nothing() -> None:
     """There are no crashes or oversized answers, including over sockets."""
-    assert list(run(FUZZ_SECONDS, 20_261)) == []
+    assert list(run(1_200, 20_261)) == []
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(long_runs.TIMEOUT)
-def test_a_long_fuzzing_run_finds_nothing() -> None:
-    assert list(run(long_runs.SECONDS, long_runs.SEED)) == [], f"FUZZ_SEED={long_runs.SEED}"
+@pytest.mark.search
+def test_a_long_fuzzing_run_finds_nothing(search: Search) -> None:
+    count = search.length(short=SHORT_SEARCH_PACKETS, long=400_000)
+    assert list(run(count, search.seed)) == []
 
 
 def test_generated_packets_are_varied_and_reproducible() -> None:

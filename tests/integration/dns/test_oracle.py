@@ -9,15 +9,19 @@ from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.cases.dns import response
 from tests.support.dns.oracle import differences, generate, query_reference
 from tests.support.dns.servers import REFERENCE_SERVERS, run_reference_servers
+from tests.support.searches import Search
 
 
 @pytest.mark.needs("named", "nsd", "knotd", "pdns_server")
 @pytest.mark.parametrize(
-    "count", [8, pytest.param(500, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
+    "short_count", [8, pytest.param(50, marks=[pytest.mark.slow, pytest.mark.search])]
 )
-def test_answers_match_the_reference_servers_where_they_agree(count: int) -> None:
+def test_answers_match_the_reference_servers_where_they_agree(
+    short_count: int, search: Search
+) -> None:
     """Answers match those of BIND, NSD, Knot and PowerDNS."""
-    zones = [generate(1, number) for number in range(count)]
+    count = search.length(short=short_count, long=500)
+    zones = [generate(search.seed, number) for number in range(count)]
     assert sum(len(zone.questions) for zone in zones) == 40 * count
     catalog = ZoneCatalog.of(master.read(zone.text) for zone in zones)
     with run_reference_servers({zone.origin: zone.text for zone in zones}) as servers:

@@ -15,13 +15,14 @@ import pytest
 
 from infra.release.artifacts import call, unpack
 from infra.release.components import NGHTTP2_VERSIONS
-from tests.support.fuzzing import http2, long_runs
+from tests.support.fuzzing import http2
 from tests.support.paths import REPO
+from tests.support.searches import Search
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.needs("gcc"),
-    pytest.mark.timeout(3 * long_runs.TIMEOUT),
+    pytest.mark.timeout(1200),
 ]
 
 # Cython's free lists would hide a use after free.
@@ -53,7 +54,10 @@ def test_the_release_scans_the_nghttp2_that_is_bundled(sdist: Path, tmp_path: Pa
     assert f"nghttp2 VERSION {version} " in (source / "vendor/nghttp2/CMakeLists.txt").read_text()
 
 
-def test_corrupted_frames_cause_no_memory_error(python: Path, sdist: Path, tmp_path: Path) -> None:
+@pytest.mark.search
+def test_corrupted_frames_cause_no_memory_error(
+    python: Path, sdist: Path, search: Search, tmp_path: Path
+) -> None:
     source = unpack(sdist, tmp_path)
     if replacement := os.environ.get("NGHTTP2_SOURCE"):
         shutil.rmtree(source / "vendor/nghttp2")
@@ -72,10 +76,11 @@ def test_corrupted_frames_cause_no_memory_error(python: Path, sdist: Path, tmp_p
         "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything when it exits
         "PYTHONMALLOC": "malloc",  # the sanitizer cannot see into Python's own allocator
     }
-    fuzzer = [str(python), "-P", http2.__file__, str(long_runs.SEED), str(long_runs.SECONDS)]
+    conversations = search.length(short=3_000, long=100_000)
+    fuzzer = [str(python), "-P", http2.__file__, str(search.seed), str(conversations)]
     result = subprocess.run(fuzzer, env=variables, capture_output=True, text=True)
     last_line = result.stdout.strip().rpartition("\n")[2]
-    assert result.returncode == 0, f"repeat with FUZZ_SEED={last_line}\n{result.stderr}"
+    assert result.returncode == 0, f"repeat with --seed {last_line}\n{result.stderr}"
     print(last_line)
     reached = json.loads(last_line).keys()
     assert reached >= {"ResponseReceived", "DataReceived", "TrailersReceived", "GoAwayReceived"}

@@ -15,7 +15,6 @@ import resource
 import socket
 import subprocess
 import sys
-import time
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -331,12 +330,11 @@ class ServerProcess:
         return ""
 
 
-def run(seconds: float, seed: int) -> Iterator[str]:
-    """Fuzz for `seconds`, yielding each error."""
+def run(count: int, seed: int) -> Iterator[str]:
+    """Send about `count` packets, yielding each error."""
     packets, responder, server = Packets(seed), make_responder(), ServerProcess()
-    started = time.monotonic()
     peak = settled = 0
-    while (elapsed := time.monotonic() - started) < seconds:
+    for sent in range(0, count, BATCH):
         batch = [packets.next() for _ in range(BATCH)]
         with small_cache():
             for packet in batch:
@@ -350,7 +348,7 @@ def run(seconds: float, seed: int) -> Iterator[str]:
                 yield f"over sockets: {found}"
         if server.process.poll() is not None:
             break
-        if elapsed > seconds / 3:
+        if sent > count / 3:
             settled = settled or server.memory()
             peak = max(peak, server.memory())
     if found := server.check_idle_connections():

@@ -1,4 +1,4 @@
-"""Fuzzes ngh2: `python http2.py FIRST_SEED SECONDS`. It needs no other package.
+"""Fuzzes ngh2: `python http2.py FIRST_SEED CONVERSATIONS`. It needs no other package.
 
 A client and a server call the library in random order, while their frames are corrupted in transit.
 Random bytes alone would end nearly every connection at its first frame.
@@ -9,7 +9,6 @@ counts the events and errors by type, as JSON.
 
 import json
 import sys
-import time
 from collections import Counter
 from contextlib import suppress
 from random import Random
@@ -195,16 +194,14 @@ def converse(seed: int, counts: Counter[str]) -> None:
             return
 
 
-def main(seed: int, seconds: float) -> None:
+def main(first_seed: int, conversations: int) -> None:
     counts: Counter[str] = Counter()
-    deadline = time.process_time() + seconds
-    while time.process_time() < deadline:
+    for seed in range(first_seed, first_seed + conversations):
         print(seed, flush=True)
         converse(seed, counts)
         counts["conversations"] += 1
-        seed += 1
     print(json.dumps(counts))
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), float(sys.argv[2]))
+    main(int(sys.argv[1]), int(sys.argv[2]))

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from smartgw_hosts.http import chunked, heads
 from tests.support.fuzzing import http1_readers as fuzz_readers
-from tests.support.fuzzing import long_runs
 from tests.support.fuzzing.http1 import ALLOWED, Run, shrink
+from tests.support.searches import FIXED_SEED, Search
 
 INPUTS = 4_000
+SHORT_SEARCH_INPUTS = 60_000
 
 
 def test_fixed_seed_finds_no_discrepancies() -> None:
@@ -25,13 +24,13 @@ def test_fixed_seed_finds_no_discrepancies() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(long_runs.TIMEOUT)
-def test_a_long_fuzzing_run_finds_no_discrepancies() -> None:
-    run = Run(long_runs.SEED)
-    deadline = time.monotonic() + long_runs.SECONDS
-    while time.monotonic() < deadline and not run.found:
+@pytest.mark.search
+def test_a_long_fuzzing_run_finds_no_discrepancies(search: Search) -> None:
+    run = Run(search.seed)
+    inputs = search.length(short=SHORT_SEARCH_INPUTS, long=1_700_000)
+    while run.count < inputs and not run.found:
         run.run_once()
-    assert not run.found, f"FUZZ_SEED={long_runs.SEED}\n{shrink(run, run.found[0])}"
+    assert not run.found, str(shrink(run, run.found[0]))
 
 
 def test_same_seed_same_inputs() -> None:
@@ -83,10 +82,10 @@ def test_injected_bugs_are_found(
 ) -> None:
     """A slightly lenient or split-sensitive parser is detected."""
     monkeypatch.setattr(module, name, replacement)
-    run = Run(seed=1)
+    run = Run(seed=FIXED_SEED)
     while not any(discrepancy.description == category for discrepancy in run.found):
         run.run_once()
-        assert run.count < 6_000
+        assert run.count < SHORT_SEARCH_INPUTS // 10
     [found, *_] = [discrepancy for discrepancy in run.found if discrepancy.description == category]
     small = shrink(run, found)
     assert small.description == category

@@ -16,6 +16,7 @@ from tests.support.faulty_networks import respond_as
 from tests.support.fuzzing import openapi as api_cases
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.process_logs import read_json_log
+from tests.support.searches import Search
 from tests.support.servers import Nats
 
 CLIENT = "127.0.0.1"
@@ -255,9 +256,10 @@ def test_reload_removes_control_api_from_public_listener(cluster: Cluster, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_generated_requests_cause_no_errors(gateways: list[Gateway]) -> None:
+@pytest.mark.search
+def test_generated_requests_cause_no_errors(gateways: list[Gateway], search: Search) -> None:
     """A short Schemathesis run finds no server errors or undocumented statuses."""
-    cases, failures = api_cases.run(gateways[0], 150, seed=1)
+    cases, failures = api_cases.run(gateways[0], 150, seed=search.seed)
     assert failures == 0
     assert cases >= 150
 

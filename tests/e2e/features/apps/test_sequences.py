@@ -3,8 +3,6 @@
 import contextlib
 import itertools
 import logging
-import os
-import random
 from collections import Counter
 from collections.abc import Iterator
 
@@ -13,6 +11,7 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.support.gateway import Gateway
+from tests.support.searches import Search
 from tests.support.sequences.machine import GatewayMachine
 from tests.support.sequences.model import GUARDS, App, Rules
 from tests.support.sequences.site import Site
@@ -41,7 +40,7 @@ def run_steps(site: Site, steps: int, *, first_seed: int) -> Counter[str]:
     with contextlib.closing(site):
         while counts["steps"] < steps:
             number = next(seeds)
-            _log.info("FUZZ_SEED=%d", number)
+            _log.info("repeat from this round with --seed %d", number)
             factory = seed(number)(lambda: GatewayMachine(site, counts))
             run_state_machine_as_test(factory, settings=options)  # type: ignore[arg-type]
     _log.info("passed %s", dict(counts))
@@ -94,9 +93,10 @@ def test_rolling_back_a_deletion_keeps_later_callers(machine: GatewayMachine) ->
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(4 * 3600)
-def test_long_sequences_keep_the_invariants(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.search
+@pytest.mark.timeout(900)
+def test_long_sequences_keep_the_invariants(
+    site: Site, search: Search, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "tests")
-    steps = int(os.environ.get("FUZZ_STEPS", "20000"))
-    first_seed = int(os.environ.get("FUZZ_SEED") or random.randrange(2**32))
-    run_steps(site, steps, first_seed=first_seed)
+    run_steps(site, search.length(short=1_000, long=20_000), first_seed=search.seed)

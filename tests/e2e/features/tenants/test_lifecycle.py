@@ -9,6 +9,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from tests.support.gateway import wait_until
 from tests.support.lifecycle.machine import Lifecycle
 from tests.support.lifecycle.site import Site, running_site
+from tests.support.searches import Search
 
 # Shrinking would take hundreds of runs of several seconds each.
 _SEARCH = settings(
@@ -62,7 +63,8 @@ def test_a_short_search_with_a_fixed_seed(site: Site) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_a_long_random_search(site: Site) -> None:
-    limits = settings(_SEARCH, max_examples=50, stateful_step_count=50)
-    run_state_machine_as_test(lambda: Lifecycle(site), settings=limits)  # type: ignore[arg-type]
+@pytest.mark.search
+@pytest.mark.timeout(900)
+def test_a_long_random_search(site: Site, search: Search) -> None:
+    limits = settings(_SEARCH, max_examples=search.length(short=4, long=50), stateful_step_count=50)
+    run_state_machine_as_test(seed(search.seed)(lambda: Lifecycle(site)), settings=limits)  # type: ignore[arg-type]

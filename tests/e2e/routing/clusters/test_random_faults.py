@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from tests.support.faulty_networks import FaultyFederation
+from tests.support.searches import Search
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import Connection, Request, Script
 
@@ -205,7 +206,8 @@ def _canary() -> Iterator[tuple[int, list[object]]]:
         yield listening.getsockname()[1], called
 
 
-def test_failover_is_safe_under_random_faults(tmp_path: Path) -> None:
+@pytest.mark.search
+def test_failover_is_safe_under_random_faults(tmp_path: Path, search: Search) -> None:
     """Writes run at most once and only in the owner cluster, no request takes two hops, errors
     report correctly whether a write was sent, and no address outside the directory is contacted.
     """
@@ -217,7 +219,7 @@ def test_failover_is_safe_under_random_faults(tmp_path: Path) -> None:
             "rate_limits": {"requests": 1_000_000},
         }
         with FaultyFederation(tmp_path, ids, settings=settings) as clusters:
-            scenario = FaultScenario(clusters, random.Random(1))
+            scenario = FaultScenario(clusters, random.Random(search.seed))
             scenario.apps = {clusters.app(owner): owner for owner in ids for _ in range(3)}
             for app in scenario.apps:
                 for item in ids:
