@@ -15,8 +15,6 @@ import base64
 import contextlib
 import functools
 import json
-import subprocess
-import tarfile
 import tempfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -25,8 +23,8 @@ from typing import Any
 
 from tests.support.browser import Chromium, Page
 from tests.support.gateway import Gateway
-from tests.support.servers import WAIT_TIMEOUT, find_binary
-from tests.support.system_packages import MissingProgram
+from tests.support.servers import WAIT_TIMEOUT
+from tests.support.third_party import npm_install
 
 AXE_VERSION = "4.14.1"
 DESKTOP_WIDTH = 1440
@@ -270,16 +268,8 @@ async def open_dashboard(
 def axe_source() -> str:
     """Download axe-core with npm and return its source."""
     with tempfile.TemporaryDirectory() as folder:
-        command = [find_binary("npm"), "pack", "--silent", "--prefer-offline"]
-        command += [f"axe-core@{AXE_VERSION}", "--pack-destination", folder]
-        try:
-            subprocess.run(command, check=True, capture_output=True)
-        except subprocess.CalledProcessError as error:
-            raise MissingProgram("axe-core", None) from error
-        with tarfile.open(Path(folder, f"axe-core-{AXE_VERSION}.tgz")) as archive:
-            file = archive.extractfile("package/axe.min.js")
-            assert file is not None
-            return file.read().decode()
+        npm_install(Path(folder), f"axe-core@{AXE_VERSION}")
+        return Path(folder, "node_modules/axe-core/axe.min.js").read_text()
 
 
 @functools.cache

@@ -7,12 +7,10 @@ nothing on the real machine. Nothing outlives the test process, and no image is 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import shlex
 import socket
-import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -20,10 +18,10 @@ from typing import Literal
 
 import pytest
 
+from tests.support.downloads import conda_program, debian_files
 from tests.support.gateway import wait_until
 from tests.support.internet import Job, LinuxMachine, can_create_namespaces
 from tests.support.networks import Network
-from tests.support.paths import DOWNLOADS
 from tests.support.servers import find_binary
 
 APP_IMAGE = "localhost/web:1"
@@ -80,36 +78,13 @@ hostname
 
 def _install_docker() -> Path:
     """Download Docker unless it is cached, and return the root of its files."""
-    root = DOWNLOADS / "docker"
-    with _cache_lock():
-        if not root.exists():
-            # Unpacked rather than installed, because installing it would start a system service.
-            with tempfile.TemporaryDirectory(dir=DOWNLOADS) as download:
-                script = "apt-get download -q docker.io containerd runc"
-                script += " && for package in *.deb; do dpkg -x $package root; done"
-                subprocess.run(script, shell=True, cwd=download, check=True)
-                Path(download, "root").rename(root)
-    return root
+    return debian_files("docker.io", "containerd", "runc")
 
 
 def install_compose() -> Path:
     """Download Docker Compose unless it is cached, and return the program."""
-    prefix = DOWNLOADS / "docker-compose"
-    program = prefix / "bin" / "docker-compose"
-    with _cache_lock():
-        if not program.exists():
-            create = [find_binary("micromamba"), "create", "-q", "-y", "-c", "conda-forge"]
-            # Later versions require a newer engine than Debian 12's.
-            subprocess.run([*create, "-p", prefix, "docker-compose=2"], check=True)
-    return program
-
-
-@contextlib.contextmanager
-def _cache_lock() -> Iterator[None]:
-    DOWNLOADS.mkdir(parents=True, exist_ok=True)
-    with (DOWNLOADS / "docker.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+    # Later major versions require a newer engine than Debian 12's.
+    return conda_program("docker-compose", "docker-compose=2.40.1")
 
 
 class Engine:

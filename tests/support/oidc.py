@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import subprocess
 import threading
 import time
 from collections.abc import Mapping
@@ -17,7 +16,7 @@ from smartgw.features.credentials.tokens.oidc import code_challenge
 from tests.support.api.issuer import key_set, signing_key
 from tests.support.servers import Server, find_binary
 from tests.support.shared_state import SecretReference
-from tests.support.system_packages import MissingProgram
+from tests.support.third_party import npm_install
 
 CLIENT_ID = "smartgw"
 CLIENT_SECRET = "s3cret: +/%"
@@ -60,12 +59,7 @@ class NodeProvider(Server):
     def __init__(self, redirect_uri: str, accounts: Mapping[str, Mapping[str, Any]]) -> None:
         super().__init__()
         self.issuer = f"http://127.0.0.1:{self.port}"
-        install = [find_binary("npm"), "install", "--silent", "--prefer-offline", "--no-audit"]
-        install += ["--ignore-scripts", "--prefix", str(self.folder), _PACKAGE]
-        try:
-            subprocess.run(install, check=True, capture_output=True)
-        except subprocess.CalledProcessError as error:
-            raise MissingProgram("oidc-provider", None) from error
+        npm_install(self.folder, _PACKAGE)
         client = {
             "client_id": CLIENT_ID,
             "client_secret": CLIENT_SECRET,

@@ -10,6 +10,8 @@ from tests.support.paths import REPO
 class Package:
     name: str
     source: str
+    requirement: str
+    """The name together with the pinned version, if there is one."""
 
     def __str__(self) -> str:
         source = {"debian": "Debian", "conda": "conda-forge"}[self.source]
@@ -21,7 +23,7 @@ def _read_packages() -> dict[str, Package]:
     for line in (REPO / ".ci/packages").read_text().splitlines():
         if line and not line.startswith("#"):
             _, source, name, *programs = line.split()
-            packages |= dict.fromkeys(programs, Package(name.partition("=")[0], source))
+            packages |= dict.fromkeys(programs, Package(name.partition("=")[0], source, name))
     return packages
 
 

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.third_party import install_in_venv
+
 GENERATOR = "openapi-python-client==0.29.1"
 
 
@@ -16,7 +18,7 @@ def generate_python_client(folder: Path, *source: str | Path) -> Path:
     """
     programs = folder / "venv/bin"
     subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
-    subprocess.run([programs / "pip", "install", "--quiet", GENERATOR], check=True)
+    install_in_venv(programs / "python", GENERATOR)
     # The generator formats its output with the ruff that was installed with it.
     env = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"}
     subprocess.run(["openapi-python-client", "generate", *source], cwd=folder, env=env, check=True)

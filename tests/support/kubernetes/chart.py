@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
 
+from tests.support.downloads import conda_program
 from tests.support.gateway import wait_until
 from tests.support.image import IMAGE, image_archive
 from tests.support.kubernetes.node import (
@@ -17,11 +18,11 @@ from tests.support.kubernetes.node import (
     NODE_NAME,
     TIMEOUT,
     Node,
-    conda_program,
     run_node,
 )
 from tests.support.paths import REPO
 from tests.support.servers import find_binary
+from tests.support.system_packages import PACKAGES
 
 DOMAIN = "apps.test"
 GATEWAYS = "--selector app.kubernetes.io/name=smartgw"
@@ -43,7 +44,7 @@ KUBE_PROXY = f"""kube-proxy --kubeconfig kubeconfig --hostname-override {NODE_NA
 
 def helm_program() -> str:
     """Return the path of Helm, which is downloaded unless it is installed."""
-    return shutil.which("helm") or str(conda_program("helm", "helm", "kubernetes-helm"))
+    return shutil.which("helm") or str(conda_program("helm", PACKAGES["helm"].requirement))
 
 
 class Release:
@@ -131,7 +132,9 @@ def volume(number: int) -> dict[str, Any]:
 def prepare_release(corefile: str = COREFILE) -> Iterator[Release]:
     """Run a node with DNS, Services and volumes, and yield the release without installing it."""
     find_binary("iptables")
-    coredns = shutil.which("coredns") or str(conda_program("coredns", "coredns", "coredns"))
+    coredns = shutil.which("coredns") or str(
+        conda_program("coredns", PACKAGES["coredns"].requirement)
+    )
     with run_node() as node:
         node.import_image(image_archive())
         (node.folder / "Corefile").write_text(corefile)

@@ -11,7 +11,6 @@ To keep a node running while you work in a shell, or for one command:
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import io
 import json
@@ -28,10 +27,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.downloads import conda_program, debian_files
 from tests.support.gateway import wait_until
 from tests.support.internet import can_create_namespaces
 from tests.support.networks import Machine
-from tests.support.paths import DOWNLOADS
 from tests.support.servers import find_binary
 from tests.support.system_packages import find_file
 
@@ -44,7 +43,7 @@ DNS_ADDRESS = "10.96.0.10"
 BUSYBOX_IMAGE = "localhost/busybox:1"
 TIMEOUT = 180.0
 
-_CONDA_PACKAGES = ("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd")
+_CONDA_PACKAGES = ("kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16")
 _CNI_PLUGINS = Path("/usr/lib/cni")
 ADMIN_TOKEN = "admin"
 
@@ -134,40 +133,14 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 --cert-dir
 """
 
 
-@contextlib.contextmanager
-def _locked_cache() -> Iterator[None]:
-    DOWNLOADS.mkdir(parents=True, exist_ok=True)
-    with (DOWNLOADS / "kubernetes.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
-
-
-def conda_program(environment: str, program: str, *packages: str) -> Path:
-    """Return the path of a program from conda-forge, downloading it unless it is cached."""
-    path = DOWNLOADS / environment / "bin" / program
-    with _locked_cache():
-        if not path.exists():
-            create = [find_binary("micromamba"), "create", "-q", "-y", "-c", "conda-forge"]
-            subprocess.run([*create, "-p", DOWNLOADS / environment, *packages], check=True)
-    return path
-
-
 def kubernetes_folder() -> Path:
     """Return the folder with etcd and the Kubernetes programs, which are downloaded once."""
-    return conda_program("kubernetes", "kubelet", *_CONDA_PACKAGES).parent
+    return conda_program("kubelet", *_CONDA_PACKAGES).parent
 
 
 def _install() -> list[Path]:
     """Download the Kubernetes programs unless they are cached, and return their folders."""
-    containerd = DOWNLOADS / "kubernetes-containerd"
-    with _locked_cache():
-        if not containerd.exists():
-            # Unpacked rather than installed, because installing it would start a system service.
-            with tempfile.TemporaryDirectory(dir=DOWNLOADS) as download:
-                script = "apt-get download -q containerd && dpkg -x containerd*.deb root"
-                subprocess.run(script, shell=True, cwd=download, check=True)
-                Path(download, "root").rename(containerd)
-    return [kubernetes_folder(), containerd / "usr" / "bin"]
+    return [kubernetes_folder(), debian_files("containerd") / "usr" / "bin"]
 
 
 def _tar(files: Mapping[str, bytes]) -> bytes:

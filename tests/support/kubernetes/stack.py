@@ -1,7 +1,8 @@
 """Runs a node, a gateway, an agent and the controller, all in the node's network.
 
 The three programs are ordinary processes instead of pods, but they use service accounts with only
-the documented permissions. The Gateway API's CRDs come from the folder $GATEWAY_API_CRDS.
+the documented permissions. The Gateway API's CRDs are downloaded, unless $GATEWAY_API_CRDS names a
+folder that contains them.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ import yaml
 
 from smartgw.kubernetes.load_balancers import service_name
 from smartgw.kubernetes.model import CONTROLLER_NAME
+from tests.support.downloads import DownloadError, download_file
 from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.kubernetes.api import Api, Object, path_of
 from tests.support.kubernetes.node import NODE_ADDRESS, NODE_NAME, Node, run_node
 from tests.support.kubernetes.objects import namespace
+from tests.support.paths import DOWNLOADS
 from tests.support.programs import run
 from tests.support.servers import Nats, Server, free_port
 from tests.support.tls import write_certificate
@@ -32,6 +35,19 @@ RELEASE = "smartgw"
 POOL = "127.0.0.1:10000-10031"
 
 _GATEWAY_API = "gateway.networking.k8s.io"
+_CRDS_VERSION = "v1.6.1"
+_CRDS_URL = (
+    "https://raw.githubusercontent.com/kubernetes-sigs/gateway-api/"
+    f"{_CRDS_VERSION}/config/crd/standard"
+)
+_CRD_CHECKSUMS = {
+    "backendtlspolicies": "0d48c9e4b53dd9510cf615b9b1192d9d7afb07a1cc0498c9515627cb1c075419",
+    "gatewayclasses": "53710048ba26f8620eed59d5e51b157ecf040daf5c6eef31a4b991e0808c4be5",
+    "gateways": "25b885f5870b8fff1ae82efa2628b2761cef3745900c2aecf8fb76629a01255a",
+    "grpcroutes": "53a8d029da8f07e55d3fa58a5cf6de5950dab19fbb8d6a8082fb5e51ca5ef6fc",
+    "httproutes": "a424a0d6c953b162e71d1d97bb7e75012d8f1ac264e7274f2763d1b96ab39852",
+    "referencegrants": "8c645e9333cfa67790cc2a53e0c00076f88b2bd4230d2b49688c78bc34f9b2c3",
+}
 # Each rule is an API group, its resources and the verbs.
 _CONTROLLER_RULES = (
     ("", "namespaces services", "list watch"),
@@ -172,10 +188,23 @@ class Stack:
 
 
 def crd_folder() -> Path:
-    """Return the folder with the Gateway API's CRDs, or skip the test."""
-    if not os.environ.get(CRDS_VARIABLE):
-        pytest.skip(f"set {CRDS_VARIABLE}; see docs/internals/testing.md")
-    return Path(os.environ[CRDS_VARIABLE])
+    """Return the folder with the Gateway API's CRDs, downloading them unless they are cached.
+
+    Call this once before entering a node's network, which has no route to the internet.
+    """
+    if offline := os.environ.get(CRDS_VARIABLE):
+        return Path(offline)
+    folder = DOWNLOADS / f"gateway-api-{_CRDS_VERSION}"
+    try:
+        for resource, checksum in _CRD_CHECKSUMS.items():
+            name = f"{_GATEWAY_API}_{resource}.yaml"
+            download_file(f"{_CRDS_URL}/{name}", checksum, folder / name)
+    except DownloadError as error:
+        pytest.fail(
+            f"{error}. To run offline, put standard-install.yaml from release {_CRDS_VERSION} of "
+            f"kubernetes-sigs/gateway-api in a folder, and set {CRDS_VARIABLE} to that folder."
+        )
+    return folder
 
 
 def install_crds(api: Api) -> None:
