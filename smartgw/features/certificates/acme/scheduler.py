@@ -211,13 +211,17 @@ class OrderScheduler:
         await cancel_and_wait(*self._attempts.values(), self._task, self._registering)
 
     def configure(self) -> None:
-        """Apply the gateway's hostnames and contact address from changed settings."""
+        """Apply changes to the gateway's hostnames and to the ACME settings."""
         settings = self._settings()
         tenants = self._inventory.tenants
         tenants.reserved = Reserved.of(settings.base_domains, settings.hostnames)
         self._update_sites(without_wildcard=tenants.without_wildcard & {*settings.base_domains})
         for name in [*self._inventory.own]:
             self._schedule(name)
+        if settings.section(AcmeConfig).custom_domains:
+            obstacles = self._inventory.obstacles
+            if skipped := [name for name in obstacles if obstacles[name] is Obstacle.OFF]:
+                self._backlog.add(self._schedule, skipped)
         self._wake.set()
 
     def _update_sites(self, *, without_wildcard: Set[str]) -> None:

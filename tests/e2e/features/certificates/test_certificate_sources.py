@@ -13,8 +13,10 @@ from smartgw.cli.main import main
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS
 from smartgw.features.certificates.api import CertificateList
 from tests.support.api.issuer import token
+from tests.support.certs.acme2certifier import EXTERNAL_KEY, Acme2Certifier
 from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until
 from tests.support.servers import free_port
+from tests.support.shared_state import SecretReference
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import TlsDownstream, shared_ca, write_certificate
 
@@ -107,6 +109,36 @@ def test_pages_cover_every_source_once(platform: Platform) -> None:
     assert platform.call_ok("GET", f"certificates/{FILED}")["source"] == "file"
     for name in (FILED, BASE_DOMAIN):
         assert "certs renew" in str(platform.call("DELETE", f"certificates/{name}").body)
+
+
+def test_orders_for_custom_domains_can_be_turned_off() -> None:
+    name = "shop.example.com"
+    settings = https()
+    settings["acme"]["custom_domains"] = False
+    with run_platform(**settings) as platform:
+        platform.call_ok("PUT", "apps/shop?wait=30", {"hostnames": [name]})
+        wait_for_order(platform)
+
+        def status() -> str:
+            return str(platform.call("GET", f"certificates/{name}").body)
+
+        wait_until(lambda: "acme.custom_domains is turned off" in status(), description=status)
+        assert served(platform, name) is None
+        platform.gateway.change_settings({"acme": {"custom_domains": True}})
+        wait_until(lambda: served(platform, name), description=status)
+
+
+def test_an_external_account_is_bound_at_a_ca_that_requires_it() -> None:
+    with Acme2Certifier(external=True) as ca:
+        key = SecretReference.to("acme-eab", EXTERNAL_KEY)
+        bindings = [{"directory": ca.directory, "key_id": "smartgw", "key": key}]
+        settings = https()
+        settings["acme"] = {"directories": [ca.directory], "external_accounts": bindings}
+        with run_platform(**settings) as platform:
+            wait_until(
+                lambda: platform.call_ok("GET", "certificates")["accounts"].get(ca.directory),
+                description=platform.gateway.log,
+            )
 
 
 def api_token(platform: Platform, **fields: object) -> str:
