@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from tests.support.gateway import Cluster, Gateway, Host
+from tests.support.machine_setup import merge
 from tests.support.servers import Nats
 from tests.support.upstreams import Script, serve
 
@@ -45,7 +46,7 @@ class PluginGateway:
         # Use a long timeout, so that a busy machine is not mistaken for a slow plugin.
         plugins = {"dir": str(self.plugin_dir), "timeout": timeout}
         base_settings = {"plugins": plugins, "log": {"access": str(self.log)}}
-        self.gateway: Gateway = self._cluster.gateway({**base_settings, **(settings or {})})
+        self.gateway: Gateway = self._cluster.gateway(merge(base_settings, settings or {}))
         self._apps = count()
 
     def __enter__(self) -> Self:

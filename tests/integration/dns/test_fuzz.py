@@ -15,7 +15,7 @@ from tests.support.fuzzing.dns import (
     response_error,
     run,
 )
-from tests.support.searches import Search
+from tests.support.searches import FIXED_SEED, Search
 
 SHORT_SEARCH_PACKETS = 12_000
 
@@ -30,6 +30,14 @@ def test_a_short_fuzzing_run_finds_nothing() -> None:
 def test_a_long_fuzzing_run_finds_nothing(search: Search) -> None:
     count = search.length(short=SHORT_SEARCH_PACKETS, long=400_000)
     assert list(run(count, search.seed)) == []
+
+
+@pytest.mark.extended
+def test_the_short_search_finds_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bug is that answers over UDP are never truncated."""
+    monkeypatch.setattr(Responder, "udp", Responder.tcp)
+    findings = list(run(SHORT_SEARCH_PACKETS // 10, FIXED_SEED))
+    assert any("are allowed" in finding for finding in findings)
 
 
 def test_generated_packets_are_varied_and_reproducible() -> None:

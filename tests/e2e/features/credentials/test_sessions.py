@@ -125,6 +125,18 @@ def test_links_and_the_operators_token_stay_internal(site: Site) -> None:
     assert methods == {"public": True, "links": True, "provider": None}
 
 
+def test_another_claim_can_name_the_user(site: Site) -> None:
+    with site.platform.gateway.changed_settings({"oidc": {"username_claim": "nickname"}}):
+        token = site.sign_in(
+            groups=["ops"],
+            email="ann@example.com",
+            email_verified=True,
+            userinfo={"nickname": "annie"},
+        )
+        assert site.call("GET", "whoami", token=token).body["subject"] == "user:annie"
+        assert site.call("DELETE", "sessions/current", token=token).status == 204
+
+
 def test_a_session_has_its_grants_permissions_until_sign_out(site: Site) -> None:
     platform = site.platform
     platform.call_ok("PUT", "apps/theirs", {"tenant": "beta"})

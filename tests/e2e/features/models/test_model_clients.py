@@ -105,6 +105,19 @@ def test_each_catalog_has_its_own_salt_in_the_body(metered: BudgetGateway, host:
     assert len(set(salts)) == 2
 
 
+@pytest.mark.parametrize("kind", ["cache", "media"])
+def test_a_salt_header_can_be_renamed(metered: BudgetGateway, host: Host, kind: str) -> None:
+    app = catalog(metered, host)
+    default_name = f"x-smartgw-{kind}-salt"
+    assert post(metered, app, {}).status == 200
+    (salt,) = host.upstream.requests[-1].header_values(default_name)
+    with metered.gateway.changed_settings({"proxy": {f"{kind}_salt_header": "X-Salt"}}):
+        assert post(metered, app, {}, "x-salt: forged").status == 200
+    request = host.upstream.requests[-1]
+    assert request.header_values("x-salt") == [salt]
+    assert request.header_values(default_name) == []
+
+
 def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> None:
     """A client's salt is ignored regardless of its spelling, position or type."""
     app = catalog(metered, host)

@@ -218,6 +218,13 @@ def test_a_denial_is_explained_and_audited(site: Site, app: App, browser: Browse
     wait_until(lambda: "matches none of sign_in" in str(site.platform.call_ok("GET", path)))
 
 
+def test_groups_can_come_from_another_claim(site: Site, app: App) -> None:
+    with site.platform.gateway.changed_settings({"oidc": {"groups_claim": "realm.roles"}}):
+        response = Browser(site).sign_in(app.url(), userinfo={"realm": {"roles": ["staff"]}})
+        assert seen(response) == [*ANN, "Remote-Groups: staff"]
+        assert seen(Browser(site).sign_in(app.url(), groups=["staff"])) == ANN
+
+
 def test_only_named_groups_are_kept(app: App, browser: Browser) -> None:
     groups = [*(f"group-{number}" for number in range(2_000)), "staff"]
     response = browser.sign_in(app.url(), email=None, userinfo={"groups": groups})

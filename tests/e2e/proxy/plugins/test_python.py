@@ -22,8 +22,11 @@ TEMPLATE = REPO / "infra/plugins/template.py"
 
 @pytest.fixture(scope="module")
 def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
-    """A gateway with a generous plugin timeout and one connection per host."""
-    settings = {"upstream": {"max_connections_per_host": 1}}
+    """A gateway with a generous plugin timeout, a low memory limit and one connection per host."""
+    settings = {
+        "upstream": {"max_connections_per_host": 1},
+        "plugins": {"max_memory_bytes": 128 << 20},
+    }
     with PluginGateway(tmp_path_factory.mktemp("python"), settings) as plugged:
         yield plugged
 
@@ -76,6 +79,21 @@ def test_plugin_sees_route_and_variables(plugged: PluginGateway) -> None:
     host = plugged.app({"routes": [{"name": "r", "match": match, "plugins": [python("tell")]}]})
     plugged.gateway.request(host.hostname, "/item/7?a")
     assert host.upstream.requests[-1].raw_target == b"/http/r/7/item/7?a"
+
+
+@pytest.mark.parametrize(("mebibytes", "status"), [(1, 201), (150, 507)])
+def test_the_memory_limit_is_configurable(
+    plugged: PluginGateway, mebibytes: int, status: int
+) -> None:
+    """Both allocations would fit within the default limit."""
+    name = f"allocate{mebibytes}"
+    (plugged.plugin_dir / f"{name}.py").write_text(
+        "def before_request(request):\n"
+        f" try: bytes({mebibytes} << 20)\n"
+        " except MemoryError: return request.answer(507)\n"
+        " return request.answer(201)"
+    )
+    assert plugged.gateway.request(plugged.app([python(name)]).hostname).status == status
 
 
 def test_changed_plugin_file_is_reloaded(plugged: PluginGateway) -> None:

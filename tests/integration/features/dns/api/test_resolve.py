@@ -407,6 +407,12 @@ async def test_a_rejected_batch_consumes_no_budget(api: Api) -> None:
     assert await api.remaining(sid="s2") == (574, 25, 10_000)
 
 
+async def test_the_daily_limit_is_configurable(api: Api) -> None:
+    api.gateway.rate_limits = RateLimitsConfig(dns_queries_per_day=15)
+    assert [(await api.batch(size))[0] for size in (10, 6, 5, 1)] == [200, 429, 200, 429]
+    assert (await api.remaining(sid="s2"))[2] == 15
+
+
 async def test_a_batch_larger_than_the_limit_is_a_bad_request(api: Api) -> None:
     """A batch that can never fit in the window gets 400 and counts as one request."""
     api.gateway.rate_limits = RateLimitsConfig(dns_queries=9)
