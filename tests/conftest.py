@@ -18,6 +18,9 @@ pytest_plugins = [
     "pytester",
     "tests.support.cases.plugin",
     "tests.support.tiers",
+    "tests.support.ordering",
+    "tests.support.skips",
+    "tests.support.results",
     "tests.support.fixtures",
     "tests.support.missing_programs",
     "tests.support.searches",
@@ -28,6 +31,8 @@ pytest_plugins = [
 
 WORKERS_PER_CORE = 3
 """Most integration and end-to-end tests spend their time waiting for servers and timers."""
+SLOW_WORKERS_PER_CORE = 2
+"""Many slow and external tests start several machines, which takes more CPU time."""
 MAX_WORKERS = 12
 
 # Hypothesis deadlines measure the machine rather than the code.
@@ -63,7 +68,11 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Run individually named files in this process, and anything larger in parallel."""
     if all(argument.partition("::")[0].endswith(".py") for argument in config.args):
         return 0
-    workers = min(WORKERS_PER_CORE * len(os.sched_getaffinity(0)), MAX_WORKERS)
+    from tests.support.tiers import selected_tiers  # pytest must be the first to import a plugin
+
+    has_slow_tests = bool(selected_tiers(config) & {"slow", "external"})
+    per_core = SLOW_WORKERS_PER_CORE if has_slow_tests else WORKERS_PER_CORE
+    workers = min(per_core * len(os.sched_getaffinity(0)), MAX_WORKERS)
     paths = [config.invocation_params.dir / argument for argument in config.args]
     if paths and all(path.is_dir() for path in paths):
         # Each file runs on one worker, so additional workers would only cost startup time.

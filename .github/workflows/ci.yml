@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Scheduled and manual runs execute the slow tests.
+  # Scheduled and manual runs execute every tier, and the long searches.
   schedule:
     - cron: "17 3 * * *"
   workflow_dispatch:
@@ -12,7 +12,7 @@ on:
 permissions:
   contents: read
 
-# A push to a pull request cancels its previous run. Pushes to main never cancel the slow tests.
+# A push to a pull request cancels its previous run. Pushes to main never cancel a scheduled run.
 concurrency:
   group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
@@ -39,23 +39,23 @@ jobs:
       - run: ./run test
 
   test:
-    name: Python ${{ matrix.python }} (${{ matrix.shard }})
+    name: Python ${{ matrix.python }} ${{ matrix.options }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     strategy:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
-        # The slow tests are split so that each job stays within GitHub's limit of six hours.
-        shard: ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[1]' || '[1, 2, 3, 4]') }}
+        # The searches are split so that each job stays within GitHub's limit of six hours.
+        options: >-
+          ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[""]'
+          || '["--all", "--search --shard 1 2", "--search --shard 2 2"]') }}
     # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep
     # BIND out of the tests' temporary directories. The image provides the python3 that ./run uses.
     container:
       image: python:${{ matrix.python }}-bookworm
       # The tests create mount and network namespaces, kill process trees and listen on ::1.
       options: --privileged --init --shm-size 1g --sysctl net.ipv6.conf.all.disable_ipv6=0
-    env:
-      SLOW: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
@@ -71,13 +71,8 @@ jobs:
           init-shell: none
 
       - name: Lint and test
-        if: env.SLOW != 'true'
-        timeout-minutes: 45
-        run: .ci/run
-
-      - name: Run the slow tests
-        if: env.SLOW == 'true'
-        run: .ci/run --slow --shard ${{ matrix.shard }} 4
+        timeout-minutes: ${{ matrix.options && 350 || 45 }}
+        run: .ci/run ${{ matrix.options }}
 
   # These systems cannot run a gateway, so the job tests what a host and the CLI do by themselves.
   portable:

@@ -27,12 +27,14 @@ from tests.support.internet import (
 from tests.support.walkthroughs import read
 
 TOKEN = re.compile(r"smartgw-(?:gateway|join):[\w.-]+|sgw_servicetoken_[\w-]+")
-MARKS = [
-    pytest.mark.slow,
+_MACHINE_MARKS = [
     pytest.mark.timeout(900),
     pytest.mark.needs("curl", "ip", "tc", "nft", "unshare", "nsenter", "named", "pebble"),
 ]
+MARKS = [pytest.mark.slow, *_MACHINE_MARKS]
 """The `pytestmark` of a test that uses simulated machines."""
+EXTERNAL_MARKS = [pytest.mark.external, *_MACHINE_MARKS]
+"""The `pytestmark` of a test whose machines run systemd, Docker or downloaded software."""
 
 _BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 _NEEDS_INTERNET = re.compile(

@@ -132,6 +132,7 @@ class LinuxMachine:
             "HOME": "/var/lib/home",
             "TMPDIR": "/var/lib/tmp",
             "SSL_CERT_FILE": "/var/lib/trust.pem",
+            "PYTHONPYCACHEPREFIX": sys.pycache_prefix or "",
             "PYTHONUNBUFFERED": "1",
         }
         self._init: subprocess.Popen[bytes] | None = None

@@ -14,7 +14,7 @@ import pytest
 from tests.support import system_packages
 from tests.support.servers import find_binary
 from tests.support.system_packages import PACKAGES, MissingProgram
-from tests.support.tiers import tier_of
+from tests.support.tiers import selected_tiers, tier_of
 
 _REASON = "Skipped: missing program: "
 
@@ -79,7 +79,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if not missing:
         return
     tests = "1 test" if len(missing) == 1 else f"{len(missing)} tests"
-    option = " --slow" if "slow" in terminalreporter.config.option.markexpr else ""
+    option = " --all" if selected_tiers(terminalreporter.config) & {"slow", "external"} else ""
     lines = [
         f"Skipped {tests} because of missing programs:",
         *(f"  {reason}" for reason in sorted(set(missing))),

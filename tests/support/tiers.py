@@ -1,17 +1,23 @@
-"""A pytest plugin that sorts tests into the default, extended and slow tiers.
+"""A pytest plugin that sorts tests into the default, extended, slow and external tiers.
 
 docs/internals/testing.md describes the tiers.
 """
 
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
 import pytest
 
-Tier = Literal["default", "extended", "slow"]
+Tier = Literal["default", "extended", "slow", "external"]
 
+TIERS: tuple[Tier, ...] = get_args(Tier)
 LEVELS = ("unit", "integration", "e2e")
-_MARKERS: dict[str, Tier] = {"smoke": "default", "extended": "extended", "slow": "slow"}
+_MARKERS: dict[str, Tier] = {
+    "smoke": "default",
+    "extended": "extended",
+    "slow": "slow",
+    "external": "external",
+}
 _TIER = pytest.StashKey[Tier]()
 
 
@@ -28,14 +34,18 @@ def _choose_tier(item: pytest.Item) -> Tier:
     return "extended" if tier == "default" and "needs" in names else tier
 
 
-def _selected_tiers(config: pytest.Config) -> set[Tier]:
+def selected_tiers(config: pytest.Config) -> set[Tier]:
     """Return the tiers from which paths, `-m` and `-k` select tests."""
-    if "slow" in config.option.markexpr:
-        return {"default", "extended", "slow"}
+    if config.getoption("search", False):
+        return set(TIERS)
+    expression = config.option.markexpr
+    if expression in _MARKERS:
+        # A test that overrides its file's tier still carries the file's marker.
+        return {_MARKERS[expression]}
     if any(
         config.getoption(name, None) for name in ("file_or_dir", "markexpr", "keyword", "cases")
     ):
-        return {"default", "extended"}
+        return {"default", "extended", *(tier for tier in TIERS if tier in expression)}
     return {"default"}
 
 
@@ -44,15 +54,10 @@ def _level(path: Path, config: pytest.Config) -> str | None:
     return next((level for level in LEVELS if parts[:2] == ("tests", level)), None)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--shard",
-        nargs=2,
-        type=int,
-        default=(1, 1),
-        metavar=("K", "N"),
-        help="run only the Kth of N parts of the selected test files",
-    )
+def keep_only(config: pytest.Config, items: list[pytest.Item], selected: list[pytest.Item]) -> None:
+    """Replace `items` with `selected`, and report the other tests as deselected."""
+    config.hook.pytest_deselected(items=list(set(items).difference(selected)))
+    items[:] = selected
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -60,10 +65,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if not collection_path.match("test_*.py"):
         return None
     level = _level(collection_path, config)
-    if level == "e2e" and _selected_tiers(config) == {"default"}:
+    tiers = selected_tiers(config)
+    if level == "e2e" and tiers == {"default"}:
         markers = [b"mark.smoke"]
-    elif level == "unit" and config.option.markexpr == "extended":
-        markers = [b"mark.extended", b"mark.needs"]
+    elif level == "unit" and "default" not in tiers:
+        markers = [b"mark.needs", *(f"mark.{tier}".encode() for tier in tiers)]
     else:
         return None
     source = collection_path.read_bytes()
@@ -78,13 +84,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("extended")
 
 
-@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    tiers = _selected_tiers(config)
-    selected = [item for item in items if tier_of(item) in tiers]
-    # Files are never split, because the tests of a file can build on each other.
-    shard, shards = config.getoption("shard")
-    files = set(sorted({item.path for item in selected})[shard - 1 :: shards])
-    selected = [item for item in selected if item.path in files]
-    config.hook.pytest_deselected(items=list(set(items).difference(selected)))
-    items[:] = selected
+    tiers = selected_tiers(config)
+    keep_only(config, items, [item for item in items if tier_of(item) in tiers])

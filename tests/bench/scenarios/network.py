@@ -212,7 +212,7 @@ def main(argv: Sequence[str]) -> int:
     if os.geteuid() != 0:
         sys.exit("bench: emulating a link requires root")
     if missing := [program for program in PROGRAMS if not shutil.which(program)]:
-        sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --slow")
+        sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --all")
     method = rounds.prepare(args, f"of {args.seconds:g} s per workload")
     runs = rounds.repeat(args.rounds, partial(_measure_links, links, setups, args.seconds))
     results = {link: {setup: runs[link, setup] for setup in setups} for link in links}

@@ -317,6 +317,7 @@ def test_gateway_recovers_from_slow_consumer_disconnect(outages: Outages) -> Non
     assert outages[slow_consumer].result() == []
 
 
+@pytest.mark.alone
 def test_the_gateway_is_stopped(outages: Outages) -> None:
     """A stall of over two leases demotes no host and shows up in readiness."""
     assert outages[stopped].result() == []

@@ -9,7 +9,7 @@ import pytest
 from tests.support.markdown import blocks
 from tests.support.paths import REPO
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.needs("git")]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(1800), pytest.mark.needs("git")]
 
 
 def test_the_first_change_works_as_documented(tmp_path: Path) -> None:

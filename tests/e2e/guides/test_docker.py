@@ -8,11 +8,11 @@ import pytest
 
 from tests.support.docker_engine import APP_IMAGE, Engine, install_compose
 from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
 from tests.support.image import IMAGE, image_archive
 from tests.support.paths import REPO
 
-pytestmark = [*MARKS, pytest.mark.needs("crun", "busybox", "iptables", "dpkg")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("crun", "busybox", "iptables", "dpkg")]
 
 COMPOSE_FILE = "infra/docker/compose.yaml"
 

@@ -21,9 +21,13 @@ from tests.support.framework_apps import APPS, CLIENT, FOLDER, AppEndpoint
 from tests.support.gateway import BROWSER_DOMAIN, Sidecar
 from tests.support.relays import Relay
 from tests.support.servers import find_binary
-from tests.support.third_party import CommandServer, install
+from tests.support.third_party import (
+    CommandServer,
+    install,
+    npm_install,
+)
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("nginx", "node", "npm", "git")]
+pytestmark = [pytest.mark.external, pytest.mark.needs("nginx", "node", "npm", "git")]
 
 BALANCER = "127.0.0.2"
 """The source address of nginx, which distinguishes it from other clients."""
@@ -64,8 +68,8 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the example apps, with their dependencies."""
     folder = tmp_path_factory.mktemp("apps")
     shutil.copytree(FOLDER, folder, dirs_exist_ok=True)
-    install(folder, "-r", str(FOLDER / "requirements.txt"))
-    subprocess.run(["npm", "install", "--no-audit", "--no-fund"], cwd=folder, check=True)
+    install(folder, *(FOLDER / "requirements.txt").read_text().split())
+    npm_install(folder)
     return folder
 
 

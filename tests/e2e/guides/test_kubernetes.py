@@ -6,7 +6,7 @@ from tests.support.guides import documented_commands, follow
 from tests.support.kubernetes.cloud import LOAD_BALANCER, run_cloud
 from tests.support.walkthroughs import section
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("pebble")]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900), pytest.mark.needs("pebble")]
 
 
 def test_a_deployment_is_served_over_https() -> None:

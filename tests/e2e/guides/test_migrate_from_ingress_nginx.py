@@ -11,7 +11,7 @@ from tests.support.guides import Command, follow
 from tests.support.kubernetes.cloud import LOAD_BALANCER, Cloud, run_cloud
 from tests.support.kubernetes.objects import deployment, namespace, service
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("pebble")]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900), pytest.mark.needs("pebble")]
 
 HOSTNAME = "shop.example.com"
 SHOP_RESPONSE = '{"pod": "shop-'

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,8 +9,9 @@ import pytest
 from tests.support.api.generated_client import generate_python_client
 from tests.support.domains.platform import BASE_DOMAIN, run_platform
 from tests.support.gateway import wait_until
+from tests.support.third_party import install_in_venv
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(1800)]
 
 BACKEND = Path(__file__).parents[3] / "infra/examples/onboarding/backend.py"
 CUSTOMERS = {(f"customer{number}", f"shop{number}.example.org") for number in range(200)}
@@ -26,9 +26,7 @@ def test_the_backend_learns_when_each_domain_is_live(tmp_path: Path) -> None:
         (tmp_path / "api.json").write_text(json.dumps(platform.call("GET", "/openapi.json")))
         client = generate_python_client(tmp_path, "--path", "api.json")
         python = tmp_path / "venv/bin/python"
-        subprocess.run(
-            [python, "-m", "pip", "install", "--quiet", client, "standardwebhooks"], check=True
-        )
+        install_in_venv(python, client, "standardwebhooks==1.4.2")
         wait_until(lambda: platform.visit(f"shop.{BASE_DOMAIN}").works, 120)
 
         machine = internet.add_machine("backend")

@@ -4,11 +4,11 @@ import pytest
 
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import install_package
-from tests.support.guides import MARKS, Operator
+from tests.support.guides import EXTERNAL_MARKS, Operator
 from tests.support.internet import COMMAND_TIMEOUT
 from tests.support.production_guide import follow_production_guide, retry
 
-pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 GATEWAYS = ("gw-1", "gw-2", "gw-3")
 PAGES = {"shop.apps.example.com": "shop-1"}

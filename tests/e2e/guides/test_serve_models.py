@@ -10,19 +10,26 @@ import pytest
 
 from tests.support.guide_packages import without_systemd
 from tests.support.guide_shell import export, fill, run_failing
-from tests.support.guides import MARKS, Command, Guide, Operator, documented_commands, follow
+from tests.support.guides import (
+    EXTERNAL_MARKS,
+    Command,
+    Guide,
+    Operator,
+    documented_commands,
+    follow,
+)
 from tests.support.markdown import blocks
 from tests.support.paths import DATA_DIR, REPO
-from tests.support.third_party import install
+from tests.support.third_party import GGUF, OPENAI, install, npm_install
 
-pytestmark = [*MARKS, pytest.mark.needs("llama-server", "node", "npm")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("llama-server", "node", "npm")]
 
 EXAMPLE = REPO / "infra/examples/models"
 REPLY = '"completion_tokens":50'
 
 
 def prepare_model_and_clients(operator: Operator, packages: Path) -> None:
-    environment = install(packages, "openai", "gguf")
+    environment = install(packages, OPENAI, GGUF)
     model = operator["gpu-1"].disk / "home/model.gguf"
     script = DATA_DIR / "models/tiny_model.py"
     subprocess.run([sys.executable, script, model], env=environment, check=True)
@@ -30,7 +37,7 @@ def prepare_model_and_clients(operator: Operator, packages: Path) -> None:
 
     laptop = operator["laptop"]
     home = laptop.disk / "home"
-    subprocess.run(["npm", "install", "--silent", "--prefix", home, "openai"], check=True)
+    npm_install(home, "openai@6.49.0")
     laptop.env["PYTHONPATH"] = str(packages)
     laptop.env["NODE_EXTRA_CA_CERTS"] = str(operator.internet.trust)
 

@@ -9,12 +9,12 @@ import pytest
 
 from tests.support import echo_backend
 from tests.support.dashboard import Dashboard, sign_in_at_provider
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
 from tests.support.internet import Job
 from tests.support.oidc import CLIENT_SECRET
 from tests.support.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
 
-pytestmark = [*MARKS, pytest.mark.needs("chromium", "node", "npm")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("chromium", "node", "npm")]
 
 WIKI = "https://wiki.apps.example.com"
 DASHBOARD = "https://api.apps.example.com/"

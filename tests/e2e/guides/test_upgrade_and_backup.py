@@ -6,10 +6,10 @@ import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from tests.support.guide_packages import add_clone, download_dependencies, install_package
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
 from tests.support.internet import SystemdMachine
 
-pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 SHOP = "shop.apps.example.com"
 

@@ -25,7 +25,7 @@ from tests.support.image import IMAGE, image_archive
 from tests.support.internet import Job
 from tests.support.paths import REPO
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 SHOP = {"app": "shop"}
 COMPOSE_FILE = REPO / "infra/docker/compose.yaml"

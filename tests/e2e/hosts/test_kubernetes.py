@@ -28,7 +28,7 @@ from tests.support.kubernetes.objects import deployment, namespace, service
 from tests.support.programs import run
 from tests.support.servers import WAIT_TIMEOUT, Nats, Server
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 OUTAGE_SECONDS = 60
 LEASES = Resource("coordination.k8s.io/v1", "Lease", "leases")

@@ -18,10 +18,15 @@ from tests.support.api_keys import make_key
 from tests.support.budget_gateway import BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, Gateway, Sidecar, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import CommandServer, install
+from tests.support.third_party import (
+    GGUF,
+    OPENAI,
+    CommandServer,
+    install,
+)
 from tests.support.tunnel_hosts import TunnelHostProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("llama-server")]
+pytestmark = [pytest.mark.external, pytest.mark.needs("llama-server")]
 
 CATALOG = "team"
 MODELS = {
@@ -153,7 +158,7 @@ def verify_usage_report(gateway: Gateway, load: Load) -> None:
 
 def test_only_streams_that_had_begun_fail_and_charges_match_usage(tmp_path: Path) -> None:
     packages, model_file = tmp_path / "packages", tmp_path / "model.gguf"
-    environment = install(packages, "openai", "gguf")
+    environment = install(packages, OPENAI, GGUF)
     write_model = [sys.executable, str(DATA_DIR / "models/tiny_model.py"), str(model_file)]
     subprocess.run(write_model, env=environment, check=True)
 

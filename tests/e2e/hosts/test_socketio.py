@@ -18,11 +18,12 @@ import pytest
 from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.paths import DATA_DIR
 from tests.support.servers import Nats, die_with, free_port
+from tests.support.third_party import npm_install
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("node", "npm")]
+pytestmark = [pytest.mark.external, pytest.mark.needs("node", "npm")]
 
 SCRIPTS = DATA_DIR / "socketio"
-PACKAGES = ("socket.io@4", "socket.io-client@4")
+PACKAGES = ("socket.io@4.8.4", "socket.io-client@4.8.4")
 CLIENTS = 20
 
 
@@ -30,8 +31,7 @@ def install(folder: Path) -> None:
     """Copy the scripts to a directory and install their dependencies."""
     for script in SCRIPTS.iterdir():
         shutil.copy(script, folder)
-    quiet = ("--no-audit", "--no-fund", "--loglevel=error")
-    subprocess.run(["npm", "install", *quiet, *PACKAGES], cwd=folder, check=True)
+    npm_install(folder, *PACKAGES)
 
 
 def serve(folder: Path, name: str) -> tuple[subprocess.Popen[str], int]:

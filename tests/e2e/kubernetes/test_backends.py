@@ -19,7 +19,7 @@ from tests.support.kubernetes.stack import RELEASE, Stack, run_stack
 from tests.support.raw_http import Downstream
 from tests.support.tls import shared_ca
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 PORT = 9443
 HTTPS = {"backend-protocol": "HTTPS"}

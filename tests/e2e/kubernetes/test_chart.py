@@ -18,7 +18,7 @@ from tests.support.kubernetes.chart import AGENTS, CHART, GATEWAYS, Release, pre
 from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from tests.support.kubernetes.stack import crd_folder, install_crds
 from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.tls import TlsDownstream, shared_ca
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 HOSTNAME = "shop.example.test"
 INTERNAL_HOSTNAME = "wiki.example.test"

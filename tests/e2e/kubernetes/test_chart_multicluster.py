@@ -17,7 +17,7 @@ from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
 from tests.support.networks import Network
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(1200)]
 
 REPLICAS = 2
 APP = f"shop--prod.{DOMAIN}"

@@ -19,7 +19,7 @@ from tests.support.kubernetes.chart import DOMAIN, GATEWAYS, Release, prepare_re
 from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 HOSTNAME = "shop.example.test"
 

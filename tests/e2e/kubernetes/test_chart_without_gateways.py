@@ -34,7 +34,7 @@ from tests.support.paths import REPO
 from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.servers import Server
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 DOMAIN = "apps.localhost"
 HOSTNAME = "shop.example.test"

@@ -39,7 +39,7 @@ from tests.support.programs import run
 from tests.support.raw_http import Downstream, InvalidResponse
 from tests.support.servers import WAIT_TIMEOUT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

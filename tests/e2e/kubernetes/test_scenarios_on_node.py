@@ -9,7 +9,7 @@ from tests.support.kubernetes.runner import run_scenario
 from tests.support.kubernetes.scenarios import Scenario, all_scenarios
 from tests.support.kubernetes.stack import run_stack
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -8,11 +8,11 @@ from smartgw.base.os.programs import find_nats_server, find_valkey
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import install_package
 from tests.support.guide_shell import run_failing
-from tests.support.guides import MARKS, Command, Operator, new_operator
+from tests.support.guides import EXTERNAL_MARKS, Command, Operator, new_operator
 from tests.support.internet import COMMAND_TIMEOUT, SystemdMachine
 from tests.support.paths import REPO
 
-pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 CONFIG = "/var/lib/smartgw/smartgw.toml"
 REQUEST = "curl -sS --max-time 30 http://127.0.0.1/"

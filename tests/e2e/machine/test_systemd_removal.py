@@ -6,10 +6,10 @@ import pytest
 
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import install_package
-from tests.support.guides import MARKS, new_operator
+from tests.support.guides import EXTERNAL_MARKS, new_operator
 from tests.support.internet import COMMAND_TIMEOUT
 
-pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 
 def test_a_removed_machine_stays_stopped_and_says_why(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.transport.websocket import GOING_AWAY
 from tests.support.guide_packages import install_package
-from tests.support.guides import MARKS, Operator, new_operator
+from tests.support.guides import EXTERNAL_MARKS, Operator, new_operator
 from tests.support.internet import COMMAND_TIMEOUT, Job
 from tests.support.upstreams import (
     HANDSHAKE,
@@ -21,7 +21,7 @@ from tests.support.upstreams import (
     per_request,
 )
 
-pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.alone, pytest.mark.needs("systemd-analyze")]
 
 SHOP = "shop.apps.example.com"
 MAX_INTERRUPTION_SECONDS = 15

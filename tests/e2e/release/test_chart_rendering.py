@@ -24,7 +24,7 @@ from tests.support.paths import REPO
 from tests.support.third_party import install
 from tests.support.tls import write_certificate
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("helm")]
+pytestmark = [pytest.mark.external, pytest.mark.needs("helm")]
 
 SETTINGS: Final[dict[str, Any]] = {
     "cluster": "eu-1",
@@ -284,7 +284,7 @@ def test_objects_match_the_kubernetes_schemas(tmp_path: Path) -> None:
     for replicas in (1, 3):
         for extra_values in (COMMON_VALUES, ALL):
             objects += rendered(FOLDER, replicas, extra_values)
-    environment = install(tmp_path, "kubernetes-validate")
+    environment = install(tmp_path, "kubernetes-validate==1.37.0")
     command = [sys.executable, "-c", VALIDATE]
     subprocess.run(command, input=json.dumps(objects), text=True, env=environment, check=True)
 

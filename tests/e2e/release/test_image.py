@@ -31,7 +31,7 @@ from tests.support.state_stores import BUCKET
 from tests.support.tls import https_get, https_settings
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.external,
     pytest.mark.timeout(3600),
     pytest.mark.needs("buildah", "mmdebstrap"),
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),

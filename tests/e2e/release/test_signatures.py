@@ -24,7 +24,10 @@ from tests.support.demo import is_open
 from tests.support.paths import REPO
 from tests.support.servers import Server, find_binary
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("cosign", "skopeo", "docker-registry", "openssl")]
+pytestmark = [
+    pytest.mark.external,
+    pytest.mark.needs("cosign", "skopeo", "docker-registry", "openssl"),
+]
 
 WORKFLOW = ".github/workflows/release.yml"
 REPOSITORY = "Example/Smart-Gateway"

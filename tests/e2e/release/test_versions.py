@@ -40,7 +40,7 @@ from tests.support.raw_peer import entry, write_list
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import BUCKET, NatsCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("git")]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900), pytest.mark.needs("git")]
 
 CLUSTERS = ("c1", "c2", "c3")
 APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]

@@ -18,7 +18,11 @@ from tests.support import walkthroughs
 from tests.support.demo_tutorial import follow_demo_tutorial
 from tests.support.servers import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600), pytest.mark.needs("git", "gcc", "curl")]
+pytestmark = [
+    pytest.mark.external,
+    pytest.mark.timeout(3600),
+    pytest.mark.needs("git", "gcc", "curl"),
+]
 
 
 @pytest.fixture(scope="module")

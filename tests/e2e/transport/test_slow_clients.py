@@ -360,4 +360,4 @@ def test_per_app_timeouts(cluster: Cluster, gateway: Gateway, make_host: MakeHos
         "stalling": 0,
     }
     assert results["hasty"][1] < results["usual"][1] < results["patient"][1]
-    assert results["stalling"][1] < 40
+    assert results["stalling"][1] < results["patient"][1]

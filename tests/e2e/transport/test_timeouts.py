@@ -18,6 +18,8 @@ from tests.support.upstreams import (
     per_request,
 )
 
+pytestmark = pytest.mark.alone
+
 TIMEOUT_SECONDS = 1.0
 # Far more than the delay on a busy machine, but still less than the default timeouts.
 GRACE_SECONDS = 6.0

@@ -11,7 +11,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.docker_engine import Engine, run_engine
 from tests.support.gateway import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 SHOP = {"app": "shop"}
 

@@ -21,6 +21,7 @@ import pytest
 from smartgw.base.build import native
 from tests.support.layering import DOES_IO, PACKAGES, PURE, does_io, matches, module_name
 from tests.support.paths import REPO
+from tests.support.time_limits import time_limit_lines
 
 # Libraries that are optional or slow to load, and so are imported only inside functions.
 LAZY_IMPORTS = {
@@ -321,28 +322,15 @@ def test_referenced_exceptions_exist() -> None:
     assert violations == {}
 
 
-def test_no_test_asserts_an_upper_bound_on_time() -> None:
-    """Upper bounds depend on the machine and belong in `./run bench`. Lower bounds are fine."""
+def test_only_tests_that_run_alone_assert_a_time_limit() -> None:
+    """Upper bounds depend on the machine's load, so only the contract's limits are tested."""
     violations: dict[str, list[int]] = {}
     for path in SOURCES:
-        if path.name.startswith("test_") and (io_names := [*_time_limit_assertions(path)]):
-            violations[str(path.relative_to(REPO))] = io_names
-    assert violations == {}, "compare with something else of the same run, or count"
-
-
-def _time_limit_assertions(path: Path) -> Iterator[int]:
-    """Yield the lines with an upper bound on time, such as `assert time.monotonic() - start
-    < 2`.
-    """
-    for node in statements(path):
-        if isinstance(node, ast.Assert):
-            for comparison in ast.walk(node.test):
-                if isinstance(comparison, ast.Compare):
-                    operands = [comparison.left, *comparison.comparators]
-                    for lhs, rhs, sign in zip(operands, operands[1:], comparison.ops, strict=False):
-                        later = lhs if isinstance(sign, ast.Lt | ast.LtE) else rhs
-                        if "time.monotonic() - " in ast.unparse(later):
-                            yield node.lineno
+        if path.name.startswith("test_"):
+            source = path.read_text()
+            if "pytest.mark.alone" not in source and (lines := time_limit_lines(source)):
+                violations[str(path.relative_to(REPO))] = lines
+    assert violations == {}, "count instead, or use the marker `alone` for a limit in the contract"
 
 
 def test_possessive_groups_are_atomic() -> None:

@@ -16,17 +16,20 @@ import pytest
 from infra.release.artifacts import call, unpack
 from infra.release.components import NGHTTP2_VERSIONS
 from tests.support.fuzzing import http2
-from tests.support.paths import REPO
+from tests.support.paths import DATA_DIR, REPO
 from tests.support.searches import Search
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.external,
     pytest.mark.needs("gcc"),
     pytest.mark.timeout(1200),
 ]
 
 # Cython's free lists would hide a use after free.
 _FLAGS = "-O1 -g1 -fsanitize=address,undefined -fno-sanitize-recover=all -DCYTHON_USE_FREELISTS=0"
+_CONSTRAINTS = str(DATA_DIR / "ngh2-build-constraints.txt")
+# Which of these variables applies to build dependencies depends on the version of pip.
+_PINNED_BUILD = {"PIP_CONSTRAINT": _CONSTRAINTS, "PIP_BUILD_CONSTRAINT": _CONSTRAINTS}
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +47,8 @@ def sdist(python: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     (pin,) = re.findall(r"(?m)^ngh2==(?:.*\\\n)+.*", (REPO / "requirements.lock").read_text())
     requirements = folder / "requirements.txt"
     requirements.write_text(pin)
-    call(python, "-m", "pip", "download", "--no-binary=ngh2", "-r", requirements, "-d", folder)
+    download = (python, "-m", "pip", "download", "--no-binary=ngh2", "-r", requirements)
+    subprocess.run([*download, "-d", folder], env=os.environ | _PINNED_BUILD, check=True)
     return next(folder.glob("*.tar.gz"))
 
 
@@ -65,7 +69,9 @@ def test_corrupted_frames_cause_no_memory_error(
     install = [str(python), "-m", "pip", "install", "--config-settings=cmake.build-type=Debug"]
     build_variables = {"CC": "gcc", "CFLAGS": _FLAGS, "CMAKE_BUILD_PARALLEL_LEVEL": "1"}
     subprocess.run(
-        [*install, "--no-cache-dir", source], env=os.environ | build_variables, check=True
+        [*install, "--no-cache-dir", source],
+        env=os.environ | _PINNED_BUILD | build_variables,
+        check=True,
     )
     (library,) = source.glob("build/**/libnghttp2.a")
     (binding,) = python.parents[1].glob("lib/*/site-packages/ngh2/_core.*.so")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support import tiers
+from tests.support import ordering, tiers
 
 FILES = {
     "tests/unit/test_logic": """
@@ -20,6 +20,8 @@ FILES = {
         def test_short(): pass
         @pytest.mark.smoke
         def test_main(): pass
+        @pytest.mark.external
+        def test_docker(): pass
     """,
 }
 
@@ -29,7 +31,10 @@ FILES = {
     [
         ("", "unit main"),
         ("-m extended", "program e2e short"),
-        ("-m slow", "long short main"),
+        ("-m slow", "long"),
+        ("-m external", "docker"),
+        ("-m external tests/e2e/test_mixed.py", "docker"),
+        ("-m (slow)or(external)", "long short main docker"),
         ("-m e2e", "e2e short main"),
         ("tests", "unit program e2e short main"),
         ("tests/e2e/test_plain.py", "e2e"),
@@ -44,5 +49,5 @@ def test_selection(
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makeini("[pytest]\nfilterwarnings = ignore::pytest.PytestUnknownMarkWarning")
     pytester.makepyfile(**FILES)
-    passed, _, _ = pytester.inline_run(*arguments.split(), plugins=[tiers]).listoutcomes()
+    passed, _, _ = pytester.inline_run(*arguments.split(), plugins=[tiers, ordering]).listoutcomes()
     assert {report.nodeid.partition("::test_")[2] for report in passed} == set(expected.split())

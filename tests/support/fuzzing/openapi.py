@@ -67,13 +67,18 @@ def outcome(output: str) -> tuple[int, int]:
     return int(match[1]), int(match[2] or 0)
 
 
-def run(gateway: Gateway, cases: int, seed: int | None) -> tuple[int, int]:
-    """Run about `cases` cases against a gateway that trusts the test issuer."""
+def run(gateway: Gateway, cases: int, seed: int | None, *, all_phases: bool) -> tuple[int, int]:
+    """Run about `cases` cases against a gateway that trusts the test issuer.
+
+    `all_phases` adds every boundary value and sequences of calls, which take several minutes.
+    """
     examples = max(1, cases // _CASES_PER_EXAMPLE)
     total = failures = 0
     for drains in (False, True):
         address = f"127.0.0.1:{gateway.internal_port}"
         command = arguments(address, issuing.token(), examples=examples, seed=seed, drains=drains)
+        if not all_phases:
+            command += ["--phases", "examples,fuzzing"]
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "openapi.json").write_text(json.dumps(openapi(undocumented=True)))
             Path(folder, "schemathesis.toml").write_text(_CONFIG)

@@ -7,9 +7,9 @@ import pytest
 
 from tests.support.gateway import wait_until
 from tests.support.guide_shell import run_failing
-from tests.support.guides import MARKS, Command, new_operator
+from tests.support.guides import EXTERNAL_MARKS, Command, new_operator
 
-pytestmark = [*MARKS, pytest.mark.needs("systemd-analyze")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 SHOP = "shop.apps.example.com"
 

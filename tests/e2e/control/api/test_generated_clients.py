@@ -12,8 +12,9 @@ from tests.support.api import issuer
 from tests.support.api.generated_client import generate_python_client
 from tests.support.gateway import BASE_DOMAIN
 from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.third_party import npm_install
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 
 CLIENTS = Path(__file__).parents[3] / "data/clients"
 
@@ -50,7 +51,7 @@ def test_python(platform: Platform, tmp_path: Path) -> None:
 @pytest.mark.needs("node", "npm")
 def test_typescript(platform: Platform, tmp_path: Path) -> None:
     shutil.copytree(CLIENTS, tmp_path, dirs_exist_ok=True)
-    run(tmp_path, "npm", "install", "--no-audit", "--no-fund")
+    npm_install(tmp_path)
     run(
         tmp_path,
         "npx",

@@ -13,7 +13,7 @@ from tests.support.oidc import NodeProvider, oidc_settings
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import https_settings, write_certificate
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 HOSTNAME = "api.test"
 SINGLE_SIGN_ON = "Continue with single sign-on"

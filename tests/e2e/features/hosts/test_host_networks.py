@@ -92,6 +92,7 @@ def test_a_host_without_dns(internet: Internet, token: str, name: str, dropped: 
     host.power_off()
 
 
+@pytest.mark.external
 @pytest.mark.needs("tinyproxy")
 def test_an_installed_host_keeps_its_proxy(internet: Internet, token: str) -> None:
     proxy = internet.add_machine("proxy")

@@ -11,15 +11,15 @@ from tests.support.api_keys import make_key
 from tests.support.budget_gateway import BudgetGateway, model
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import install
+from tests.support.third_party import ANTHROPIC, OPENAI, install
 from tests.support.upstreams import Connection, per_request
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    return install(tmp_path_factory.mktemp("packages"), "openai", "anthropic")
+    return install(tmp_path_factory.mktemp("packages"), OPENAI, ANTHROPIC)
 
 
 @pytest.fixture(scope="module")

@@ -12,14 +12,18 @@ from tests.support.api_keys import make_key
 from tests.support.budget_gateway import BudgetGateway
 from tests.support.gateway import Sidecar, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import CommandServer, install
+from tests.support.third_party import (
+    GGUF,
+    CommandServer,
+    install,
+)
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("ollama")]
+pytestmark = [pytest.mark.external, pytest.mark.needs("ollama")]
 
 
 def test_ollama_clients_work_and_are_charged_exactly(tmp_path: Path) -> None:
     """Inference is charged as the server reports it, and management stays closed."""
-    environment = {**install(tmp_path / "packages", "ollama", "gguf"), "HOME": str(tmp_path)}
+    environment = {**install(tmp_path / "packages", "ollama==0.6.5", GGUF), "HOME": str(tmp_path)}
 
     def run(*command: str | Path) -> str:
         return subprocess.check_output(

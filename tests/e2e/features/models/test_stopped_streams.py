@@ -14,7 +14,13 @@ from tests.support.api_keys import make_key
 from tests.support.budget_gateway import BudgetGateway
 from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import CommandServer, install
+from tests.support.third_party import (
+    ANTHROPIC,
+    GGUF,
+    OPENAI,
+    CommandServer,
+    install,
+)
 from tests.support.tunnel_hosts import TunnelHostProcess
 
 STREAMS = 200
@@ -41,11 +47,11 @@ class ModelServer(CommandServer):
         return self.counts("stop processing: n_tokens")
 
 
-@pytest.mark.slow
+@pytest.mark.external
 @pytest.mark.needs("llama-server")
 @pytest.mark.timeout(500)
 def test_stopped_streams_cost_about_what_the_server_processed(tmp_path: Path) -> None:
-    environment = install(tmp_path / "packages", "openai", "anthropic", "gguf")
+    environment = install(tmp_path / "packages", OPENAI, ANTHROPIC, GGUF)
 
     def run(script: str, *arguments: object) -> bytes:
         command = [sys.executable, str(DATA_DIR / "models" / script), *map(str, arguments)]

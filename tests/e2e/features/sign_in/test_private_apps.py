@@ -15,13 +15,13 @@ from tests.support.dashboard import Dashboard
 from tests.support.docker_engine import Engine
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
 from tests.support.gateway import wait_until
-from tests.support.guides import MARKS
+from tests.support.guides import EXTERNAL_MARKS
 from tests.support.internet import COMMAND_TIMEOUT, Job
 from tests.support.oidc import CLIENT_ID, CLIENT_SECRET, NodeProvider
 from tests.support.third_party import install
 from tests.support.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
 
-pytestmark = [*MARKS, pytest.mark.needs("chromium", "node", "npm")]
+pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("chromium", "node", "npm")]
 
 GATEWAYS = ("gw-1", "gw-2")
 DOMAIN = "lab.example.org"
@@ -101,7 +101,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 def start_jupyter(platform: Platform, folder: Path, token: str) -> Job:
     """Serve JupyterLab from behind NAT, without its own authentication, and log every request."""
-    install(folder, "jupyterlab==4.4.*")
+    install(folder, "jupyterlab==4.4.10")
     machine = platform.internet.add_machine("lab-1", behind_nat=True)
     (machine.disk / "home/answer.ipynb").write_text(json.dumps(NOTEBOOK))
     jupyter = machine.start(

@@ -8,6 +8,7 @@ import re
 import socket
 import subprocess
 import time
+import venv
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
@@ -18,10 +19,11 @@ from tests.bench.proxies import nginx_command
 from tests.support.gateway import BASE_DOMAIN, Cluster, Host, wait_until
 from tests.support.paths import REPO
 from tests.support.servers import die_with, find_binary, free_port
+from tests.support.third_party import install_in_venv
 from tests.support.tls import https_settings, shared_ca
 from tests.support.upstreams import Connection, Request, per_request
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.external
 
 HOSTNAME = f"shop.{BASE_DOMAIN}"
 DOCS = REPO / "docs" / "features/tls.md"
@@ -159,9 +161,10 @@ def undocumented(findings: set[str]) -> set[str]:
     return {finding for finding in findings if f"`{finding}`" not in docs}
 
 
-@pytest.mark.needs("sslyze")
-def test_tls_follows_mozillas_intermediate_profile(site: Site) -> None:
-    assert not undocumented(sslyze_findings(find_binary("sslyze"), site))
+def test_tls_follows_mozillas_intermediate_profile(site: Site, tmp_path: Path) -> None:
+    venv.create(tmp_path, with_pip=True)
+    install_in_venv(tmp_path / "bin/python", "sslyze==6.3.1")
+    assert not undocumented(sslyze_findings(str(tmp_path / "bin/sslyze"), site))
 
 
 @pytest.mark.needs("testssl")
