@@ -259,7 +259,7 @@ def test_reload_removes_control_api_from_public_listener(cluster: Cluster, tmp_p
 @pytest.mark.search
 def test_generated_requests_cause_no_errors(gateways: list[Gateway], search: Search) -> None:
     """A short Schemathesis run finds no server errors or undocumented statuses."""
-    cases, failures = api_cases.run(gateways[0], 150, seed=search.seed)
+    cases, failures = api_cases.run(gateways[0], 150, seed=search.seed, all_phases=search.is_long)
     assert failures == 0
     assert cases >= 150
 

@@ -66,5 +66,8 @@ def test_a_short_search_with_a_fixed_seed(site: Site) -> None:
 @pytest.mark.search
 @pytest.mark.timeout(900)
 def test_a_long_random_search(site: Site, search: Search) -> None:
-    limits = settings(_SEARCH, max_examples=search.length(short=4, long=50), stateful_step_count=50)
+    # Each example uses a subset of the rules. With the fixed seed, twelve examples use every rule.
+    limits = settings(
+        _SEARCH, max_examples=search.length(short=12, long=50), stateful_step_count=50
+    )
     run_state_machine_as_test(seed(search.seed)(lambda: Lifecycle(site)), settings=limits)  # type: ignore[arg-type]
