@@ -659,8 +659,10 @@ def _connection_options(
     """
     if value.count(b",") >= _MAX_OPTIONS:
         raise MessageRefused(431, f"Connection has more than {_MAX_OPTIONS} options")
-    options = frozenset(normalize_header_name(part.strip(_OWS)) for part in value.split(b","))
-    nominated = options - _NEVER_NOMINATED - {b"close", b"keep-alive", b"upgrade", b"te", b""}
+    options = frozenset(part.strip(_OWS) for part in value.split(b","))
+    # A header is removed in every spelling, but "keep_alive" is not the keep-alive option.
+    names = frozenset(normalize_header_name(option) for option in options)
+    nominated = names - _NEVER_NOMINATED - {b"close", b"keep-alive", b"upgrade", b"te", b""}
     if not nominated:
         return options, nominated, lines, marked
     forwarded: list[bytes] = []

@@ -140,6 +140,7 @@ def test_transfer_coding_is_not_forwarded() -> None:
         (REQUEST_LINE, [b"Proxy-Connection: close"], True),
         (b"GET / HTTP/1.0", [], False),
         (b"GET / HTTP/1.0", [b"Connection: Keep-Alive"], True),
+        (b"GET / HTTP/1.0", [b"Connection: keep_alive"], False),
         (b"GET / HTTP/1.0", [b"Connection: x, keep-alive"], True),
         (b"GET / HTTP/1.0", [b"Connection: keep-alive, close"], False),
         (b"GET / HTTP/1.0", [b"Connection: x"], False),

@@ -73,6 +73,7 @@ def test_broken_status_lines(line: bytes) -> None:
         (OK, [b"Content-Length: 5", b"Connection: x, Close"], 5, False),
         (b"HTTP/1.0 200 OK", [b"Content-Length: 5"], 5, False),
         (b"HTTP/1.0 200 OK", [b"Content-Length: 5", b"Connection: Keep-Alive"], 5, True),
+        (b"HTTP/1.0 200 OK", [b"Content-Length: 5", b"Connection: keep_alive"], 5, False),
         (b"HTTP/1.0 200 OK", [], UNTIL_CLOSE, False),
         (b"HTTP/1.1 204 No Content", [], 0, True),
         (b"HTTP/1.1 204 No Content", [b"Content-Length: 0"], 0, True),
