@@ -49,6 +49,7 @@ def pytest_configure(config: pytest.Config) -> None:
     shard, shards = config.getoption("shard")
     if not 1 <= shard <= shards:
         raise pytest.UsageError("--shard K N needs a K between 1 and N")
+    config.stash[_ALONE] = set()
     config.stash[_LOCK] = _open_lock(config)
     config.add_cleanup(config.stash[_LOCK].close)
 
@@ -65,11 +66,15 @@ def pytest_configure_node(node: Any) -> None:
     node.workerinput["alone_lock"] = node.config.stash[_LOCK].name
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("alone"):
+        item.config.stash[_ALONE].add(item.path)
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     durations = read_durations(config.rootpath)
-    alone = {item.path for item in items if item.get_closest_marker("alone")}
-    config.stash[_ALONE] = alone
+    alone = config.stash[_ALONE]
     files: dict[Path, list[pytest.Item]] = defaultdict(list)
     for item in items:
         files[item.path].append(item)
@@ -78,7 +83,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         parts = {(tier_of(item), file_of(item.nodeid)) for item in files[path]}
         return sum(durations.get(tier, {}).get(file, 0) for tier, file in parts)
 
-    # The files that run alone come last, where they keep no worker from doing other work.
+    # The files that run alone come last, so that they don't block the other workers.
     order = sorted(files, key=lambda path: (path in alone, -seconds(path)))
     shard, shards = config.getoption("shard")
     keep_only(config, items, [item for path in order[shard - 1 :: shards] for item in files[path]])

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -30,7 +30,9 @@ MIN_STORED_SECONDS = 5
 
 _PARTIAL_COLLECTION_OPTIONS = ("file_or_dir", "ignore", "ignore_glob", "lf")
 # With these options, a test of the same name checks something else.
-_INCOMPATIBLE_OPTIONS = ("--search", "--seed", "--cases", "--case-variants", "--setup-only")
+_INCOMPATIBLE_OPTIONS = ("--search", "--seed", "--cases", "--case-variants", "--cov")
+_INPUT_VARIABLES = ("NGHTTP2_SOURCE", "PREVIOUS_IMAGE", "STAGING_DOMAIN", "WINDOWS_PYTHON")
+"""The environment variables that change what the tests check."""
 
 Outcome = Literal["passed", "allowed skip", "skipped", "failed"]
 
@@ -47,6 +49,13 @@ def passed_tests(results: Sequence[Result]) -> set[str]:
     return {test for test, outcome in latest.items() if outcome in ("passed", "allowed skip")}
 
 
+def is_complete(
+    tiers: Iterable[Tier], tests: Mapping[Tier, Sequence[str]], passed: set[str]
+) -> bool:
+    """Return whether every test of these tiers has passed."""
+    return all(tier in tests and passed.issuperset(tests[tier]) for tier in tiers)
+
+
 def verdict(tests: Mapping[Tier, Sequence[str]], results: Sequence[Result]) -> str:
     """Say in one line whether every test has passed.
 
@@ -61,8 +70,7 @@ def verdict(tests: Mapping[Tier, Sequence[str]], results: Sequence[Result]) -> s
         else f"{tier} not run"
         for tier in TIERS
     ]
-    is_complete = all(tier in tests and passed.issuperset(tests[tier]) for tier in TIERS)
-    subject = "Every test" if is_complete else "Not every test"
+    subject = "Every test" if is_complete(TIERS, tests, passed) else "Not every test"
     line = f"{subject} has passed on this code: {', '.join(counts)}."
     latest = {result.test: result.outcome for result in results}
     if skips := list(latest.values()).count("allowed skip"):
@@ -73,17 +81,17 @@ def verdict(tests: Mapping[Tier, Sequence[str]], results: Sequence[Result]) -> s
 
 
 def fingerprint(root: Path) -> str:
-    """Hash the Python version and every file that git does not ignore, committed or not.
+    """Hash the commit, the files that git does not ignore, and the tests' other inputs.
+
+    The commit matters even if the files are the same, because the release tests build from it.
 
     Raises:
         pytest.UsageError: `root` is not a git checkout.
     """
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    try:
-        listing = subprocess.run(command, cwd=root, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
-        raise pytest.UsageError(f"--resume needs git and a git checkout: {error}") from error
-    digest = hashlib.sha256(sys.version.encode())
+    listing = _git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    commit = _git(root, "rev-list", "--max-count=1", "--ignore-missing", "HEAD")
+    variables = [os.environ.get(name) for name in _INPUT_VARIABLES]
+    digest = hashlib.sha256(repr((commit, sys.version, variables)).encode())
     for name in sorted(set(listing.split(b"\0")) - {DURATIONS.encode()}):
         path = root / os.fsdecode(name)
         if path.is_file():
@@ -93,11 +101,23 @@ def fingerprint(root: Path) -> str:
     return digest.hexdigest()[:16]
 
 
+def _git(root: Path, *arguments: str) -> bytes:
+    try:
+        return subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError) as error:
+        raise pytest.UsageError(f"--resume needs git and a git checkout: {error}") from error
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--resume",
         action="store_true",
         help="record the results, and leave out the files that have already passed on this code",
+    )
+    parser.addoption(
+        "--require-all-tiers",
+        action="store_true",
+        help="fail unless --resume has recorded a pass for every test of every tier",
     )
     parser.addoption(
         "--store-durations",
@@ -108,8 +128,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if not config.getoption("resume"):
-        if config.getoption("store_durations"):
-            raise pytest.UsageError("--store-durations needs --resume")
+        for option in ("--require-all-tiers", "--store-durations"):
+            if config.getoption(option):
+                raise pytest.UsageError(f"{option} needs --resume")
         return
     for option in _INCOMPATIBLE_OPTIONS:
         if config.getoption(option, None):
@@ -188,17 +209,17 @@ class Recorder:
         if fingerprint(self._root) != self.folder.name:
             self._log.unlink()
             self._verdict = "The code changed during this run, so its results were not recorded."
+            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
             return
         tests = self._tests()
         results = self._results()
         self._verdict = verdict(tests, results)
         passed = passed_tests(results)
-        has_nothing_left = all(
-            tier in tests and passed.issuperset(tests[tier])
-            for tier in selected_tiers(session.config)
-        )
+        has_nothing_left = is_complete(selected_tiers(session.config), tests, passed)
         if has_nothing_left and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK
+        if session.config.getoption("require_all_tiers") and not is_complete(TIERS, tests, passed):
+            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
         if session.config.getoption("store_durations"):
             self._store_durations(tests, results)
 

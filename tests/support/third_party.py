@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.support.servers import Server, find_binary
 
 RELEASED_BEFORE = "2027-01-01T00:00:00Z"
-"""uv and npm ignore later releases, which pins indirect dependencies. Advance it with any pin."""
+"""uv and npm ignore later releases, which pins indirect dependencies. Update it with the pins."""
 
 ANTHROPIC = "anthropic==2.25.0"
 GGUF = "gguf==0.19.0"

@@ -13,7 +13,9 @@ from tests.chaos.planted import BUGS
 from tests.support.paths import REPO
 
 
-@pytest.mark.slow
+# On a busy machine, the checks of time limits would report violations even without the bug.
+@pytest.mark.alone
+@pytest.mark.external
 @pytest.mark.timeout(600)
 @pytest.mark.needs("ip", "tc", "nft", "unshare", "nsenter", "named", "pebble")
 @pytest.mark.parametrize("name", BUGS)

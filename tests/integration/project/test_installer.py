@@ -153,7 +153,7 @@ def test_a_changed_file_is_refused(root: Path, pattern: str) -> None:
     assert not root.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.external
 def test_a_dependency_with_another_hash_is_refused(root: Path) -> None:
     script = release(root, "1", f"idna==3.10 --hash=sha256:{'0' * 64}\n")
     assert "0" * 64 in run(script, code=1)

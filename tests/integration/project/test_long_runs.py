@@ -114,7 +114,8 @@ class TestRuns:
             "Not every test has passed on this code: "
             "default 1/2, extended 0/1, slow not run, external not run."
         )
-        everything = ("--resume", "-m", "slow or external or not slow")
+        assert project.run("--resume", "--require-all-tiers", "-m", "slow")[0] == 1
+        everything = ("--resume", "--require-all-tiers", "-m", "slow or external or not slow")
         project.broken.touch()
         assert project.run(*everything)[2].startswith("Not every test")
         project.broken.unlink()
@@ -122,6 +123,7 @@ class TestRuns:
             "Every test has passed on this code: "
             "default 2/2, extended 1/1, slow 1/1, external 1/1. Passed only after failing: 1."
         )
+        assert project.run(*everything)[0] == 0
 
     @pytest.mark.parametrize(
         "source",
@@ -148,7 +150,9 @@ class TestRuns:
 
     def test_a_run_counts_only_if_the_code_stays_the_same(self, project: Project) -> None:
         project.write("test_a", "def test_it(): note('a'); pathlib.Path('tests/new.py').touch()")
-        assert project.run("--resume")[2].startswith("The code changed during this run")
+        code, _, verdict = project.run("--resume")
+        assert code == 1
+        assert verdict.startswith("The code changed during this run")
         (project.root / "tests/new.py").unlink()
         assert project.run("--resume")[1] == ["a"]
 

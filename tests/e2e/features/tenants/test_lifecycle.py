@@ -56,6 +56,16 @@ def test_a_restore_does_not_readmit_a_revoked_host_that_joined_later(state: Life
     state.revoked_credentials_stay_dead()
 
 
+def test_a_revoked_api_key_stops_opening_an_app(state: Lifecycle) -> None:
+    """The short searches are unlikely to draw this sequence."""
+    state.protect("acme", "own", "keys")
+    key = next(each for each in state.credentials if each.kind == "API key")
+    assert key.works()
+    state.revoke("acme", "API key", age=0, by="owner")
+    assert key.is_revoked
+    state.revoked_credentials_stay_dead()
+
+
 @pytest.mark.slow
 def test_a_short_search_with_a_fixed_seed(site: Site) -> None:
     limits = settings(_SEARCH, max_examples=8, stateful_step_count=20)
@@ -65,7 +75,7 @@ def test_a_short_search_with_a_fixed_seed(site: Site) -> None:
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.timeout(900)
-def test_a_long_random_search(site: Site, search: Search) -> None:
+def test_random_sequences(site: Site, search: Search) -> None:
     # Each example uses a subset of the rules. With the fixed seed, twelve examples use every rule.
     limits = settings(
         _SEARCH, max_examples=search.length(short=12, long=50), stateful_step_count=50

@@ -20,8 +20,6 @@ from tests.support.servers import free_port
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import TlsDownstream, write_certificate
 
-pytestmark = pytest.mark.slow
-
 HIDDEN = "zebra"
 """Part of every name that the tenant acme must not learn."""
 ACME = token(tenants=["acme"], sub="anna", exp=1 << 34)

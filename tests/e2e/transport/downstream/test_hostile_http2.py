@@ -32,8 +32,6 @@ from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tls import TlsDownstream, client_context, https_settings
 
-pytestmark = pytest.mark.slow
-
 HOSTNAME = f"shop.{BASE_DOMAIN}".encode()
 SECONDS = 1.0
 """How long to wait in cases that may never get a response."""

@@ -43,6 +43,7 @@ def drop_packets(port: int, seconds: float) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.needs("ip", "nft", "unshare")
 def test_a_ten_second_gap_fails_no_request(request: pytest.FixtureRequest) -> None:
     """However long the tunnel was idle before, every write reaches the app exactly once."""
