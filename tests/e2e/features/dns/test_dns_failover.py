@@ -127,7 +127,9 @@ def test_declared_names_follow_drains_and_owners(
 
 
 @pytest.mark.slow
-def test_a_removal_that_cannot_be_stored_is_reported_and_does_not_block_a_drain() -> None:
+def test_a_removal_that_cannot_be_stored_is_reported_and_does_not_block_a_drain(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     permissions = 'permissions: { publish: { deny: ["$KV.smartgw-leases.>"] } }'
     config = f"authorization {{ users: [{{ user: g, password: x, {permissions} }}] }}\n"
     with (
@@ -140,7 +142,15 @@ def test_a_removal_that_cannot_be_stored_is_reported_and_does_not_block_a_drain(
             cluster.gateway({"state": {"bucket": "smartgw"}, "dns": {"public_addresses": [item]}})
             for item in (EAST, EAST_2)
         )
-        wait_until(lambda: zones(second, "wildcard") == 0)
+
+        def would_list_both_gateways() -> bool:
+            zones(second, "wildcard", "--dry-run")
+            plan = capsys.readouterr().out
+            return all(f"*.{ZONE} {DEFAULT_TTL} A {item}" in plan for item in (EAST, EAST_2))
+
+        # Without the lease, an address that the first write leaves out is never added.
+        wait_until(would_list_both_gateways)
+        assert zones(second, "wildcard") == 0
         assert first.internal("/api/v3/drain", "POST", {})[0] < 300
         wait_until(lambda: not accepts_connections(first), TIMEOUT)
         wait_until(lambda: "dns_failover_stalled" in second.problems(), TIMEOUT)
