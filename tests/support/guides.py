@@ -17,6 +17,7 @@ import pytest
 from tests.support.gateway import wait_until
 from tests.support.internet import (
     COMMAND_TIMEOUT,
+    INSTALL_TIMEOUT,
     Internet,
     Job,
     LinuxMachine,
@@ -137,7 +138,8 @@ class Operator:
         keeps_running = name in _LAST_OUTPUT
         if isinstance(self[command.machine], SystemdMachine):
             keeps_running = name == "host" and not re.search("--(un)?install", command.line)
-        output = job.wait_for(_LAST_OUTPUT[name]) if keeps_running else job.finish()
+        timeout = INSTALL_TIMEOUT if "./install" in command.line else COMMAND_TIMEOUT
+        output = job.wait_for(_LAST_OUTPUT[name]) if keeps_running else job.finish(timeout)
         if token := TOKEN.search(output):
             self.token = token[0]
         if name in ("init", "join"):

@@ -33,6 +33,8 @@ from tests.support.servers import find_binary
 from tests.support.slow_link import Conditions, make_slow_router
 
 COMMAND_TIMEOUT = 120.0
+INSTALL_TIMEOUT = 600.0
+"""The timeout of a command that builds the package and installs its dependencies."""
 _M = TypeVar("_M", bound="LinuxMachine")
 _SERVICES_ADDRESS = "10.18.0.1"
 _SLOW_ROUTER_ADDRESS = "10.18.0.254"

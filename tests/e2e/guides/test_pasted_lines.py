@@ -10,13 +10,12 @@ from smartgw.base.build.record import ROOT
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import add_clone, add_package_index, download_dependencies
 from tests.support.guides import EXTERNAL_MARKS, Command, Operator
-from tests.support.internet import SystemdMachine
+from tests.support.internet import INSTALL_TIMEOUT, SystemdMachine
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze", "git")]
 
 GATEWAYS = ("gw-1", "gw-2", "gw-3")
 PAGES = {"shop.apps.example.com": "shop-1", "wiki.apps.example.com": "wiki-1"}
-INSTALL_TIMEOUT = 600
 AS_USER = "cd / && HOME=/home/user setpriv --reuid=nobody --regid=nogroup --clear-groups"
 
 

@@ -7,13 +7,14 @@ import pytest
 from smartgw.features.gateways.local.directory import MachineDirectory
 from tests.support.guide_packages import add_clone, download_dependencies, install_package
 from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
-from tests.support.internet import SystemdMachine
+from tests.support.internet import INSTALL_TIMEOUT, SystemdMachine
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 SHOP = "shop.apps.example.com"
 
 
+@pytest.mark.timeout(1800)
 def test_an_installation_is_upgraded_restored_and_rebuilt(
     operator: Operator, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -28,7 +29,7 @@ def test_an_installation_is_upgraded_restored_and_rebuilt(
     settings = gateway.root / "etc/systemd/system/smartgw.service.d/uncompiled.conf"
     settings.write_text("[Service]\nEnvironment=SMARTGW_NATIVE=off\n")
     operator.type("gw-1", "./install init --domain apps.example.com --cluster east")
-    host.run("umask 077 && ./install --role host")
+    host.start("umask 077 && ./install --role host").finish(INSTALL_TIMEOUT)
     operator.connect_app("shop", "shop-1", "--install")
 
     with follow("guides/upgrade-and-backup.md") as guide:

@@ -86,7 +86,7 @@ def test_corrupted_frames_cause_no_memory_error(
     fuzzer = [str(python), "-P", http2.__file__, str(search.seed), str(conversations)]
     result = subprocess.run(fuzzer, env=variables, capture_output=True, text=True)
     last_line = result.stdout.strip().rpartition("\n")[2]
-    assert result.returncode == 0, f"repeat with --seed {last_line}\n{result.stderr}"
+    assert result.returncode == 0, f"repeat with --search --seed {last_line}\n{result.stderr}"
     print(last_line)
     reached = json.loads(last_line).keys()
     assert reached >= {"ResponseReceived", "DataReceived", "TrailersReceived", "GoAwayReceived"}

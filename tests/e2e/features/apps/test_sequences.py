@@ -40,7 +40,7 @@ def run_steps(site: Site, steps: int, *, first_seed: int) -> Counter[str]:
     with contextlib.closing(site):
         while counts["steps"] < steps:
             number = next(seeds)
-            _log.info("repeat from this round with --seed %d", number)
+            _log.info("repeat from this round with --search --seed %d", number)
             factory = seed(number)(lambda: GatewayMachine(site, counts))
             run_state_machine_as_test(factory, settings=options)  # type: ignore[arg-type]
     _log.info("passed %s", dict(counts))
