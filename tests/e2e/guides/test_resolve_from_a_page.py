@@ -3,6 +3,7 @@
 import json
 import re
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 
@@ -102,6 +103,7 @@ def test_an_undelegated_zone_causes_no_order_and_no_alarm(operator: Operator) ->
         return name_server.log().count("query: apps.example.com IN NS ")
 
     before = delegation_checks()
+    created_at = datetime.now(UTC)
     output = gateway.run("smartgw zones wildcard")
     assert f"ns.apps.example.com. 300 A {gateway.address}" in output.partition("Next step")[2]
     wait_until(lambda: delegation_checks() > before, timeout=COMMAND_TIMEOUT)
@@ -114,6 +116,14 @@ def test_an_undelegated_zone_causes_no_order_and_no_alarm(operator: Operator) ->
     (wildcard,) = (item for item in certificates if "*.apps.example.com" in item["hostnames"])
     assert (wildcard["reason"], wildcard["failures"]) == ("no_challenge", 0)
     assert "_acme-challenge" not in gateway.run("smartgw zones export apps.example.com")
-    assert "certificate_needed" not in gateway.run("smartgw status --json")
+    status = json.loads(gateway.run("smartgw status --json"))
+    (report,) = status["gateways"]
+    # The history can include a short wait for the first certificates, from before the zone existed.
+    report["problems"] = [
+        problem
+        for problem in report["problems"]
+        if problem["resolved_at"] is None or datetime.fromisoformat(problem["since"]) >= created_at
+    ]
+    assert "certificate_needed" not in json.dumps(status)
     # New apps still get certificates of their own.
     operator.connect_app("blog", "blog-1")
