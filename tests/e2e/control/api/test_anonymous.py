@@ -308,7 +308,7 @@ def test_invalid_tokens_do_not_lock_out_valid_ones_at_the_same_address(
         assert machine.run("config", "unset", *limits)[0] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_concurrent_requests_to_a_new_machine_generate_one_document(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(COUNT_GENERATIONS)
     with InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as machine:

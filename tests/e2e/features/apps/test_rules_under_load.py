@@ -12,8 +12,6 @@ import pytest
 from tests.support.gateway import Cluster
 from tests.support.servers import Nats
 
-pytestmark = pytest.mark.slow
-
 VERSIONS = 100
 CLIENTS = 4
 

@@ -165,7 +165,7 @@ def test_a_rollback_restores_the_managers(platform: Platform) -> None:
     assert managed(platform, "two") == ["apps/later"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_maximum_size_change_still_records_its_manager(platform: Platform) -> None:
     """The inventory does not count toward the limit of 1,000 records."""
     tenants: dict[str, Any] = {f"full-{number}": {} for number in range(1000)}

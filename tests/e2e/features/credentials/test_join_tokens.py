@@ -16,8 +16,6 @@ from tests.support.gateway import BASE_DOMAIN, wait_until
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.upstreams import Upstream, serve
 
-pytestmark = pytest.mark.slow
-
 ACME, BETA = (token(tenants=[name], exp=1 << 34) for name in ("acme", "beta"))
 
 

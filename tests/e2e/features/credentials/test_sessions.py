@@ -253,7 +253,7 @@ def test_changing_a_grant_ends_its_sessions(site: Site) -> None:
     assert site.call("GET", "apps", token=tenant).status == 200
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sessions_work_on_every_gateway_and_survive_a_restart(site: Site) -> None:
     platform = site.platform
     settings = {**platform.settings, "listen": {}, "certs": {}}

@@ -9,8 +9,6 @@ from tests.support.browser import Chromium
 from tests.support.dashboard import Dashboard, open_dashboard
 from tests.support.tenant_gateways import Platform, run_platform
 
-pytestmark = pytest.mark.slow
-
 PASSWORD = "open-sesame-1234"
 
 

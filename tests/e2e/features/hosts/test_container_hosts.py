@@ -192,7 +192,7 @@ def test_losing_an_app_aborts_only_the_requests_of_its_containers(
         wait_until(lambda: [problem.source for problem in agent.rejections] == ["container lost"])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_handover_loses_no_write_to_a_container(upstream: NewUpstream) -> None:
     cluster = Cluster()
     before = gateway_with_handover(cluster, {"processes": {"shutdown_delay": 0, "workers": 2}})

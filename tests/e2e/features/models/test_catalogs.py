@@ -164,7 +164,7 @@ def test_explain_shows_deployment(gateway: Gateway) -> None:
     assert model == "acme/own, for example: own"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_calls_are_split_by_weight_and_counted_per_deployment(gateway: Gateway) -> None:
     deployments = [{"id": "stable", "app": "llama", "weight": 9}, {"id": "canary", "app": "next"}]
     register(gateway, "split", {"models": {"m": deployments}})

@@ -15,8 +15,6 @@ from tests.support.nats_keys import make_key
 from tests.support.servers import Nats
 from tests.support.tenant_gateways import Platform, run_platform
 
-pytestmark = pytest.mark.slow
-
 OWN, FOREIGN = "ownname", "foreignname"
 USERS = """
 no_auth_user: others

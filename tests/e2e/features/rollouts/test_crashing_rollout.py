@@ -4,8 +4,6 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
-
 from tests.support.config_changes import gateways_with_shared_state
 from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import InvalidResponse
@@ -17,8 +15,6 @@ from tests.support.rollout_gateways import (
     served_markers,
     wait_for_all_reports,
 )
-
-pytestmark = pytest.mark.slow
 
 KILLER = "import os\n\ndef before_request(request):\n    os.kill(os.getppid(), 9)\n"
 
