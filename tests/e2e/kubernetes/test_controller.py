@@ -150,7 +150,6 @@ def wait_event(stack: Stack, namespace: str, name: str, text: str) -> None:
     wait_until(lambda: text in str(messages()), description=messages)
 
 
-@pytest.mark.extended
 def test_an_ingress_is_served_until_it_is_deleted(ingress_stack: Stack) -> None:
     ingress_stack.api.apply(ingress("brief"))
     wait_served(ingress_stack, "brief")
