@@ -34,6 +34,8 @@ LEASE_SECONDS = 3 * HEARTBEAT_INTERVAL
 pause on a busy machine could expire every host without being long enough to count as a stall.
 """
 PARALLEL_OUTAGES = 4
+AGE_RESOLUTION = 0.1
+"""The API rounds a host's `since_seconds` to this many seconds."""
 
 
 class SteppedGateway(Gateway):
@@ -113,7 +115,7 @@ class OutageScenario:
             for host in self.hosts
             if host.host_id not in found
             or found[host.host_id]["state"] != "healthy"
-            or found[host.host_id]["since_seconds"] < elapsed
+            or found[host.host_id]["since_seconds"] + AGE_RESOLUTION < elapsed
         ]
 
     def metric(self, name: str) -> float:
