@@ -76,7 +76,8 @@ def run(gateway: Gateway, cases: int, seed: int | None, *, all_phases: bool) -> 
     total = failures = 0
     for drains in (False, True):
         address = f"127.0.0.1:{gateway.internal_port}"
-        command = arguments(address, issuing.token(), examples=examples, seed=seed, drains=drains)
+        token = issuing.token(exp=1 << 34)  # the default would expire during a long search
+        command = arguments(address, token, examples=examples, seed=seed, drains=drains)
         if not all_phases:
             command += ["--phases", "examples,fuzzing"]
         with tempfile.TemporaryDirectory() as folder:

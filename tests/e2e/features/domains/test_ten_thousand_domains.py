@@ -26,7 +26,8 @@ from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
 from tests.support.gateway import wait_until
 from tests.support.servers import command
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+# Its 27,000 events take minutes of CPU time, which the gateway does not get next to other tests.
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800)]
 
 TIMEOUT = 600
 LIVE = seed.domains("live")

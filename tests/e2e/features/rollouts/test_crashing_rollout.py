@@ -57,4 +57,5 @@ def test_a_crash_stops_the_rollout_in_its_first_wave(tmp_path: Path) -> None:
         new_versions, new_generation = versions(gateways)
         assert new_versions == old_versions
         assert new_generation > old_generation
-        assert served_markers(gateways, app) == [{"old"}, {"old"}]
+        # The canary can be ready before its host's next heartbeat.
+        wait_until(lambda: served_markers(gateways, app) == [{"old"}, {"old"}])
