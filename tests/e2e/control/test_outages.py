@@ -71,6 +71,7 @@ class OutageScenario:
     hosts: list[Host] = field(default_factory=list)
     requests: int = 0
     failures: list[str] = field(default_factory=list)
+    _fresh_hosts: list[Host] = field(default_factory=list)
     _stopping: threading.Event = field(default_factory=threading.Event)
     _threads: list[threading.Thread] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -129,15 +130,18 @@ class OutageScenario:
         """Check recovery: a departing host is removed and a new host receives traffic."""
         wait_until(lambda: self.gateway.ready(), description="ready")
         departing_host = self.fresh_host()
+        self._fresh_hosts.remove(departing_host)
         departing_host.publish(MessageKind.LEAVE)
         wait_until(
             lambda: self.gateway.state(departing_host.host_id) == "unhealthy", description="left"
         )
 
     def fresh_host(self) -> Host:
-        """Add a host that announces itself but sends no heartbeats."""
-        host = self.cluster.host()
+        """Add a host that gets none of the load."""
+        host = self.cluster.host(wait=False)
         self.cluster.heartbeating.clear()
+        self._fresh_hosts.append(host)
+        self.cluster.wait_healthy(host)
         return host
 
     def _start(self, run: Callable[..., None], *args: object) -> None:
@@ -147,7 +151,7 @@ class OutageScenario:
 
     def _send_heartbeats(self) -> None:
         while not self._stopping.wait(HEARTBEAT_INTERVAL / 2):
-            for host in list(self.hosts):
+            for host in [*self.hosts, *self._fresh_hosts]:
                 host.publish(MessageKind.HEARTBEAT)
 
     def _load(self, number: int) -> None:

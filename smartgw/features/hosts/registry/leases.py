@@ -67,8 +67,9 @@ class Leases:
         return self.nats_down or now < self._held_until
 
     def recovered_within(self, seconds: float, now: float) -> bool:
-        """Return whether NATS recovered less than `seconds` ago."""
-        return now < self._recovered_at + seconds
+        """Return whether NATS recovered less than `seconds` ago, given that a message arrived."""
+        # Messages can overtake the reply to the PING that ends the outage.
+        return self.nats_down or now < self._recovered_at + seconds
 
     def needs_ping(self, now: float) -> bool:
         """Return whether a PING is needed because a lease is due or NATS is unavailable."""
