@@ -100,6 +100,8 @@ class Extensions:
     remote_mode: RemoteMode | None = None
     """Set if this gateway has `state.sources`."""
     host_access: HostAccess | None = None
+    members_of: Callable[[str], Collection[str]] = lambda cluster: ()
+    """Returns the IDs of a cluster's machines, running or not. A manual setup has none."""
     is_disk_full: Callable[[], bool] = lambda: False
     """Returns whether this machine's disk is too full for NATS, which explains failed writes."""
     runtime: Runtime = field(default_factory=Runtime)

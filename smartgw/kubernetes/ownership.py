@@ -33,6 +33,7 @@ _NOT_WRITTEN: Final = frozenset(
         "updated_at",
         "owner_epoch",
         "moving_to",
+        "unpinning",
         "internal",
         "served",
         "state",

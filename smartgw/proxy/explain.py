@@ -31,7 +31,7 @@ from smartgw.routing.clusters.failover import (
     NextAction,
     owner_elsewhere,
 )
-from smartgw.routing.clusters.placement import write_refusal
+from smartgw.routing.clusters.placement import BEHIND_DETAIL, write_refusal
 from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text, target_text
 from smartgw.routing.rules.plugin_entry import PluginEntry
@@ -379,10 +379,14 @@ class Explanation:
             self._plan(exchange, self._proxy.targets.for_call(exchange, target))
 
     def _passes_write_fence(self, exchange: Exchange, vhost: VirtualHost) -> bool:
-        """Report a move in progress. Return False if the move pauses this request."""
+        """Report a move, or doubt about the owner. Return False if this request would wait."""
+        exchange.target = vhost
         moving_to = vhost.policy.moving_to
         if moving_to is None:
-            return True
+            doubt = self._proxy.targets.fence.doubt(exchange) if is_write(exchange) else None
+            if doubt is not None:
+                self._recorder.refuse("move", doubt, f"writes wait, because {BEHIND_DETAIL}")
+            return doubt is None
         detail = f"writes are paused while {vhost.app_id} moves to {moving_to}"
         if is_write(exchange):
             self._recorder.refuse("move", Reason.APP_MOVING, detail)
@@ -463,7 +467,7 @@ class Explanation:
         local_only = not view.peers or vhost.external
         owned = upstreams.is_owned(exchange)
         pinned = vhost.policy.owner if owned else None
-        refusal = write_refusal(view, vhost.policy, None, only_here=False)
+        refusal = write_refusal(view, vhost.app_id, vhost.policy, None, only_here=False)
         if refusal is not None and owned and exchange.request.method not in SAFE_METHODS:
             self._recorder.refuse("plan", *refusal)
             return

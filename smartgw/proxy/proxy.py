@@ -253,6 +253,11 @@ class Proxy(ExchangeHandler):
         else:
             self._stop(exchange, reason)
 
+    def readmit(self, exchange: Exchange) -> None:
+        exchange.downstream.cancel_if_disconnected()
+        if not exchange.ended:
+            self._credential_watch.check_now(exchange)
+
     def _recheck_for(self, exchange: Exchange) -> Recheck:
         """Return the function that checks whether a request in progress is still allowed."""
         return AdmittedRequest(exchange, self.filters, self.targets).check

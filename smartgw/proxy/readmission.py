@@ -29,6 +29,7 @@ from smartgw_hosts.http.heads import CHUNKED
 
 _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _NEW_GUARD: Final = CallerRefusal(Reason.NOT_ALLOWED, "the app's rules have changed")
+_NEW_ROUTE: Final = CallerRefusal(Reason.NOT_READY, "the route changed while the request waited")
 
 _Destinations = set[str | UpstreamUrl]
 """The IDs of apps, and external URLs."""
@@ -105,17 +106,20 @@ class AdmittedRequest:
         )
 
     def _destination_refusal(self) -> CallerRefusal | None:
-        """Refuse a stream if its route no longer leads to the app or URL that serves it."""
+        """Refuse a stream or a waiting write if its route now leads to another app or URL."""
         exchange = self._exchange
         assert exchange.vhost is not None
         # An ordinary request may finish, so that moving a route to another app causes no errors.
         is_stream = exchange.status or exchange.request.length == CHUNKED
-        if self._destinations is None or not is_stream:
+        is_waiting = exchange.attempts is not None and exchange.attempts.waits_for_owner
+        if self._destinations is None or not (is_stream or is_waiting):
             return None
         routed = exchange.routed
         upstream = HOSTS if routed is None or routed.found is None else routed.upstream
         current = _upstream_destinations(exchange.vhost, upstream)
-        return _NEW_GUARD if current and current.isdisjoint(self._destinations) else None
+        if not current or not current.isdisjoint(self._destinations):
+            return None
+        return _NEW_ROUTE if is_waiting else _NEW_GUARD
 
 
 def _route_destinations(probe: Exchange, app: VirtualHost) -> _Destinations:

@@ -29,13 +29,15 @@ from smartgw.proxy import upstreams
 from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.selection import TargetSource
 from smartgw.proxy.waiting import PEER_SLACK, RestartWaiter
+from smartgw.proxy.write_fence import WriteFence, is_write
 from smartgw.routing.clusters.failover import (
     Attempt,
     AttemptOutcome,
     AttemptTarget,
     NextAction,
 )
-from smartgw.routing.clusters.forward_status import parse
+from smartgw.routing.clusters.forward_status import ForwardStatus, parse
+from smartgw.routing.clusters.placement import guard_epoch
 from smartgw.routing.clusters.retries import (
     MAX_RESETS,
     NO_AVAILABLE_HOST,
@@ -106,6 +108,7 @@ class Router:
         targets: TargetSource,
         chooser: Chooser,
         waiter: RestartWaiter,
+        fence: WriteFence,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         """`handler` sends the gateway's own errors."""
@@ -113,6 +116,7 @@ class Router:
         self._targets = targets
         self._chooser = chooser
         self._waiter = waiter
+        self._fence = fence
         self._loop = loop
         self._counters = handler.counters
         self._outages = waiter.restarts.outages
@@ -528,7 +532,7 @@ class Router:
             # A host's write guard answers 421 if another cluster owns the app. Its header, with an
             # epoch, tells that 421 from one that the app sent.
             if head.status == 421 and b"epoch=" in head.captured.get(headers.GUARD, b""):
-                self._on_misdirected(exchange)
+                self._on_misdirected(exchange, guard_epoch(head.captured[headers.GUARD]))
                 return False
             if plan is None:
                 return True
@@ -601,6 +605,8 @@ class Router:
             attempts.restarting = AttemptDestination(exchange)
         if report.other_epoch:
             self._counters.directory_epoch_mismatches += 1
+        if unsent and self._hold_refused_write(exchange, reason, _peer_epoch(exchange, report)):
+            return False
 
         if reason is None:
             # The response is the app's own. Deliver it, unless the plan retries such a status.
@@ -719,19 +725,52 @@ class Router:
         selector = self._targets.selector(exchange)
         return not unsent and selector.dropped(exchange, reason, peer_replied=True)
 
-    def _on_misdirected(self, exchange: Exchange) -> None:
-        """Handle a local host rejecting a write because another cluster owns the app."""
+    def _on_misdirected(self, exchange: Exchange, host_epoch: int) -> None:
+        """Handle a local host rejecting a write because its app is moving or has another owner."""
         self._counters.misdirected_writes += 1
         if self.on_write_refused is not None and exchange.pool is not None:
             self.on_write_refused(exchange.pool.host_id)
+        _refund_attempt(exchange)
+        if self._hold_refused_write(exchange, Reason.OWNER_MISMATCH, host_epoch):
+            return
         # Decide first, because the answer depends on how much the cancelled attempt has sent.
         allowed = exchange.may_retry(AttemptFailure.NOT_SERVED)
-        _refund_attempt(exchange)
         self.cancel_attempt(exchange)
         if allowed and self._chooser.failover_plan(exchange) is not None:
             self._targets.follow_owner(exchange)
         else:
             self._handler.fail(exchange, Reason.OWNER_MISMATCH)
+
+    # ---- waiting for the app's owner ----
+
+    def wait_for_owner(self, exchange: Exchange) -> None:
+        """Take back a write that no app has received, and let it wait for its app's owner."""
+        self._chooser.end_attempt(exchange, outcome=None)
+        self._start_over(exchange)
+        attempts = exchange.track_attempts()
+        attempts.restarting = None
+        attempts.waits_at_peer = False
+        self._waiter.wait_for_owner(exchange)
+
+    def _hold_refused_write(
+        self, exchange: Exchange, reason: Reason | None, reported_epoch: int
+    ) -> bool:
+        """Let a write that no app has received wait, if a move has overtaken it. Return True if so.
+
+        Args:
+            reason: why the write was refused.
+            reported_epoch: the ownership epoch that the refusing peer or host has at least, or 0.
+        """
+        if not is_write(exchange) or not exchange.may_retry(AttemptFailure.UNPROCESSED):
+            return False
+        if not self._fence.blocks(exchange):
+            if exchange.target is None or reported_epoch <= exchange.target.policy.owner_epoch:
+                return False
+            attempts = exchange.track_attempts()
+            attempts.min_epoch = reported_epoch
+            attempts.move_reason = reason
+        self.wait_for_owner(exchange)
+        return True
 
     # ---- moving to the route's next upstream ----
 
@@ -743,8 +782,12 @@ class Router:
         """Cancel the current attempt and start over with the route's next upstream."""
         at_peer = exchange.forward is not None
         self._chooser.end_attempt(exchange, outcome=None, peer_replied=at_peer)
+        self._start_over(exchange)
+        self._targets.route_to_next(exchange)
+
+    def _start_over(self, exchange: Exchange) -> None:
+        """Cancel the current attempt, and forget which hosts and clusters have been tried."""
         self.cancel_attempt(exchange)
-        # The next upstream has its own hosts and clusters, so the history no longer applies.
         attempts = exchange.track_attempts()
         exchange.forward = None
         attempts.plan = None
@@ -752,7 +795,6 @@ class Router:
         attempts.failure = None
         attempts.local_failure = None
         attempts.siblings = frozenset()
-        self._targets.route_to_next(exchange)
 
     # ---- when no destination is left ----
 
@@ -762,6 +804,8 @@ class Router:
         destination = attempts.restarting
         # Waiting ends in a retry. Any unsent request may be retried, but once sent, only a read.
         nothing_sent = exchange.sent is _NONE
+        if nothing_sent and self._hold_refused_write(exchange, reason, reported_epoch=0):
+            return
         failure = AttemptFailure.UNPROCESSED if nothing_sent else AttemptFailure.CLOSED
         if (
             destination is None
@@ -829,6 +873,17 @@ def _outcome(exchange: Exchange, reason: Reason, *, unsent: bool = False) -> Att
         # A peer reports its first failure, although a later host may have received the write.
         return AttemptOutcome.BROKEN
     return outcome
+
+
+def _peer_epoch(exchange: Exchange, report: ForwardStatus) -> int:
+    """Return the ownership epoch that a peer must at least have to report this failure, or 0."""
+    assert exchange.target is not None
+    policy = exchange.target.policy
+    # A mismatch can also come from the directory, or from a response stored at a former owner.
+    needs_one_host = exchange.call is not None and exchange.call.pinned_host is not None
+    followed_pin = policy.owner is not None and not needs_one_host
+    has_moved = report.failed is Reason.OWNER_MISMATCH and followed_pin
+    return policy.owner_epoch + 1 if has_moved or report.failed is Reason.APP_MOVING else 0
 
 
 def _sent_owned_write(exchange: Exchange) -> bool:

@@ -47,7 +47,11 @@ class TargetSource(ABC):
 
     @abstractmethod
     def admit(self, exchange: Exchange) -> bool:
-        """Return whether an attempt may start now. If not, the request has been rejected."""
+        """Return whether an attempt may start now. If not, the request waits or has failed."""
+
+    @abstractmethod
+    def route_again(self, exchange: Exchange) -> None:
+        """Authorize and route a write that has waited for its app's owner."""
 
     @abstractmethod
     def request_head(self, exchange: Exchange) -> RequestHead:

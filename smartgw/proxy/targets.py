@@ -28,7 +28,7 @@ from smartgw.proxy.selection import Selector, StickySelector, TargetSource
 from smartgw.proxy.waiting import POLL_SECONDS, RestartWaiter
 from smartgw.proxy.write_fence import WriteFence, is_write
 from smartgw.routing.clusters.failover import Failover, RetryPlan, owner_elsewhere
-from smartgw.routing.clusters.placement import BEHIND_DETAIL, is_behind, write_refusal
+from smartgw.routing.clusters.placement import is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler
@@ -39,8 +39,6 @@ from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 _MAX_OWNER_POLLS: Final = 40
 """How many times a rejected write polls for its app's new owner."""
-_MAX_EPOCH_POLLS: Final = 10
-"""How many times a forwarded write polls for the ownership epoch that its sender already has."""
 
 
 class Targets(TargetSource):
@@ -51,11 +49,11 @@ class Targets(TargetSource):
         view: the cluster view for new requests.
         own_vhost: the virtual host of the gateway's API, or None if it is disabled.
         base_domains: the base domains, in configuration order.
-        fence: pauses the writes of apps that are moving. It has `cutoffs` only around a move.
+        fence: stops the writes of apps whose owner is in doubt.
         selectors: indexed by `VirtualHost.selector`.
         models: the selector of model calls, replaced by the feature that creates them.
         chooser: chooses the destination of each attempt.
-        waiter: holds the requests whose host is restarting.
+        waiter: holds the requests whose host is restarting, and the writes that `fence` stops.
         router: runs the attempts.
     """
 
@@ -77,13 +75,13 @@ class Targets(TargetSource):
         self.view = ClusterView(Mode.NONE, cluster)
         self.own_vhost: VirtualHost | None = None
         self.base_domains: tuple[bytes, ...] = ()
-        self.fence = WriteFence(handler, self.pools.loop.time)
+        self.fence = WriteFence(handler, self.pools.loop.time, self._hold)
         self.sticky = StickySelector(self, pools)
         self.selectors = [Selector(self, pools), self.sticky]
         self.models = self.selectors[BALANCED]
         self.chooser = Chooser(self, pools, peers, handler.counters)
-        self.waiter = RestartWaiter(handler, self, self.chooser, pools)
-        self.router = Router(handler, self, self.chooser, self.waiter, pools.loop)
+        self.waiter = RestartWaiter(handler, self, self.chooser, self.fence, pools)
+        self.router = Router(handler, self, self.chooser, self.waiter, self.fence, pools.loop)
 
     def route(self, exchange: Exchange) -> None:
         """Send a request to the upstream of its route, or to a host of its app."""
@@ -120,11 +118,10 @@ class Targets(TargetSource):
             # The sender's route may have chosen some hosts. A model call's deployment does instead.
             hosts = forward_token.hosts if exchange.deployed is None else None
             target = vhost if hosts is None else vhost.for_upstream(hosts)
-            is_write_to_placed_app = forward_token.owner_epoch is not None
-            if is_write_to_placed_app:
-                # The app is pinned or has moved, and the sender may know a newer owner than we do.
+            if is_behind(target.policy, forward_token.owner_epoch):
+                # Gateways apply a move milliseconds apart, and the sender was first.
                 exchange.target = target
-                self._await_epoch(exchange, _MAX_EPOCH_POLLS)
+                self._hold(exchange)
             else:
                 self._route_to(exchange, target)
             return
@@ -143,28 +140,20 @@ class Targets(TargetSource):
         else:
             self.route_to_next(exchange)
 
-    def _await_epoch(self, exchange: Exchange, polls_left: int) -> None:
-        """Route a forwarded write once this gateway has the sender's ownership epoch.
+    def _hold(self, exchange: Exchange) -> None:
+        self.router.wait_for_owner(exchange)
 
-        Gateways apply a move milliseconds apart, so waiting avoids errors at the new owner. If this
-        gateway is cut off instead, `not_ready` makes the sender try the cluster's other gateways.
-        """
+    def route_again(self, exchange: Exchange) -> None:
+        """Authorize and route a write that has waited. Its target must have been refreshed."""
+        self._handler.readmit(exchange)
         if exchange.stopped:
             return
-        assert exchange.forward_token is not None
-        target = self.refresh(exchange)
-        if target is not None and not is_behind(target.policy, exchange.forward_token.owner_epoch):
-            self._route_to(exchange, target)
-        elif polls_left:
-            self._poll_later(exchange, self._await_epoch, polls_left - 1)
-        else:
-            self._handler.fail(exchange, Reason.NOT_READY, BEHIND_DETAIL)
-
-    def _poll_later(
-        self, exchange: Exchange, poll: Callable[[Exchange, int], None], polls_left: int
-    ) -> None:
-        """Call `poll` after a short pause. An exception in it ends only this exchange."""
-        self.pools.loop.call_later(POLL_SECONDS, self._handler.run, exchange, poll, polls_left)
+        attempts = exchange.track_attempts()
+        attempts.waits_for_owner = False
+        attempts.rerouted_at = self.pools.loop.time()
+        exchange.view = self.view
+        assert exchange.target is not None
+        self._route_to(exchange, exchange.target)
 
     def route_to_next(self, exchange: Exchange) -> None:
         """Send a request to the next upstream of its route, or give up if none is left."""
@@ -218,7 +207,9 @@ class Targets(TargetSource):
         # calls have no owner.
         if (is_pinned_or_moved or view.peers) and upstreams.is_owned(exchange):
             if is_pinned_or_moved and exchange.request.method not in SAFE_METHODS:
-                refusal = write_refusal(view, target.policy, token, only_here=only_here)
+                refusal = write_refusal(
+                    view, target.app_id, target.policy, token, only_here=only_here
+                )
                 if refusal is not None:
                     reason, detail = refusal
                     if reason is Reason.OWNER_MISMATCH:
@@ -244,21 +235,20 @@ class Targets(TargetSource):
         self.router.forward(exchange, first_attempt)
 
     def admit(self, exchange: Exchange) -> bool:
-        """Return whether an attempt may start now. If not, the request has been rejected.
+        """Return whether an attempt may start now. If not, the request waits or has failed.
 
-        Writes are rejected while their app is moving. So is a retry or a forward whose app has
-        passed to another tenant since the request was routed.
+        Writes wait while their app's owner is in doubt. A retry or a forward is rejected if its app
+        has passed to another tenant since the request was routed.
         """
-        if self.fence.cutoffs and self.fence.blocks(exchange):
-            reason = Reason.APP_MOVING
-        elif exchange.attempts is not None and self._has_new_tenant(exchange):
+        if self.fence.is_active and self.fence.blocks(exchange):
+            self._hold(exchange)
+            return False
+        if exchange.attempts is not None and self._has_new_tenant(exchange):
             # Another gateway would look up the app's ID, and reach the new tenant's hosts.
-            reason = Reason.NO_UPSTREAM
-        else:
-            return True
-        self.chooser.end_attempt(exchange, outcome=None)
-        self._handler.fail(exchange, reason)
-        return False
+            self.chooser.end_attempt(exchange, outcome=None)
+            self._handler.fail(exchange, Reason.NO_UPSTREAM)
+            return False
+        return True
 
     def _has_new_tenant(self, exchange: Exchange) -> bool:
         """Return whether the target's app ID has passed to another tenant since it was chosen."""
@@ -292,9 +282,7 @@ class Targets(TargetSource):
         plan = exchange.plan
         assert plan is not None  # the callers of `follow_owner` create it
         target = self.refresh(exchange)
-        if target is not None and target.policy.moving_to is not None:
-            # Waiting would delay the move, which waits for this write.
-            self._handler.fail(exchange, Reason.OWNER_MISMATCH)
+        if not self.admit(exchange):
             return
         pinned_owner = None if target is None else target.policy.owner
         attempt = plan.follow(
@@ -304,7 +292,9 @@ class Targets(TargetSource):
             exchange.view = self.view
             self.router.dispatch(exchange, attempt)
         elif polls_left:
-            self._poll_later(exchange, self._poll_for_owner, polls_left - 1)
+            self.pools.loop.call_later(
+                POLL_SECONDS, self._handler.run, exchange, self._poll_for_owner, polls_left - 1
+            )
         else:
             self._handler.fail(exchange, Reason.OWNER_MISMATCH)
 

@@ -1,5 +1,7 @@
 """Lets a request wait for a host that is restarting or briefly silent, instead of failing it.
 
+A write waits in the same way, and within the same limits, while its app's owner is in doubt.
+
 A host is silent if its tunnels are open but have failed a liveness check. It is reconnecting if it
 has no tunnel but is expected to open one. These attributes of `Exchange` recur:
 
@@ -18,9 +20,11 @@ from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.selection import TargetSource
+from smartgw.proxy.write_fence import WriteFence
 from smartgw.routing.clusters.failover import (
     AttemptOutcome,
 )
+from smartgw.routing.clusters.placement import BEHIND_DETAIL
 from smartgw.routing.clusters.retries import (
     MAX_RESETS,
     OUTCOMES,
@@ -47,7 +51,10 @@ _POLL_BACKOFF: Final = 0.1
 """The pause between two polls for a host, as a fraction of the time that the request has waited."""
 _CROWD: Final = 2_000
 """With this many waiting requests, each request of a tenant polls only once per second."""
+_CATCH_UP_SECONDS: Final = 0.5
+"""How long a write always waits for this gateway to catch up, even if it could go to another."""
 _RESTART_REASONS = (
+    Reason.NOT_READY,  # from a sibling that is starting
     Reason.NO_UPSTREAM,
     Reason.UPSTREAM_REFUSED,
     Reason.UPSTREAM_RESET,
@@ -57,7 +64,7 @@ _RESTART_REASONS = (
 
 
 class RestartWaiter:
-    """Decides whether a request waits for a host, and polls on its behalf.
+    """Decides whether a request waits for a host or an owner, and polls on its behalf.
 
     A waiting request keeps its admission slot, so the app's share of capacity limits how many
     requests wait.
@@ -67,11 +74,17 @@ class RestartWaiter:
     """
 
     def __init__(
-        self, handler: ExchangeHandler, targets: TargetSource, chooser: Chooser, pools: Pools
+        self,
+        handler: ExchangeHandler,
+        targets: TargetSource,
+        chooser: Chooser,
+        fence: WriteFence,
+        pools: Pools,
     ) -> None:
         self._handler = handler
         self._targets = targets
         self._chooser = chooser
+        self._fence = fence
         self._pools = pools
         self._loop = pools.loop
         self.restarts = Restarts()
@@ -135,6 +148,35 @@ class RestartWaiter:
         adjust_count(self._waiting_by_tenant, exchange.tenant, 1)
         self._loop.call_later(delay, self._handler.run, exchange, self._poll, resume)
 
+    def wait_for_owner(self, exchange: Exchange) -> None:
+        """Route an unsent write again once its app's owner is certain, or fail it in the end."""
+        attempts = exchange.track_attempts()
+        attempts.waits_for_owner = True
+        self._targets.refresh(exchange)
+        doubt = self._fence.doubt(exchange)
+        if exchange.forward_token is not None and doubt not in (None, Reason.NOT_READY):
+            # The write has had its one hop, so only its sender can take it to the next owner.
+            self._handler.fail(exchange, Reason.APP_MOVING)
+        elif doubt is None or self._has_time_for_owner(exchange, doubt):
+            self.wait(exchange, self._targets.route_again)
+        else:
+            if self.restarts.timeout and _sender_can_retry(exchange):
+                # This invites the sender to come back and wait if our other gateways fail too.
+                attempts.restarting = AttemptDestination(exchange)
+            detail = "" if doubt is Reason.APP_MOVING else BEHIND_DETAIL
+            self._handler.fail(exchange, doubt, detail)
+
+    def _has_time_for_owner(self, exchange: Exchange, doubt: Reason) -> bool:
+        limit = 0.0 if _sender_can_retry(exchange) else self.restarts.timeout
+        if doubt is Reason.NOT_READY:
+            limit = max(limit, _CATCH_UP_SECONDS)
+        now = self._loop.time()
+        return _waited(exchange, now) < limit and self._polls_before_deadline(exchange, now)
+
+    def _polls_before_deadline(self, exchange: Exchange, now: float) -> bool:
+        next_poll = now + self._poll_delay(exchange, now)
+        return next_poll + PEER_SLACK < exchange.response_deadline
+
     def _poll(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
         """Check on a waiting request: fail it, forward it, resume it or keep it waiting."""
         adjust_count(self._waiting_by_tenant, exchange.tenant, -1)
@@ -145,6 +187,13 @@ class RestartWaiter:
             self._handler.fail(exchange, Reason.NO_UPSTREAM)
         elif (inactive := upstreams.INACTIVE_REASONS.get(target.policy.state)) is not None:
             self._handler.fail(exchange, inactive)
+        elif exchange.track_attempts().waits_for_owner:
+            if self._fence.doubt(exchange) is None:
+                resume(exchange)
+            else:
+                self.wait_for_owner(exchange)
+        elif not self._targets.admit(exchange):
+            return  # the app has begun to move, so the write now waits for its owner instead
         elif self._targets.has_new_owner(exchange):
             may_leave_cluster = self._chooser.failover_plan(exchange) is not None
             if not may_leave_cluster:
@@ -173,8 +222,7 @@ class RestartWaiter:
         if deployed is not None and not deployed.local:
             return False  # this model call must not go to this cluster's hosts
         now = self._loop.time()
-        next_poll = now + self._poll_delay(exchange, now)
-        if next_poll + PEER_SLACK >= exchange.response_deadline:
+        if not self._polls_before_deadline(exchange, now):
             return False  # the client should learn that there is no host, and not just time out
         deployment_id = "" if deployed is None else deployed.deployment_id
         forwarded = exchange.forward_token is not None
@@ -187,7 +235,7 @@ class RestartWaiter:
 
 
 def _waited(exchange: Exchange, now: float) -> float:
-    """Return the seconds for which the request has been waiting for a host."""
+    """Return the seconds for which the request has been waiting."""
     since = exchange.track_attempts().waiting_since
     return 0.0 if since is None else now - since
 

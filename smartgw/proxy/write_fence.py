@@ -1,20 +1,22 @@
-"""Keeps the writes of an app away from its hosts while the app is moving.
+"""Keeps the writes of an app away from its hosts while its owner is in doubt.
 
 Writes are not counted as they pass. When a move starts, one scan of the open connections finds the
 app's writes, so requests cost nothing extra until an app moves.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
+from smartgw.routing.clusters.placement import is_behind
+from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
 from smartgw.transport.upgrade import UpgradeRelay
 
-_PAUSED: Final = float("inf")
 _KEEP_SECONDS: Final = 3600.0
-"""How long after a move a request that began before its end is still rejected."""
+"""How long after a move a request that began before its end is still routed again."""
+_STEPS_PER_MOVE: Final = 2
 _MAX_ABANDONED: Final = 10_000
 _MIN_ABANDONED_SECONDS: Final = 2.0
 """The least time that a host gets to notice that a write was canceled."""
@@ -26,40 +28,74 @@ def is_write(exchange: Exchange) -> bool:
     return unsafe and upstreams.is_owned(exchange)
 
 
-def _has_current_epoch(exchange: Exchange) -> bool:
-    """Return whether a peer forwarded a write after it had applied the end of the move."""
-    token, target = exchange.forward_token, exchange.target
-    if token is None or target is None or target.policy.moving_to is not None:
-        return False
-    return token.owner_epoch == target.policy.owner_epoch
-
-
 class WriteFence:
-    """Rejects the writes of moving apps, and tracks the writes that their hosts already have.
+    """Decides which writes must wait, and tracks the writes that a moving app's hosts already have.
 
     Times are those of the event loop.
 
     Attributes:
-        cutoffs: For each app that is moving or has recently moved, the time up to which a write
-            must have started to be rejected. A write that waited in a filter throughout a move
+        is_active: False if `blocks` is false for every request, which saves the call.
+        _cutoffs: When each recent move ended. A write that waited in a filter throughout a move
             would otherwise follow its outdated routing table to the old owner.
     """
 
-    def __init__(self, handler: ExchangeHandler, clock: Callable[[], float]) -> None:
-        self.cutoffs: dict[str, float] = {}
+    def __init__(
+        self, handler: ExchangeHandler, clock: Callable[[], float], hold: Callable[[Exchange], None]
+    ) -> None:
+        """`hold` takes a write out of a connection queue, and lets it wait for its app's owner."""
+        self.is_active = False
         self._handler = handler
         self._clock = clock
+        self._hold = hold
+        self._missed = MissedMoves()
+        self._cutoffs: dict[str, float] = {}
         self._epochs: dict[str, int] = {}
         self._in_flight: dict[str, list[Exchange]] = {}
         self._abandoned: dict[str, float] = {}
         self._evicted_until = 0.0
 
     def blocks(self, exchange: Exchange) -> bool:
-        """Return whether a routed request must be rejected because of a move."""
-        cutoff = self.cutoffs.get(exchange.app_id)
-        if cutoff is None or exchange.started > cutoff or not is_write(exchange):
+        """Return whether a request is a write that must not go where it was routed."""
+        is_gateway_api = not exchange.app_id
+        if is_gateway_api or not is_write(exchange):
             return False
-        return cutoff == _PAUSED or not _has_current_epoch(exchange)
+        cutoff = self._cutoffs.get(exchange.app_id)
+        rerouted_at = 0.0 if exchange.attempts is None else exchange.attempts.rerouted_at
+        is_outdated = cutoff is not None and max(exchange.started, rerouted_at) <= cutoff
+        return is_outdated or self.doubt(exchange) is not None
+
+    def doubt(self, exchange: Exchange) -> Reason | None:
+        """Return None if the owner of a write's app is certain, or else the error for giving up."""
+        target = exchange.target
+        token = exchange.forward_token
+        assert target is not None
+        policy = target.policy
+        if token is not None and is_behind(policy, token.owner_epoch):
+            return Reason.NOT_READY
+        if target.app_id in self._epochs or policy.moving_to is not None:
+            return Reason.APP_MOVING
+        if exchange.attempts is not None and policy.owner_epoch < exchange.attempts.min_epoch:
+            return exchange.attempts.move_reason
+        if policy.owner_epoch < self._missed.epoch_of(target.app_id):
+            return Reason.OWNER_MISMATCH
+        return Reason.NOT_READY if self._missed.is_incomplete else None
+
+    def set_missed(self, missed: MissedMoves, exchanges: Sequence[Exchange]) -> None:
+        """Set the moves that the routing table lacks. `exchanges` are all requests in progress."""
+        self._missed = missed
+        self._update_active()
+        self._hold_queued(exchanges)
+        for exchange in exchanges:
+            if _is_in_flight(exchange) and self._has_missed_whole_move(exchange):
+                self.abandon(exchange)
+                self._fail(exchange)
+
+    def _has_missed_whole_move(self, exchange: Exchange) -> bool:
+        """Return whether a move has ended since a write was sent. A mere pause lets it finish."""
+        if exchange.target is None or not is_write(exchange):
+            return False
+        steps = self._missed.epoch_of(exchange.app_id) - exchange.target.policy.owner_epoch
+        return steps >= _STEPS_PER_MOVE
 
     def is_paused(self, app_id: str) -> bool:
         """Return whether an app's writes are paused."""
@@ -71,7 +107,7 @@ class WriteFence:
         exchanges: Iterable[Exchange],
         relays: Iterable[UpgradeRelay],
     ) -> None:
-        """Stop the writes of apps, reject those that are queued, and close their WebSockets.
+        """Stop the writes of apps, including those that are queued, and close their WebSockets.
 
         Args:
             epochs: The ownership epoch of each app.
@@ -79,15 +115,13 @@ class WriteFence:
             relays: All upgraded connections.
         """
         self._epochs.update(epochs)
+        self._update_active()
         for app_id in epochs:
-            self.cutoffs[app_id] = _PAUSED
             self._in_flight[app_id] = []
         writes = [item for item in exchanges if item.app_id in epochs and is_write(item)]
         # Queued writes go first, so that none takes a connection that is freed below.
-        for exchange in writes:
-            if exchange.sent is Sent.NONE and not exchange.status:
-                self._fail(exchange)
-        for exchange in writes:
+        self._hold_queued(writes)
+        for exchange in filter(_is_in_flight, writes):
             if exchange.upgrade is not None and exchange.request.method in SAFE_METHODS:
                 self._fail(exchange)
             self._in_flight[exchange.app_id].append(exchange)
@@ -102,20 +136,20 @@ class WriteFence:
             moved: The owner has changed, so any write that the old owner still has is aborted.
                 Only a forced move leaves such writes.
         """
-        now = self._clock()
         del self._epochs[app_id]
-        self.cutoffs[app_id] = now
+        self._cutoffs[app_id] = self._clock()
         for exchange in self._in_flight.pop(app_id):
-            if moved:
+            if moved and _is_in_flight(exchange):
                 self._fail(exchange)
         if moved:
             self._abandoned.pop(app_id, None)
 
     def expire(self) -> None:
-        """Forget old moves, so that requests no longer need a lookup in `cutoffs`."""
+        """Forget old moves, so that requests no longer need to be checked."""
         oldest = self._clock() - _KEEP_SECONDS
-        for app_id in [app_id for app_id, cutoff in self.cutoffs.items() if cutoff < oldest]:
-            del self.cutoffs[app_id]
+        for app_id in [app_id for app_id, cutoff in self._cutoffs.items() if cutoff < oldest]:
+            del self._cutoffs[app_id]
+        self._update_active()
 
     def abandon(self, exchange: Exchange) -> None:
         """Record a request that is canceled before its response, because it may still be running.
@@ -138,12 +172,26 @@ class WriteFence:
         now = self._clock()
         found: dict[str, int] = {}
         for app_id, epoch in self._epochs.items():
-            writes = [exchange for exchange in self._in_flight[app_id] if not exchange.ended]
+            writes = list(filter(_is_in_flight, self._in_flight[app_id]))
             self._in_flight[app_id] = writes
             if not writes and now >= max(self._abandoned.get(app_id, 0.0), self._evicted_until):
                 found[app_id] = epoch
         return found
 
+    def _update_active(self) -> None:
+        self.is_active = bool(self._epochs or self._cutoffs) or not self._missed.is_empty
+
+    def _hold_queued(self, exchanges: Iterable[Exchange]) -> None:
+        # Any other unsent write is checked when its next attempt starts.
+        for exchange in exchanges:
+            is_queued = exchange.pool is not None and exchange.sent is Sent.NONE
+            if is_queued and not exchange.stopped and self.blocks(exchange):
+                self._handler.run(exchange, self._hold)
+
     def _fail(self, exchange: Exchange) -> None:
-        if not exchange.ended:
-            self._handler.run(exchange, self._handler.fail, Reason.APP_MOVING)
+        self._handler.run(exchange, self._handler.fail, Reason.APP_MOVING)
+
+
+def _is_in_flight(exchange: Exchange) -> bool:
+    """Return whether a host or a peer has a write. One that they have refused is unsent again."""
+    return not exchange.ended and exchange.sent is not Sent.NONE

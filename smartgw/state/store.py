@@ -274,13 +274,20 @@ class JetStreamStore:
         except (TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
             raise StateUnavailable(str(error) or f"timed out after {CHANGE_TIMEOUT:g} s") from None
 
-    async def sync_with_quorum(self) -> None:
-        """Like `sync`, but also raise StateUnavailable on the minority side of a NATS partition."""
+    async def has_quorum(self) -> bool:
+        """Return whether the bucket is being read from the majority of its replicas."""
+        # A bucket can keep its leader while JetStream as a whole cannot create consumers.
+        if not self._follower.is_reading:
+            return False
         try:
             description = await self._follower.kv.describe()
-        except (NatsUnavailable, JetStreamError) as error:
-            raise StateUnavailable(str(error)) from None
-        if not jetstream.has_quorum(description):
+        except (NatsUnavailable, JetStreamError):
+            return False
+        return jetstream.has_quorum(description)
+
+    async def sync_with_quorum(self) -> None:
+        """Like `sync`, but also raise StateUnavailable on the minority side of a NATS partition."""
+        if not await self.has_quorum():
             raise StateUnavailable("the bucket has no leader with a quorum")
         await self.sync()
 

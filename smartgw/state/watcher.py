@@ -240,6 +240,11 @@ class BucketFollower(BackgroundService):
         return 0 if self._tail is None else self._tail.seen
 
     @property
+    def is_reading(self) -> bool:
+        """Whether a consumer is delivering the bucket, even if it has not caught up yet."""
+        return self._tail is not None or self._sync_consumer is not None
+
+    @property
     def behind(self) -> bool:
         """Whether the bucket may have writes that have not been received yet."""
         return self._tail is None or self._tail.pending > 0 or bool(self._tail.held)

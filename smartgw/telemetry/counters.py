@@ -201,7 +201,9 @@ class Counters:
     misdirected_writes: int = _counter(
         "Writes that a host rejected because another cluster owns the app."
     )
-    restart_waits: int = _counter("Requests that waited for a host to restart or reconnect.")
+    restart_waits: int = _counter(
+        "Requests that waited for a restarting host or for their app's owner."
+    )
     upstream_fallbacks: int = _counter(
         "Requests sent to a route's next upstream because the selected upstream had no hosts."
     )

@@ -19,6 +19,7 @@ from smartgw.base.client_ip import pack_ipv4, parse_client_ip
 from smartgw.base.hostnames import hostname_of
 from smartgw.routing.clusters import peer_hello
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, ForwardToken, Keyring, verify
+from smartgw.routing.clusters.recent_moves import NO_RECENT_MOVES, RecentMoves
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.labels import TokenFault
 from smartgw.transport.headers import (
@@ -276,6 +277,11 @@ class ForwardVerifier:
         self._loop = loop
         self._counters = counters
         self._offset = time.time() - loop.time()
+        self._recent_moves = NO_RECENT_MOVES
+
+    def set_recent_moves(self, moves: RecentMoves) -> None:
+        """Set the moves that a gateway can ask for in its handshake."""
+        self._recent_moves = moves
 
     def open(
         self, request: RequestHead, hello: bytes, idle_timeout: float
@@ -304,6 +310,7 @@ class ForwardVerifier:
             link_nonce=nonce,
             now_ms=self._now_ms(),
             idle_timeout=idle_timeout,
+            recent_moves=self._recent_moves,
         )
         if isinstance(answer, TokenFault):
             self._counters.peer_connections_rejected[answer] += 1

@@ -144,6 +144,10 @@ class Downstream(ABC):
         """Call `callback` once an ended response no longer waits for HTTP/2 flow control."""
         callback()
 
+    def cancel_if_disconnected(self) -> None:
+        """End the exchange if its client has left, which goes unnoticed while reading is paused."""
+        return
+
     def refuse_unprocessed(self) -> None:
         """Tell an HTTP/2 client that it can safely send the request again (RFC 9113 8.7)."""
         self.reset()
@@ -395,6 +399,12 @@ class ExchangeHandler(ABC):
     @abstractmethod
     def release(self, exchange: "Exchange", response: PluginResponse) -> None:
         """Send a response that was waiting for a plugin."""
+
+    # ---- called by the router ----
+
+    @abstractmethod
+    def readmit(self, exchange: "Exchange") -> None:
+        """End a request that has waited if its client has left or is no longer allowed."""
 
     # ---- called by pools ----
 
@@ -648,7 +658,11 @@ class Attempts:
         failure: the first failure, which is reported if no host is left.
         local_failure: the first failure in this cluster, even if a peer has failed before.
         restarting: the first destination that failed the request because its host is restarting.
-        waiting_since: monotonic time at which the request began to wait for a host, or None.
+        waiting_since: monotonic time at which the request began to wait, or None.
+        waits_for_owner: the request is a write that waits because its app's owner is in doubt.
+        min_epoch: the ownership epoch that a peer or a host has shown the app to have reached.
+        move_reason: the error if this gateway does not reach `min_epoch` in time.
+        rerouted_at: monotonic time at which the last wait for the owner ended, or 0.
         waits_at_peer: the request has gone back to a peer, to wait for that peer's host.
         resets: how often a host has closed the connection after it got the request.
         tunnel_failures: how often a tunnel has failed the request.
@@ -659,8 +673,11 @@ class Attempts:
     __slots__ = (
         "failure",
         "local_failure",
+        "min_epoch",
+        "move_reason",
         "peer_url",
         "plan",
+        "rerouted_at",
         "resets",
         "restarting",
         "siblings",
@@ -668,6 +685,7 @@ class Attempts:
         "tunnel_failures",
         "waiting_since",
         "waits_at_peer",
+        "waits_for_owner",
     )
 
     def __init__(self) -> None:
@@ -678,6 +696,10 @@ class Attempts:
         self.restarting: AttemptDestination | None = None
         self.waiting_since: float | None = None
         self.waits_at_peer = False
+        self.waits_for_owner = False
+        self.min_epoch = 0
+        self.move_reason: Reason | None = None
+        self.rerouted_at = 0.0
         self.resets = 0
         self.tunnel_failures = 0
         self.peer_url = ""

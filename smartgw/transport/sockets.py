@@ -44,6 +44,15 @@ def has_unread(transport: BufferedWriter) -> bool:
     return bool(poll.poll(0))
 
 
+def has_hung_up(transport: BufferedWriter) -> bool:
+    """Return whether the other side has closed the connection, even if data is left to read."""
+    if transport.is_closing():
+        return True
+    poll = select.poll()
+    poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
+    return bool(poll.poll(0))
+
+
 def seconds_since_data(transport: BufferedWriter) -> float:
     """Return the time since the kernel last received data, or 0 if it is unknown."""
     try:

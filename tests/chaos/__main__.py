@@ -48,6 +48,11 @@ def _parser() -> argparse.ArgumentParser:
         metavar="KIND[:MACHINE]",
         help=f"run these steps one at a time instead: {', '.join(schedule.KINDS)}",
     )
+    modes.add_argument(
+        "--plant",
+        choices=planted.BUGS,
+        help="test a copy that has this bug, with only the step and the check that expose it",
+    )
     parser.add_argument(
         "--round-trip",
         type=int,
@@ -55,7 +60,6 @@ def _parser() -> argparse.ArgumentParser:
         metavar="MS",
         help="the delay between the clusters, in milliseconds (default: 0)",
     )
-    parser.add_argument("--plant", choices=planted.BUGS, help="test a copy that has this bug")
     parser.add_argument("--output", type=Path, metavar="DIR", help="a new folder for the results")
     parser.add_argument("--dry-run", action="store_true", help="only print the schedule")
     parser.add_argument("--check", type=Path, metavar="DIR", help="check earlier results again")
@@ -65,7 +69,9 @@ def _parser() -> argparse.ArgumentParser:
 
 def _plan(options: argparse.Namespace) -> list[schedule.Episode]:
     """Return the episodes that the options select. Raises ValueError."""
-    if options.only:
+    if options.plant:
+        episodes = schedule.one_at_a_time(options.seed, [planted.BUGS[options.plant].step])
+    elif options.only:
         episodes = schedule.one_at_a_time(options.seed, options.only)
     elif options.one_gateway:
         episodes = schedule.for_one_gateway(options.seed, options.minutes)
@@ -84,15 +90,18 @@ def _plan(options: argparse.Namespace) -> list[schedule.Episode]:
 
 def _command(options: argparse.Namespace) -> str:
     words = ["./run", "chaos", "--seed", str(options.seed)]
-    words += ["--only", *options.only] if options.only else ["--minutes", str(options.minutes)]
+    if options.plant:
+        words += ["--plant", options.plant]
+    elif options.only:
+        words += ["--only", *options.only]
+    else:
+        words += ["--minutes", str(options.minutes)]
     if options.one_gateway:
         words.append("--one-gateway")
     if options.skip:
         words += ["--skip", str(options.skip)]
     if options.round_trip:
         words += ["--round-trip", str(options.round_trip)]
-    if options.plant:
-        words += ["--plant", options.plant]
     return shlex.join(words)
 
 
@@ -107,6 +116,8 @@ def _print_schedule(episodes: list[schedule.Episode]) -> None:
 def _report(history: History, output: Path) -> int:
     """Check a history, write its timeline, and return the exit code."""
     results = checker.check(history)
+    if history.only_check:
+        results = {history.only_check: results[history.only_check]}
     (output / "timeline.html").write_text(timeline.page(history, results))
     (output / "timeline.svg").write_text(timeline.chart(history))
     print()
@@ -183,6 +194,7 @@ def main() -> int:
         source,
         one_gateway=options.one_gateway,
         round_trip=options.round_trip / 1_000,
+        bug=planted.BUGS.get(options.plant),
     )
     history.command = _command(options)
     history.save(output / "history.json")

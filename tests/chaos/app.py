@@ -10,11 +10,9 @@ from pathlib import Path
 
 from aiohttp import web
 
-from tests.chaos.topology import CALL_TOKENS, STREAM_EVENTS
+from tests.chaos.topology import CALL_TOKENS, STREAM_EVENTS, WRITE_SECONDS
 
 LEDGER = "ledger"
-_WRITE_SECONDS = 0.5
-"""Writes are slow, so that faults hit some of them between the effect and the response."""
 _SHUTDOWN_SECONDS = 2
 """With the SDK, the app's own server decides how long open streams delay a restart."""
 
@@ -53,7 +51,7 @@ async def _respond(request: web.Request, request_id: str) -> web.StreamResponse:
         usage = {"prompt_tokens": 10, "completion_tokens": CALL_TOKENS - 10}
         return web.json_response({"id": request_id, "choices": [], "usage": usage})
     if request.path == "/write":
-        await asyncio.sleep(_WRITE_SECONDS)
+        await asyncio.sleep(WRITE_SECONDS)
     elif request.path == "/drop" and request.transport is not None:
         request.transport.abort()
     return web.Response(text=request_id)

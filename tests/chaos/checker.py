@@ -8,12 +8,13 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from math import inf
 from typing import get_args
 
 from tests.chaos import topology
-from tests.chaos.history import AppStatus, Event, History, Problem, Request, RequestKind
-from tests.chaos.schedule import DISK_REPLACEMENTS, FAULTS, Step
-from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS
+from tests.chaos.history import AppStatus, Delivery, Event, History, Problem, Request, RequestKind
+from tests.chaos.schedule import DISK_REPLACEMENTS, FAULTS, STOPS, Step
+from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, MOVED_APPS
 
 Verdicts = Iterator[str | None]
 
@@ -33,6 +34,8 @@ MAX_STATUS_SECONDS = 35
 """The same, however many gateways fail meanwhile: a gateway's last report lasts 15 seconds."""
 BUDGET_COPY_SECONDS = 10
 """The most recent charges that a Valkey failure may lose: one interval to save, and one to copy."""
+FORCED_MOVE_SECONDS = 5
+"""How long a running gateway may take to learn of a forced move, once it can reach another."""
 
 _RESTARTS = ("restart-gateway", "restart-host")
 _OUTAGES = frozenset(
@@ -51,6 +54,7 @@ _OUTAGES = frozenset(
         "leave",
         "revoke-host",
         *_RESTARTS,
+        *STOPS,
     )
 )
 """Steps during which a machine need not serve. Faults of NATS, Valkey and disks are no excuse."""
@@ -103,6 +107,19 @@ def writes(history: History) -> Verdicts:
         else:
             allowed = (1,) if write.status == 200 else (0, 1)
             yield _verdict(applied in allowed, write.start, f"{write} was applied {applied} times")
+
+
+def owners(history: History) -> Verdicts:
+    """After a move, the old owner acknowledges no write, apart from the exceptions of 20.6."""
+    for move, acknowledged in _writes_by_move(history):
+        # The new owner's first write shows that the move is over before the command has exited.
+        arrivals = [delivery.time for _, delivery in acknowledged if _at_new_owner(delivery, move)]
+        moved_at = min([move.end, *arrivals])
+        for write, delivery in acknowledged:
+            if delivery.time + topology.WRITE_SECONDS > moved_at:
+                holds = _at_new_owner(delivery, move) or _is_excused(history, move, write, delivery)
+                violation = f"{delivery.host} acknowledged {write} after {move.step}"
+                yield _verdict(holds, delivery.time, violation)
 
 
 def responses(history: History) -> Verdicts:
@@ -242,7 +259,13 @@ def availability(history: History) -> Verdicts:
 
 
 def workload(history: History) -> Verdicts:
-    """Every kind of request and every app succeeded, so that the other checks mean something."""
+    """Every kind of request, app and new owner worked, so that the other checks mean something."""
+    for move, acknowledged in _writes_by_move(history):
+        used = {write.gateway for write, delivery in acknowledged if _at_new_owner(delivery, move)}
+        faulty = move.step.away_from
+        violation = f"{move.owner} acknowledged no write through {faulty or 'any gateway'}"
+        holds = faulty in used if faulty else bool(used)
+        yield _verdict(holds, move.end, f"after {move.step}, {violation}")
     compared = {sample.app for sample in history.app_statuses if sample.live and sample.works}
     for app in topology.APPS:
         yield _verdict(app in compared, history.duration, f"{app} was never seen live and working")
@@ -344,6 +367,7 @@ def logs(history: History) -> Verdicts:
 CHECKS: tuple[Callable[[History], Verdicts], ...] = (
     workload,
     writes,
+    owners,
     responses,
     hosts,
     changes,
@@ -372,6 +396,76 @@ def _disturbances(history: History, start: float, end: float) -> list[Event]:
     """Return the events that may cause errors in a period."""
     events = history.during(start - RECOVERY_SECONDS, end)
     return [event for event in events if event.step.kind not in ("burst", "clone-host")]
+
+
+def _writes_by_move(history: History) -> Iterator[tuple[Event, list[tuple[Request, Delivery]]]]:
+    """Yield each completed move, with its app's acknowledged writes until the next move begins."""
+    for move in (event for event in history.events if event.owner):
+        app = move.step.app
+        starts = [event.start for event in history.events if event.step.app == app]
+        until = min((start for start in starts if start > move.start), default=inf)
+        by_id = {
+            write.id: write
+            for write in history.of_kind("write")
+            if write.app == app and write.status == 200
+        }
+        acknowledged = [
+            (by_id[delivery.id], delivery)
+            for delivery in history.deliveries
+            # The check `hosts` covers clones and impostors.
+            if delivery.id in by_id
+            and delivery.host in HOSTS
+            and move.start <= delivery.time < until
+        ]
+        yield move, acknowledged
+
+
+def _at_new_owner(delivery: Delivery, move: Event) -> bool:
+    return HOSTS[delivery.host].cluster == move.owner
+
+
+def _is_excused(history: History, move: Event, write: Request, delivery: Delivery) -> bool:
+    """Return whether every gateway on a write's path to the old owner may have missed the move."""
+    if write.start > max(move.end, _unaware_until(history, move, write.gateway, delivery.time)):
+        return False
+    senders = _gateways_of(HOSTS[delivery.host].cluster)
+    if write.gateway in senders and delivery.host != "tunnel-1":
+        senders = [write.gateway]  # Only a request for a tunnel host is forwarded to a sibling.
+    return any(
+        delivery.time <= _unaware_until(history, move, sender, delivery.time) for sender in senders
+    )
+
+
+def _unaware_until(history: History, move: Event, gateway: str, now: float) -> float:
+    """Return until when a gateway may send writes to the old owner, or -inf if it never may.
+
+    A restart after `now` neither excuses nor condemns what the gateway did before.
+    """
+    events = [event for event in history.during(move.start, inf) if event.step.machine == gateway]
+    # The starts from a disk that can predate the move.
+    boots = {
+        event.booted: event.step.kind
+        for event in events
+        if event.booted is not None
+        and event.start <= now
+        and (event.start < move.end or event.step.kind == "old-disk")
+    }
+    if gateway not in move.skipped and DISK_REPLACEMENTS.isdisjoint(boots.values()):
+        return -inf
+    isolations = sorted((event.start, event.end) for event in events if _isolates(event.step))
+    since = max([move.end, *boots])
+    if since > move.end and not any(start <= since <= end for start, end in isolations):
+        return -inf  # A starting gateway queries the others before it sends any write.
+    for start, end in isolations:
+        if start < since + FORCED_MOVE_SECONDS:
+            since = max(since, end)
+    return since + FORCED_MOVE_SECONDS
+
+
+def _isolates(step: Step) -> bool:
+    """Return whether a step keeps its gateway from both NATS and all other gateways."""
+    is_cut_off = step.kind.endswith("partition") and {step.machine, *step.peers} >= set(MEMBERS)
+    return is_cut_off or step.kind == "freeze-gateway"
 
 
 def _disconnected_original(history: History, time: float) -> str | None:
@@ -440,7 +534,7 @@ def _must_know(history: History, gateways: Iterable[str], changed_at: float, now
 
 
 def _disturbs_replication(step: Step) -> bool:
-    if step.kind.endswith("valkey") or step.kind in ("move", "rollout", "clock-step", "burst"):
+    if step.kind.endswith("valkey") or step.kind in (*MOVED_APPS, "rollout", "clock-step", "burst"):
         return False
     return step.machine in GATEWAYS
 
@@ -449,7 +543,7 @@ def _disturbs_counters(step: Step) -> bool:
     """Return whether a step can interrupt the Valkey of `east`, or the connections to it."""
     if step.machine in HOSTS or step.kind.endswith("nats"):
         return False
-    if step.kind in ("move", "rollout", "restore", "clock-step", "kill-worker", "burst"):
+    if step.kind in (*MOVED_APPS, "rollout", "restore", "clock-step", "kill-worker", "burst"):
         return False
     return step.kind == "rotate" or GATEWAYS[step.machine] == "east"
 

@@ -25,6 +25,7 @@ from tests.chaos.topology import (
 
 CLIENT_ERRORS = (aiohttp.ClientError, OSError)
 _TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
+"""Longer than the ten seconds for which a write may wait for a host or for its app's owner."""
 _FEED_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=20)
 _RECONNECT_SECONDS = 2
 _COMPARE_SECONDS = 4
@@ -39,11 +40,19 @@ class ApiKey(NamedTuple):
 
 
 class Clients:
-    """The workload. It never retries, so the history has exactly one entry for each request."""
+    """The workload. It never retries, so the history has exactly one entry for each request.
+
+    Each request has its own task, and connections are unlimited, so one that waits delays no other.
+
+    Attributes:
+        extra_writes: Pairs of a gateway and an app that get four more writes per second, so that
+            even a brief mistake affects some write.
+    """
 
     def __init__(
         self, installation: Installation, history: History, clock: Callable[[], float], seed: int
     ) -> None:
+        self.extra_writes: list[tuple[str, str]] = []
         self._installation = installation
         self._history = history
         self._clock = clock
@@ -61,6 +70,7 @@ class Clients:
         intervals = {
             self._read: 0.2,
             self._write: 0.4,
+            self._send_extra_writes: 0.25,
             self._stream: 2,
             self._call_limited: 1,
             self._send_burst: 60,
@@ -184,6 +194,10 @@ class Clients:
         # The gateway can buffer the small body for a retry, but not the large one.
         body = "x" * self._random.choice((10, 10, 10, 80_000))
         await self._send(request, "POST", "/drop" if request.dropped else "/write", body=body)
+
+    async def _send_extra_writes(self) -> None:
+        writes = [self._new("write", app, gateway=gateway) for gateway, app in self.extra_writes]
+        await asyncio.gather(*(self._send(write, "POST", "/write", body="x") for write in writes))
 
     async def _stream(self) -> None:
         await self._send(self._new("stream", self._random.choice(OPEN_APPS)), "GET", "/stream")

@@ -79,6 +79,9 @@ class Event:
         revoked: For `revoke-host`, the period in which the host had no enrollment.
         rewound: For `restore`, the period between the backup and the restore.
         lost: For `burst`, the error of each client that was not served.
+        owner: For a move that has succeeded, the app's new owner.
+        skipped: For a forced move, the gateways that did not confirm it.
+        booted: When a machine started again after a stop, a power loss or a restore of its disk.
     """
 
     step: Step
@@ -88,6 +91,9 @@ class Event:
     revoked: tuple[float, float] | None = None
     rewound: tuple[float, float] | None = None
     lost: list[str] = field(default_factory=list)
+    owner: str = ""
+    skipped: list[str] = field(default_factory=list)
+    booted: float | None = None
 
     def overlaps(self, start: float, end: float) -> bool:
         return self.start <= end and start <= self.end
@@ -142,6 +148,7 @@ class History:
 
     Attributes:
         command: The command that repeats the schedule.
+        only_check: For a planted bug, the one check that the run lasted long enough for.
         started_at: The Unix time at which the run began.
         usage: The samples of each process.
         final_problems: What each gateway still reported at the end.
@@ -150,6 +157,7 @@ class History:
     """
 
     command: str = ""
+    only_check: str = ""
     started_at: float = 0.0
     duration: float = 0.0
     events: list[Event] = field(default_factory=list)

@@ -171,6 +171,7 @@ class Installation:
             self.internet.add_record(f"*.{BASE_DOMAIN}", "A", self[name].address)
         apps = {
             "shop": {"owner": "east"},
+            "cart": {"owner": "east"},
             "blog": {"owner": "east"},
             "docs": {"owner": "east"},
             "wiki": {"owner": self._cluster_of("sdk-1")},

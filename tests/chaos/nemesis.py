@@ -6,36 +6,68 @@ import os
 import re
 import shutil
 import signal
+import socket
 import struct
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
-from itertools import count, cycle
+from itertools import count
 from pathlib import Path
 
 from smartgw.features.gateways.local.status import read_status
+from smartgw.features.gateways.records import Ports
 from smartgw_hosts.joining.token import JoinToken
 from tests.chaos.history import Event
 from tests.chaos.installation import Installation, retry
 from tests.chaos.schedule import Step
-from tests.chaos.topology import BASE_DOMAIN, BURST_CLIENTS, CLONE, HOSTS, MEMBERS
+from tests.chaos.topology import (
+    BASE_DOMAIN,
+    BURST_CLIENTS,
+    CLONE,
+    GATEWAYS,
+    HOSTS,
+    MEMBERS,
+    MOVED_APPS,
+)
 from tests.support.gateway import wait_until
 
 _STOP_SECONDS = 90
 """How long systemd waits for a service to exit by default."""
 _FORGOTTEN_SECONDS = 2
 """How long a machine runs on after the snapshot that it will return to."""
+_WITHOUT_NATS_SECONDS = 18
+"""Twice as long as a starting gateway waits for a quorum before it relies on its saved state."""
+
+
+def skipped_gateways(output: str) -> list[str]:
+    """Return the gateways that `apps move --force --json` may have skipped, given its output."""
+    move = next(json.loads(line) for line in output.splitlines() if line.startswith("{"))
+    if move["phase"] == "unchanged":
+        return list(GATEWAYS)  # An earlier attempt succeeded, and its response was lost.
+    listed = {row["gateway"] for row in move["unconfirmed"]}
+    return [
+        name for name, cluster in GATEWAYS.items() if listed & {f"{cluster}/{name}", f"{cluster}/*"}
+    ]
 
 
 class Nemesis:
-    """Injects and heals faults, and runs operations until they succeed."""
+    """Injects and heals faults, and runs operations until they succeed.
+
+    Attributes:
+        owners: The current owner of each app that can move.
+    """
 
     def __init__(self, installation: Installation, clock: Callable[[], float]) -> None:
         self._installation = installation
         self._clock = clock
         self._numbers = count(1)
-        self._owners = cycle(("west", "east"))
+        self.owners = dict.fromkeys(MOVED_APPS.values(), "east")
+        # However slow the machine is, a move begins only after a gateway has stopped, and a fault
+        # heals only after a forced move has ended.
+        self._stopping = threading.Lock()
+        self._forcing = threading.Lock()
 
     def perform(self, event: Event) -> None:
         """Carry out a step to its end. Raises AssertionError if a command keeps failing."""
@@ -48,16 +80,21 @@ class Nemesis:
             case ["freeze", role]:
                 self._freeze(step, role)
             case ["power", "loss"]:
-                self._cut_power(step)
+                self._cut_power(event)
+            case ["stop", "gateway"]:
+                self._stop_gateway(step)
+                self._boot(event)
+            case ["start", "without", "nats"]:
+                self._start_without_nats(event)
             case [*_, "partition"] | ["packet", "loss"]:
                 with self._dropping_packets(step):
-                    time.sleep(step.duration)
+                    self._wait_to_heal(step)
             case ["full", "disk"]:
                 self._fill_disk(step)
             case ["wipe", "machine"]:
                 self._wipe_machine(step)
             case ["old" | "recent", "disk"]:
-                self._restore_disk(step)
+                self._restore_disk(event)
             case ["wipe", role]:
                 self._wipe_server(step, role)
             case ["clone", "host"]:
@@ -81,7 +118,10 @@ class Nemesis:
                 self._installation.members.remove(step.machine)
                 self._run(step, "smartgw gateways leave")
             case ["move"]:
-                self._run(step, f"smartgw apps move shop --to {next(self._owners)}")
+                self._move(event, force=False)
+            case ["force", "move"]:
+                with self._forcing:
+                    self._move(event, force=True)
             case ["rollout"]:
                 retry(lambda: self._roll_out(step))
             case ["restore"]:
@@ -98,12 +138,58 @@ class Nemesis:
     def _run(self, step: Step, line: str) -> None:
         self._installation.administer(line, (step.machine,))
 
-    def _restart(self, name: str) -> None:
-        """Do what `systemctl restart` does: start a service once its old process has exited."""
+    def _move(self, event: Event, *, force: bool) -> None:
+        """Move an app to the other cluster."""
+        step = event.step
+        wait_until(lambda: not self._stopping.locked(), timeout=_STOP_SECONDS)
+        owner = "west" if self.owners[step.app] == "east" else "east"
+        line = f"smartgw apps move {step.app} --to {owner}"
+        if force:
+            output = self._installation.administer(f"{line} --force --json", (step.machine,))
+            event.skipped = skipped_gateways(output)
+        else:
+            self._run(step, line)
+        event.end = self._clock()  # This must precede the boot that is waiting for the move.
+        event.owner = owner
+        self.owners[step.app] = owner
+
+    def _wait_to_heal(self, step: Step) -> None:
+        time.sleep(step.duration)
+        while self._forcing.locked():
+            time.sleep(0.2)
+
+    def _boot(self, event: Event) -> None:
+        event.booted = self._clock()
+        self._installation.start_services(event.step.machine)
+
+    def _stop_gateway(self, step: Step) -> None:
+        with self._stopping:
+            self._stop(step.machine)
+        self._wait_to_heal(step)
+
+    def _start_without_nats(self, event: Event) -> None:
+        """Prolong the moment of a start in which a gateway has nothing but its saved state."""
+        machine = self._installation[event.step.machine]
+
+        def is_listening() -> bool:
+            with machine.network.inside(), socket.socket() as probe:
+                return probe.connect_ex((machine.address, Ports().https)) == 0
+
+        self._stop_gateway(event.step)
+        with self._dropping_packets(event.step):
+            self._boot(event)
+            wait_until(is_listening, timeout=_STOP_SECONDS, description="the gateway's start")
+            time.sleep(_WITHOUT_NATS_SECONDS)
+
+    def _stop(self, name: str) -> None:
         role = "host" if name in HOSTS else "supervisor"
         pid = self._installation.send_signal(name, role, signal.SIGTERM)
         process = Path(f"/proc/{pid}")
         wait_until(lambda: not process.exists(), timeout=_STOP_SECONDS, description="the exit")
+
+    def _restart(self, name: str) -> None:
+        """Do what `systemctl restart` does: start a service once its old process has exited."""
+        self._stop(name)
         if name in HOSTS:
             self._installation.start_host(name)
         else:
@@ -141,18 +227,20 @@ class Nemesis:
         """Stop a process. The fault ends early if the machine replaces that process."""
         pid = self._installation.send_signal(step.machine, role, signal.SIGSTOP)
         deadline = time.monotonic() + step.duration
-        while time.monotonic() < deadline and Path(f"/proc/{pid}").exists():
+        process = Path(f"/proc/{pid}")
+        while (time.monotonic() < deadline or self._forcing.locked()) and process.exists():
             time.sleep(0.2)
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
         if role == "host":
             self._installation[step.machine].resume_jobs()
 
-    def _cut_power(self, step: Step) -> None:
+    def _cut_power(self, event: Event) -> None:
+        step = event.step
         self._installation.cut_power(step.machine)
-        time.sleep(step.duration)
+        self._wait_to_heal(step)
         self._installation[step.machine].power_on()
-        self._installation.start_services(step.machine)
+        self._boot(event)
 
     @contextlib.contextmanager
     def _dropping_packets(self, step: Step) -> Iterator[None]:
@@ -163,9 +251,12 @@ class Nemesis:
         else:
             sources = ", ".join(installation[peer].public_address for peer in step.peers)
             rules = {step.machine: f"ip saddr {{ {sources} }}"}
-        if step.kind == "partition":
+        if step.kind in ("partition", "start-without-nats"):
             source = installation[step.machine].public_address
             rules |= dict.fromkeys(step.peers, f"ip saddr {source}")
+        if step.kind == "start-without-nats":
+            port = Ports().nats_routes
+            rules = {name: f"{rule} tcp dport {port}" for name, rule in rules.items()}
         table = f"table ip fault{next(self._numbers)}"
         for name, rule in rules.items():
             chain = f"chain faulty {{ type filter hook input priority 0; {rule} drop; }}"
@@ -206,9 +297,10 @@ class Nemesis:
         else:
             self._replace_gateway(step.machine)
 
-    def _restore_disk(self, step: Step) -> None:
+    def _restore_disk(self, event: Event) -> None:
         """Boot a gateway from an earlier disk, and follow its advice unless it catches up."""
         installation = self._installation
+        step = event.step
         name = step.machine
         if step.kind == "recent-disk":
             installation.take_snapshot(name, step.kind)
@@ -217,6 +309,7 @@ class Nemesis:
         time.sleep(step.duration)
         installation.restore_snapshot(name, step.kind)
         installation[name].power_on()
+        event.booted = self._clock()
         supervisor = installation[name].start("exec smartgw run")
 
         def has_decided() -> bool:

@@ -9,13 +9,20 @@ from tests.support.paths import REPO
 
 @dataclass(frozen=True, slots=True)
 class Bug:
-    """A change to one source file, the step that exposes it, and the check that must catch it."""
+    """A change to one source file, the step that exposes it, and the check that must catch it.
+
+    Attributes:
+        quiet_seconds: How long the clients must continue after the step.
+        busy_apps: Apps that get extra writes, so that the step certainly interrupts some.
+    """
 
     path: str
     correct: str
     wrong: str
     step: str
     check: str
+    quiet_seconds: int = 0
+    busy_apps: tuple[str, ...] = ()
 
     def apply(self, source: str) -> str:
         assert source.count(self.correct) == 1, f"{self.path} has changed; update this planted bug"
@@ -29,6 +36,7 @@ BUGS = {
         wrong="for method in (*guard.SAFE_METHODS, 'POST'))",
         step="freeze-host:sidecar-1",
         check="writes",
+        busy_apps=("shop", "cart"),
     ),
     "report-sent-as-unsent": Bug(
         path="smartgw/proxy/local_reply.py",
@@ -36,6 +44,15 @@ BUGS = {
         wrong='Sent: none"',
         step="kill-host:sidecar-1",
         check="writes",
+        busy_apps=("blog",),
+    ),
+    "trust-saved-owner": Bug(
+        path="smartgw/proxy/write_fence.py",
+        correct="self._missed = missed",
+        wrong="self._missed = MissedMoves()",
+        # In `east`, the other gateway would tell the hosts, whose write guards would hide the bug.
+        step="forced-move-starting:gw-3",
+        check="owners",
     ),
     "ignore-revocation": Bug(
         path="smartgw/proxy/auth/api_keys.py",
@@ -43,6 +60,7 @@ BUGS = {
         wrong="if False:",
         step="kill-valkey",
         check="revocations",
+        quiet_seconds=10,
     ),
     "trust-any-host": Bug(
         path="hosts/smartgw_hosts/protocol/challenge.py",
@@ -57,13 +75,15 @@ BUGS = {
         wrong="self.selector.local.charge(",
         step="move",
         check="limits",
+        quiet_seconds=10,
     ),
     "refund-whole-budget": Bug(
         path="smartgw/proxy/limits/meter.py",
         correct="budget.with_units(change)",
         wrong="budget.with_units(change - 100)",
-        step="freeze-host:sdk-1",
+        step="move",
         check="budgets",
+        quiet_seconds=10,
     ),
     "acknowledge-before-sync": Bug(
         path="smartgw/machine/supervisor/nats_config.py",
@@ -71,6 +91,7 @@ BUGS = {
         wrong='"sync_interval": "24h"',  # With the default, a periodic sync can hide the bug.
         step="blackout",
         check="changes",
+        quiet_seconds=24,  # A gateway that has not recovered would fail the check without the bug.
     ),
     "drain-gateway-slowly": Bug(
         path="smartgw/settings/sections/processes.py",

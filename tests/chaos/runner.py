@@ -5,6 +5,7 @@ import contextlib
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 
 from tests.chaos.app import LEDGER
@@ -12,6 +13,7 @@ from tests.chaos.clients import CLIENT_ERRORS, Clients
 from tests.chaos.history import Delivery, Event, History, Usage
 from tests.chaos.installation import Installation, find_processes
 from tests.chaos.nemesis import Nemesis
+from tests.chaos.planted import Bug
 from tests.chaos.schedule import Episode, Step
 from tests.chaos.topology import CERTIFICATE_SECONDS, CLONE, CUSTOM_DOMAIN, GATEWAYS, HOSTS
 from tests.support.internet import run_internet
@@ -21,6 +23,8 @@ _EPISODE_SECONDS = 60
 _QUIET_SECONDS = 24
 """The minimum time without faults at the end of an episode."""
 _WARMUP_SECONDS = 10
+_OLD_OWNER_SECONDS = 4
+"""How long a cluster serves an app's writes before an episode moves the app away from it."""
 _SETTLE_SECONDS = 120
 """How long `status` may take to clear. Several problems describe the last minute."""
 _PAGES_PER_MIB = (1 << 20) // os.sysconf("SC_PAGE_SIZE")
@@ -34,10 +38,12 @@ def run(
     *,
     one_gateway: bool,
     round_trip: float,
+    bug: Bug | None,
 ) -> History:
     """Run a schedule with the packages in `source`. The machines' logs stay in `folder`.
 
-    `round_trip` is the delay between the clusters, in seconds.
+    `round_trip` is the delay between the clusters, in seconds. With `bug`, the run lasts only as
+    long as that bug's check needs, so the other checks do not apply to the history.
     """
     zones = ["example.com", "example.org"]
     with run_internet(folder, zones, certificate_seconds=CERTIFICATE_SECONDS) as internet:
@@ -47,7 +53,7 @@ def run(
                 installation.separate_clusters(round_trip)
             installation.build()
             with installation["laptop"].network.inside():
-                history = asyncio.run(_Run(installation, seed).perform(schedule))
+                history = asyncio.run(_Run(installation, seed, bug).perform(schedule))
             history.certificates = internet.count_certificates(CUSTOM_DOMAIN)
         finally:
             installation.close()
@@ -58,10 +64,11 @@ def run(
 
 
 class _Run:
-    def __init__(self, installation: Installation, seed: int) -> None:
+    def __init__(self, installation: Installation, seed: int, bug: Bug | None) -> None:
+        self._bug = bug
         self._installation = installation
         self._origin = time.monotonic()
-        self._history = History()
+        self._history = History(only_check=bug.check if bug else "")
         self._clients = Clients(installation, self._history, self._clock, seed)
         self._nemesis = Nemesis(installation, self._clock)
         self._threads = ThreadPoolExecutor(len(GATEWAYS) + len(HOSTS))
@@ -73,6 +80,8 @@ class _Run:
             await asyncio.sleep(1)
         self._origin = time.monotonic()
         history.started_at = time.time()
+        if self._bug is not None:
+            self._clients.extra_writes += product(self._installation.members, self._bug.busy_apps)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._clients.run())
             sampler = tasks.create_task(self._sample_forever())
@@ -81,7 +90,8 @@ class _Run:
                 await self._run_episode(episode)
                 if any(event.error for event in history.events):
                     break  # Later episodes assume that the installation is intact.
-            await self._settle()
+            if self._bug is None:
+                await self._settle()
             self._clients.stop()
             sampler.cancel()
         history.duration = self._clock()
@@ -102,8 +112,23 @@ class _Run:
 
     async def _run_episode(self, episode: Episode) -> None:
         end = self._clock() + (_EPISODE_SECONDS if len(episode) > 1 else 0)
+        if moves := [step for step in episode if step.away_from]:
+            await self._prepare_moves(moves)
         await asyncio.gather(*map(self._run_step, episode))
-        await asyncio.sleep(max(_QUIET_SECONDS, end - self._clock()))
+        quiet_seconds = max(_QUIET_SECONDS, end - self._clock())
+        await asyncio.sleep(quiet_seconds if self._bug is None else self._bug.quiet_seconds)
+        self._clients.extra_writes.clear()
+
+    async def _prepare_moves(self, moves: list[Step]) -> None:
+        """Bring apps to the cluster that they will leave, and write through its faulty gateway."""
+        self._clients.extra_writes += [(move.away_from, move.app) for move in moves]
+        steps = [
+            Step("move", move.away_from, app=move.app)
+            for move in moves
+            if self._nemesis.owners[move.app] != GATEWAYS[move.away_from]
+        ]
+        await asyncio.gather(*map(self._run_step, steps))
+        await asyncio.sleep(_OLD_OWNER_SECONDS)
 
     async def _run_step(self, step: Step) -> None:
         await asyncio.sleep(step.delay)
@@ -114,7 +139,7 @@ class _Run:
             await asyncio.wrap_future(self._threads.submit(self._nemesis.perform, event))
         except Exception as error:  # Whatever went wrong, the history is worth keeping.
             event.error = str(error)[-1000:] or repr(error)
-        event.end = self._clock()
+        event.end = event.end or self._clock()
         self._report(f"failed {step}: {event.error}" if event.error else f"end    {step}")
 
     async def _settle(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from random import Random
 
-from tests.chaos.topology import HOSTS, MEMBERS, SPARE, WITH_WORKERS
+from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, MOVED_APPS, SPARE, WITH_WORKERS
 
 _HOSTS = tuple(HOSTS)
 _MACHINES = (*MEMBERS, *HOSTS)
@@ -62,7 +62,32 @@ ROUTINE = {"burst": MEMBERS, "restart-host": _HOSTS, "restart-gateway": MEMBERS}
 TARGETS = FAULTS | OPERATIONS | ROUTINE
 BLACKOUT = "blackout"
 """An episode in which all machines lose power at once, and return in a random order."""
-KINDS = (*TARGETS, BLACKOUT)
+STOPS = ("stop-gateway", "start-without-nats")
+"""Orderly stops. After the second, the gateway starts while its NATS server reaches no other."""
+CONDITIONS = {
+    "stopped": "stop-gateway",
+    "killed": "power-loss",  # A gateway that is killed by itself is back before a move can end.
+    "frozen": "freeze-gateway",
+    "cut-off": "partition",
+    "starting": "start-without-nats",
+}
+"""The fault that puts a gateway in each condition while apps move away from its cluster."""
+_MOVES: dict[str, tuple[str, ...]] = {
+    "moves": tuple(MOVED_APPS),
+    "planned-move": ("move",),
+    "forced-move": ("force-move",),
+}
+MOVE_EPISODES = {
+    f"{prefix}-{condition}": (fault, moves)
+    for prefix, moves in _MOVES.items()
+    for condition, fault in CONDITIONS.items()
+}
+"""The fault and the moves of each episode that moves apps away from a gateway's cluster."""
+KINDS = (*TARGETS, BLACKOUT, *MOVE_EPISODES)
+_MOVE_POSITION = 1
+_MOVE_ROTATION: tuple[str | None, ...] = (None, *CONDITIONS)
+_OLD_OWNERS = (*MEMBERS, "gw-3", "gw-3")
+"""gw-3 is the hardest case, because it has no sibling that tells its hosts about a move."""
 _BLACKOUT_INTERVAL = 5
 _ROUTINE_POSITION = 2
 _ROUTINE_DELAYS = (0, 15, 45)
@@ -78,6 +103,8 @@ class Step:
         duration: Seconds until a fault is healed. An operation runs until it succeeds.
         peers: The machines from which a partition separates `machine`.
         amount: The percentage of lost packets, or the seconds of a clock step.
+        app: The app that a move applies to.
+        away_from: For a move, the faulty gateway whose cluster must own the app beforehand.
     """
 
     kind: str
@@ -86,8 +113,13 @@ class Step:
     duration: int = 0
     peers: tuple[str, ...] = ()
     amount: int = 0
+    app: str = ""
+    away_from: str = ""
 
     def __str__(self) -> str:
+        if self.app:
+            origin = f" from {GATEWAYS[self.away_from]}" if self.away_from else ""
+            return f"{self.kind} {self.app}{origin} on {self.machine}"
         text = f"{self.kind} {self.machine}"
         if self.peers:
             text += f" from {', '.join(self.peers)}"
@@ -103,6 +135,8 @@ def generate(seed: int, episodes: int) -> list[Episode]:
     """Return episodes of two faults and one operation.
 
     Of every five episodes, the second has the routine steps instead, and the last is a blackout.
+    The first usually moves apps away from a faulty gateway: any six consecutive seeds begin with
+    each of the five `CONDITIONS`, and with one ordinary episode.
     A longer schedule extends a shorter one.
     """
     random = Random(seed)
@@ -110,6 +144,10 @@ def generate(seed: int, episodes: int) -> list[Episode]:
     operations = _shuffled_forever(random, OPERATIONS)
     schedule: list[Episode] = []
     for number in range(1, episodes + 1):
+        condition = _MOVE_ROTATION[(seed + number // _BLACKOUT_INTERVAL) % len(_MOVE_ROTATION)]
+        if number % _BLACKOUT_INTERVAL == _MOVE_POSITION and condition:
+            schedule.append(_move_episode(random, f"moves-{condition}"))
+            continue
         if number % _BLACKOUT_INTERVAL == 0:
             schedule.append(_blackout(random, schedule))
             continue
@@ -142,11 +180,15 @@ def one_at_a_time(seed: int, names: Iterable[str]) -> list[Episode]:
             schedule.append(_blackout(random, schedule))
             continue
         kind, _, machine = name.partition(":")
-        if kind not in TARGETS:
+        machines = MEMBERS if kind in MOVE_EPISODES else TARGETS.get(kind)
+        if machines is None:
             raise ValueError(f"unknown kind {kind!r}; choose from {', '.join(KINDS)}")
-        if machine and machine not in TARGETS[kind]:
-            raise ValueError(f"{kind} applies only to {', '.join(TARGETS[kind])}")
-        schedule.append([_step(random, kind, delay=0, duration=30, machine=machine)])
+        if machine and machine not in machines:
+            raise ValueError(f"{kind} applies only to {', '.join(machines)}")
+        if kind in MOVE_EPISODES:
+            schedule.append(_move_episode(random, kind, machine))
+        else:
+            schedule.append([_step(random, kind, delay=0, duration=30, machine=machine)])
     return schedule
 
 
@@ -157,6 +199,23 @@ def for_one_gateway(seed: int, episodes: int) -> list[Episode]:
         [Step("power-loss", MEMBERS[0], random.randint(10, 30), random.randint(5, 20))]
         for _ in range(episodes)
     ]
+
+
+def _move_episode(random: Random, name: str, gateway: str = "") -> Episode:
+    """Return a gateway's fault, and moves away from its cluster that run in the other cluster."""
+    fault, moves = MOVE_EPISODES[name]
+    gateway = gateway or random.choice(_OLD_OWNERS)
+    others = tuple(member for member in MEMBERS if member != gateway)
+    machine = random.choice([other for other in others if GATEWAYS[other] != GATEWAYS[gateway]])
+    duration = random.randint(8, 12) if fault in STOPS else random.randint(14, 18)
+    peers = others if fault in ("partition", "start-without-nats") else ()
+    episode = [Step(fault, gateway, duration=duration, peers=peers)]
+    for kind in moves:
+        delay = random.randint(2, 4)
+        if kind == "move" and fault == "start-without-nats":
+            delay += duration + 5  # The gateway drains for five seconds before it stops.
+        episode.append(Step(kind, machine, delay, app=MOVED_APPS[kind], away_from=gateway))
+    return episode
 
 
 def _blackout(random: Random, earlier: list[Episode]) -> Episode:
@@ -192,7 +251,7 @@ def _step(random: Random, kind: str, delay: int, duration: int, machine: str = "
         amount = random.choice((-90, -20, 20, 90))
     if kind in INSTANT_FAULTS or kind not in FAULTS:
         duration = 0
-    return Step(kind, machine, delay, duration, tuple(peers), amount)
+    return Step(kind, machine, delay, duration, tuple(peers), amount, app=MOVED_APPS.get(kind, ""))
 
 
 def _loses_data(step: Step) -> bool:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.chaos.checker import RECOVERY_SECONDS, Result
 from tests.chaos.history import Event, History, Request
-from tests.chaos.schedule import FAULTS
+from tests.chaos.schedule import FAULTS, STOPS
 
 _LABEL_WIDTH = 290
 _PLOT_WIDTH = 780
@@ -109,7 +109,7 @@ def chart(history: History) -> str:
 def _step_rows(history: History) -> Iterable[_Row]:
     yield "Faults (purple) and operations (blue)", []
     for event in history.events:
-        color = _FAULT if event.step.kind in FAULTS else _OPERATION
+        color = _FAULT if event.step.kind in (*FAULTS, *STOPS) else _OPERATION
         yield str(event.step), [_Bar(event.start, event.end, color, str(event.step))]
 
 

@@ -20,15 +20,17 @@ class Host:
 
 
 HOSTS = {
-    "sidecar-1": Host("east", ("shop", "blog", "limited", "busy", "private", "chat")),
-    "tunnel-1": Host("east", ("shop", "docs", "limited", "busy", "private", "chat")),
-    "sdk-1": Host("west", ("shop", "wiki")),
+    "sidecar-1": Host("east", ("shop", "cart", "blog", "limited", "busy", "private", "chat")),
+    "tunnel-1": Host("east", ("shop", "cart", "docs", "limited", "busy", "private", "chat")),
+    "sdk-1": Host("west", ("shop", "cart", "wiki")),
 }
 CLONE = "clone"
 """The machine that boots a copy of a host's disk."""
 APPS = tuple(sorted({app for host in HOSTS.values() for app in host.apps}))
-OPEN_APPS = ("shop", "blog", "docs", "wiki")
-"""The apps that get reads, writes and streams. Only `shop` has more than one host."""
+OPEN_APPS = ("shop", "cart", "blog", "docs", "wiki")
+"""The apps that get reads, writes and streams. Only `shop` and `cart` have more than one host."""
+MOVED_APPS = {"move": "shop", "force-move": "cart"}
+"""The app for each kind of move, so that one fault can test both kinds. They begin in `east`."""
 FEED_APPS = ("blog", "docs", "wiki")
 """The apps that always have an endless stream open through each member, one app for each host."""
 BURST_CLIENTS = 1_000
@@ -41,4 +43,6 @@ DAILY_BUDGET = 1_000
 """Tokens for each API key of the app `chat`."""
 CALL_TOKENS = 100
 STREAM_EVENTS = 8
+WRITE_SECONDS = 0.5
+"""Writes are slow, so that faults hit some of them between the effect and the response."""
 CERTIFICATE_SECONDS = 480

@@ -64,6 +64,15 @@ def follow_demo_tutorial(demo: Demo) -> None:
         run("Host: shop.example.test", '"app_id": "shop"')
         run("chat.header", "You said: hello there")
 
+        run("--hold", "are paused")
+        run("POST")
+        write = demo.children[-1]
+        run("--to east", "now owned by east")
+        assert write.wait(60) == 0
+        background = (demo.folder / "background.log").read_text()
+        assert re.search(r'"method": "POST".*"cluster": "east"', background), background
+        run("--unpin", "owned by west")
+
         run("kill -9")
         repeat("/echo", "X-Failover-Cluster: east")
         run("/counter", "HTTP/1.1 502 .*X-Smartgw-Request-Sent: none")

@@ -38,6 +38,7 @@ DOES_IO = _patterns("""
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: loading monitor preparation
+    smartgw.features.apps.moves: doubt
     smartgw.features.certificates: acme bucket bucket_file
     smartgw.features.certificates.probes: addresses client monitor schedule
     smartgw.features.certificates.remote: receiver source

@@ -44,6 +44,7 @@ class Scenario:
         forwarded: the request comes from c2.
         sender_epoch: the ownership epoch in the forward token.
         uploading: the request body is incomplete until the event `body_end`.
+        moves: the steps of a move are among the events.
     """
 
     method: bytes
@@ -56,6 +57,7 @@ class Scenario:
     sender_epoch: int | None = None
     uploading: bool = False
     restart_timeout: float = 0.0
+    moves: bool = False
 
 
 @dataclass
@@ -155,6 +157,7 @@ class Script:
         }
         self.enrolled = [host.host_id for host in self._hosts]
         self._owner = scenario.owner
+        self._epoch = 0
         clusters = {name: ScriptedPool(self, cluster_id=name) for name in ("c1", "c2", "c3")}
         peers: Any = SimpleNamespace(
             get=clusters.get,
@@ -202,6 +205,32 @@ class Script:
         self.targets.snapshot = Snapshot(apps=apps.done())
         return vhost
 
+    def _begin_move(self) -> None:
+        self._epoch += 1
+        self.publish(self._owner, self._epoch)
+        self.targets.fence.pause({"shop": self._epoch}, [self.exchange], ())
+
+    def _end_move(self, owner: str) -> None:
+        is_new_owner = owner != self._owner
+        self._epoch += 1
+        self.publish(owner, self._epoch)
+        self.targets.fence.resume("shop", moved=is_new_owner)
+        self.now += 0.001
+
+    def _move_events(self) -> dict[str, Callable[[], object]]:
+        events: dict[str, Callable[[], object]] = {}
+        if self.targets.fence.is_paused("shop"):
+            for owner in ("c1", "c2", "c3"):
+                events[f"resume_at_{owner}"] = partial(self._end_move, owner)
+        else:
+            events["pause"] = self._begin_move
+        if self.exchange.upstream is not None and self.exchange.forward is None:
+            events["moving"] = partial(self._misdirected, b"c1; epoch=%d" % (self._epoch | 1))
+        elif self.exchange.upstream is not None:
+            events["moving"] = partial(self._report, 503, b"app_moving", b"none")
+            events["moving_but_ran"] = partial(self._report, 503, b"app_moving", b"full")
+        return events
+
     def play(self, names: str) -> None:
         """Play events, separated by spaces. Raises KeyError if an event is impossible."""
         for name in names.split():
@@ -244,7 +273,10 @@ class Script:
             events["poll"] = lambda: self._timers.pop(0)()
         # The deadline's timer never fires, as on an event loop that is too busy to run it.
         events["wait_15s"] = partial(setattr, self, "now", self.now + 15)
-        events["new_owner"] = partial(self.publish, "c2")
+        if self.scenario.moves:
+            events |= self._move_events()
+        else:
+            events["new_owner"] = partial(self.publish, "c2")
         if self.enrolled:
             events["revoke"] = self._revoke
         return events
@@ -254,7 +286,7 @@ class Script:
         exchange = self.exchange
         host_id = "" if exchange.pool is None else exchange.pool.host_id
         self.enrolled.remove(host_id or self.enrolled[0])
-        self.publish(self._owner)
+        self.publish(self._owner, self._epoch)
         if host_id and exchange.upstream is None:
             self.router.on_connect_failed(exchange, Reason.NO_UPSTREAM)
         elif host_id:
@@ -278,9 +310,9 @@ class Script:
         self.attempts[-1].may_have_run = False
         self.router.on_unprocessed(self.exchange)
 
-    def _misdirected(self) -> None:
+    def _misdirected(self, guard: bytes = b"c2; epoch=0123456789012345") -> None:
         self.attempts[-1].may_have_run = False
-        self._respond(421, {headers.GUARD: b"epoch=1"})
+        self._respond(421, {headers.GUARD: guard})
 
     def _report(self, status: int, reason: bytes, sent: bytes) -> None:
         self.attempts[-1].may_have_run = not sent.startswith(b"none")
@@ -303,6 +335,8 @@ class Script:
 
     def fail(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:
         self._finish(reason)
+
+    def readmit(self, exchange: Exchange) -> None: ...
 
     def timed_out(self, exchange: Exchange, by_client: bool) -> None:
         self._finish(Reason.UPSTREAM_TIMEOUT)

@@ -26,6 +26,8 @@ NEAR_ADDRESS = "10.19.0.1"
 FAR_ADDRESS = "10.19.0.2"
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
+_relays: list[subprocess.Popen[bytes]] = []
+"""Keeps the relays referenced, because Python warns when it collects a running process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,12 +109,13 @@ def _open_device(machine: Machine) -> int:
 
 def _start_relay(source: int, target: int, conditions: Conditions) -> None:
     # A plain fork would keep this process's pipes open, and a machine powers off when one closes.
-    subprocess.Popen(
+    relay = subprocess.Popen(
         [sys.executable, "-m", __name__, *map(str, (source, target, *astuple(conditions)))],
         cwd=REPO,
         pass_fds=(source, target),
         preexec_fn=partial(die_with, os.getpid()),
     )
+    _relays.append(relay)
 
 
 def _relay(source: int, target: int, conditions: Conditions) -> None:

@@ -66,8 +66,6 @@ def init_machine(machine: DemoMachine, folder: Path) -> None:
         "certs": {"redirect": False},
         # Node cannot resolve names under .localhost, and its clients cannot set the Host header.
         "proxy": {"default_catalog": _CATALOG},
-        # Visitors stop hosts to see what fails, and should not have to wait for the result.
-        "upstream": {"restart_timeout": 0},
     }
     args = _parse(machine, "init", f"--domain={BASE_DOMAIN}", "--acme-directory=local")
     # Warnings about the clock and about limits do not matter on loopback.

@@ -19,8 +19,8 @@ _ENROLL_HELP = """\
 An enrollment allows the host with a given public key to serve certain apps. Most hosts enroll
 themselves instead, with a token from `smartgw invite host`.
 
-With several clusters, a host joins the cluster that owns its app. If you choose another one with
---cluster and the app has no hosts yet, the app is pinned to that cluster.
+With several clusters, a host joins the cluster that owns its app, unless you choose another one
+with --cluster. An enrollment never changes the app's owner.
 
 examples:
   smartgw debug keypairs create shop-1.seed     on the host; prints the public key
@@ -72,8 +72,6 @@ def _enroll(args: argparse.Namespace) -> int:
     body = {"key": _public_key(args.key), "apps": args.apps, "expires": expires}
     placement = InstallationClusters.fetch(api)
     cluster = args.cluster or _default_cluster(placement, args)
-    if args.cluster:
-        print_notes(placement.pin(cluster, args.apps))
     result = api.put(f"{_PATH}/{cluster}/{args.host}", body)
     print_notes(placement.warnings(cluster, result["apps"]))
     text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
@@ -157,7 +155,6 @@ def gateway_cluster(api: ApiClient) -> str:
 def _public_key(key: str) -> str:
     """Return the public key that is given literally or as a key file."""
     if key.startswith("ed25519:"):
-        # Fail before an app is pinned for a host that cannot be enrolled.
         try:
             return PublicKey.parse(key).text
         except ValueError as error:

@@ -42,8 +42,9 @@ the command in a file and pass that with --join-file (hosts) or --token-file (ga
 An app is public unless you restrict it. --policy user:anna prompts for a password or reads it from
 stdin, and saves it in a new policy with the app's name.
 
-With several clusters, a host joins the cluster that owns its app. If you choose another one with
---cluster and the app has no hosts yet, the app is pinned to that cluster.
+With several clusters, a host joins the cluster that owns its app. If you choose a cluster with
+--cluster and the app has no hosts yet, the app is pinned to that cluster. To undo that, use
+`smartgw apps move APP --unpin`.
 
 examples:
   smartgw invite host --app shop

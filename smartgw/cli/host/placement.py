@@ -53,23 +53,23 @@ class InstallationClusters:
     def pin(self, cluster: str, apps: Sequence[str]) -> list[str]:
         """Pin the new apps among `apps` to a cluster, and return messages for the user.
 
-        Call this before enrolling the host, because an app with an enrollment is no longer new.
+        An app is pinned even if the hash already gives it to that cluster, because the hash changes
+        when a cluster is added or removed.
         """
         if cluster not in self.clusters:
             return []
         notes = []
         for app, owner in self._owners(apps):
-            if owner == cluster:
-                continue
             path = f"/api/v3/apps/{segment(app)}/pin"
             response = self.api.request("POST", path, {"cluster": cluster})
             if response.status != 200:
                 # Don't fail, because a failover host is needed most when the owner is unreachable.
                 notes.append(f'App "{app}" was not pinned to {cluster}: {response.error}')
             elif response.body["pinned"]:
+                first = "" if owner == cluster else f"start a host in {owner}, and then "
                 notes.append(
-                    f'Pinned app "{app}" to cluster {cluster}, which now receives its writes '
-                    f"instead of {owner}."
+                    f'Pinned app "{app}" to cluster {cluster}, which receives its writes. To undo '
+                    f"this, {first}run: smartgw apps move {shlex.quote(app)} --unpin"
                 )
         return notes
 

@@ -1,8 +1,9 @@
 """Ensures that only a move changes the owner of an existing app.
 
-An app's placement is its `owner`, `owner_epoch` and `moving_to`. Code that replaces an app carries
-the placement over with `keep_placement`. `check_placement` runs on every write to the shared state,
-so a write that fails to do so is rejected instead of separating the app from its data.
+An app's placement is its `owner`, `owner_epoch`, `moving_to` and `unpinning`. Code that replaces an
+app carries the placement over with `keep_placement`. `check_placement` runs on every write to the
+shared state, so a write that fails to do so is rejected instead of separating the app from its
+data.
 """
 
 import shlex
@@ -104,12 +105,19 @@ def check_known(view: ClusterView, cluster: str) -> None:
         raise UnknownCluster("unknown_cluster", message, {"clusters": known})
 
 
+def move_command(app_id: str, owner: str | None) -> str:
+    """Return the command that gives an app this `owner`. None removes the pin."""
+    if owner is None:
+        return f"smartgw apps move {shlex.quote(app_id)} --unpin"
+    return f"smartgw apps move {shlex.quote(app_id)} --to {owner}"
+
+
 def needs_move(app: App, owner: str | None) -> ChangeRefused:
     """Return the error for a change that would give an existing app a different owner."""
     current = "is not pinned" if app.owner is None else f'has the owner "{app.owner}"'
-    target = "CLUSTER" if owner in (None, app.owner) else owner
+    target = "CLUSTER" if owner == app.owner else owner
     message = (
         f'App "{app.app_id}" {current}, and only a move can change the owner of an existing app. '
-        f"Run: smartgw apps move {shlex.quote(app.app_id)} --to {target}"
+        f"Run: {move_command(app.app_id, target)}"
     )
     return ChangeRefused("needs_move", message)

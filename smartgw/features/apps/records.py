@@ -172,6 +172,8 @@ class App:
     Attributes:
         owner_epoch: Incremented when a move starts and again when it ends.
         moving_to: The target of the move in progress, or None.
+        unpinning: Whether that move was started to remove the pin. `moving_to` is then the cluster
+            that the hash chose at the start.
         access: The access policy, or None if the app is open to everyone and has no budget.
     """
 
@@ -292,6 +294,7 @@ class App:
     ] = None
     owner_epoch: Annotated[int, Field(ge=0, le=MAX_OWNER_EPOCH), OPTIONAL] = 0
     moving_to: Annotated[Id | None, OPTIONAL] = None
+    unpinning: Annotated[bool, OPTIONAL] = False
     listener: Annotated[
         Id | None,
         OPTIONAL,
@@ -330,9 +333,13 @@ class App:
         return self.owner is not None or self.owner_epoch > 0 or self.moving_to is not None
 
     def with_placement_of(self, other: "App") -> "App":
-        """Return a copy with the `owner`, `owner_epoch` and `moving_to` of `other`."""
+        """Return a copy with the owner, the ownership epoch and the move of `other`."""
         return replace(
-            self, owner=other.owner, owner_epoch=other.owner_epoch, moving_to=other.moving_to
+            self,
+            owner=other.owner,
+            owner_epoch=other.owner_epoch,
+            moving_to=other.moving_to,
+            unpinning=other.unpinning,
         )
 
     @property

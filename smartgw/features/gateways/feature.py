@@ -76,6 +76,7 @@ class GatewaysFeature(Feature):
 
     def extend(self, extensions: Extensions) -> None:
         extensions.host_access = InstallationAccess(self.context, self._directory)
+        extensions.members_of = self._members_of
         extensions.is_disk_full = lambda: bool(self._disk_fault())
         if self._directory is not None:
             extensions.runtime = detect_runtime(str(self._directory.root))
@@ -147,6 +148,11 @@ class GatewaysFeature(Feature):
 
     def _membership(self) -> Membership | None:
         return None if self._directory is None else self._membership_of(self.context.state)
+
+    def _members_of(self, cluster: str) -> list[str]:
+        membership = self._membership()
+        machines = () if membership is None else membership.trusted
+        return [machine.id for machine in machines if machine.cluster == cluster]
 
     def _outdated_machines(self, directory: MachineDirectory) -> Iterable[Finding]:
         if not self._nats_health.down or (membership := self._membership()) is None:

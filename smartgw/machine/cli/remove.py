@@ -133,7 +133,8 @@ def _summary(membership: Membership, machine: Machine, stranded: Sequence[str]) 
     if stranded:
         yield (
             f"These apps are pinned to cluster {machine.cluster}, which no longer exists, so their "
-            f"writes fail: {', '.join(stranded)}. For each, run: smartgw apps move APP --to CLUSTER"
+            f"writes fail: {', '.join(stranded)}. For each, run: "
+            "smartgw apps move APP --to CLUSTER --force"
         )
 
 

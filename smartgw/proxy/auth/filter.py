@@ -122,6 +122,11 @@ class AccessWatch:
         if self._timer is None:
             self._schedule(CHECK_INTERVAL_SECONDS)
 
+    def check_now(self, exchange: Exchange) -> None:
+        """End a request that the current configuration would refuse, or else keep tracking it."""
+        self.add(exchange)
+        self._check(exchange, time.time())
+
     def remove(self, exchange: Exchange) -> None:
         """Stop tracking a finished request, unless it continues as an upgraded connection."""
         if self._open and exchange.relay is None:

@@ -15,6 +15,7 @@ from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
+from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.snapshot import Snapshot
@@ -142,6 +143,8 @@ class TableUpdater:
         handlers.subscribe(topics.APPS, self.changes.stage)
         handlers.subscribe(topics.APPS_COMMITTED, self.changes.submit)
         handlers.subscribe(topics.COMPLETE, self._set_complete)
+        handlers.subscribe(topics.MISSED_MOVES, self._set_missed_moves)
+        handlers.subscribe(topics.RECENT_MOVES, server.token_verifier.set_recent_moves)
         self._publish(self.table.snapshot)
 
     @property
@@ -295,6 +298,14 @@ class TableUpdater:
         for app_id, (before, after) in moves.items():
             if after.moving_to is None and fence.is_paused(app_id):
                 fence.resume(app_id, moved=after.owner != before.owner)
+
+    def _set_missed_moves(self, missed: MissedMoves) -> None:
+        self._proxy.targets.fence.set_missed(missed, self._server.exchanges())
+        for relay in list(self._server.relays):
+            app = self.snapshot.app(relay.app_id)
+            if app is not None and app.policy.owner_epoch < missed.epoch_of(app.app_id):
+                relay.go_away()
+                relay.close()
 
     def _publish(self, snapshot: Snapshot) -> None:
         self._proxy.set_snapshot(snapshot)

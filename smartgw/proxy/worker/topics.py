@@ -16,6 +16,7 @@ from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.change_queue import Update
 from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.clusters.recent_moves import MissedMoves, RecentMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
@@ -187,6 +188,10 @@ HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests."""
 SIBLINGS: Final = Topic[SiblingTable]("siblings", Stage.FIRST)
+MISSED_MOVES: Final = Topic[MissedMoves]("missed moves", Stage.FIRST)
+"""The apps whose writes wait, because the routing table may name a former owner."""
+RECENT_MOVES: Final = Topic[RecentMoves]("recent moves", Stage.FIRST)
+"""What other gateways are told when they ask which moves they have missed."""
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes, acknowledged=True)
 BUDGET_GROUPS: Final = KeyedTopic[BudgetGroup]("budget groups", Stage.FIRST)
 """Budget groups by `BudgetGroup.id`. They are sent before the keys that name them."""

@@ -1,7 +1,9 @@
 """The peer connection handshake, which authenticates both clusters.
 
 The sender proves possession of its key in the first request, and the receiver in the response. The
-response also carries the nonce for forward tokens on this connection. This module does no I/O.
+response also carries the nonce for forward tokens on this connection. A sender without a NATS
+quorum adds its generation of the shared state, and the response then lists the moves since that.
+This module does no I/O.
 """
 
 import binascii
@@ -15,6 +17,12 @@ from smartgw.routing.clusters.forward_tokens import (
     Keyring,
     PairKey,
 )
+from smartgw.routing.clusters.recent_moves import (
+    NO_RECENT_MOVES,
+    MissedMoves,
+    RecentMoves,
+    decode_missed_moves,
+)
 from smartgw.telemetry.labels import TokenFault
 
 PATH = b"/.well-known/smartgw/peer"
@@ -25,6 +33,7 @@ _MAX_OFFERS = 4
 """Each side may have two keys during a key rotation."""
 _REQUEST = Struct(f">B{NONCE_BYTES}s")
 _REQUEST_SIZES = [_REQUEST.size + offers * _OFFER.size for offers in range(1, _MAX_OFFERS + 1)]
+_GENERATION = Struct(">Q")
 # version, key id, connection nonce, receiver time in ms, idle timeout in seconds, tag
 _RESPONSE = Struct(f">B{KEY_ID_BYTES}s{NONCE_BYTES}sQH{TAG_BYTES}s")
 _PARAMETERS = Struct(f">{NONCE_BYTES}sQH")
@@ -40,29 +49,39 @@ class HelloResult:
         nonce: the receiver's nonce for this connection.
         time_ms: the receiver's clock. Tokens use it, so neither wall clock has to be accurate.
         idle_timeout: seconds before the receiver closes the idle connection.
+        missed_moves: None unless the request had a generation.
     """
 
     key: PairKey
     nonce: bytes
     time_ms: int
     idle_timeout: int
+    missed_moves: MissedMoves | None = None
 
 
-def hello(ring: Keyring, peer: str, nonce: bytes) -> bytes | None:
+def hello(ring: Keyring, peer: str, nonce: bytes, generation: int | None = None) -> bytes | None:
     """Return the sender's first message in base64, or None without a key for this peer.
 
     The message contains the random `nonce` and a proof for each shared secret, because the sender
-    does not know which keys the peer has.
+    does not know which keys the peer has. With a `generation`, it asks for the moves since then.
     """
     keys = [key for name in ring.offers(peer) if (key := ring.sending_key(peer, name))]
     if not keys:
         return None
-    offers = [_OFFER.pack(key.key_id, key.handshake_tag(nonce, b"")) for key in keys[:_MAX_OFFERS]]
-    return _encoded(_REQUEST.pack(_VERSION, nonce) + b"".join(offers))
+    query = b"" if generation is None else _GENERATION.pack(generation)
+    offers = [
+        _OFFER.pack(key.key_id, key.handshake_tag(nonce, query)) for key in keys[:_MAX_OFFERS]
+    ]
+    return _encoded(_REQUEST.pack(_VERSION, nonce) + b"".join(offers) + query)
 
 
 def accept(
-    value: bytes, ring: Keyring, link_nonce: bytes, now_ms: int, idle_timeout: float
+    value: bytes,
+    ring: Keyring,
+    link_nonce: bytes,
+    now_ms: int,
+    idle_timeout: float,
+    recent_moves: RecentMoves = NO_RECENT_MOVES,
 ) -> tuple[str, bytes] | TokenFault:
     """Verify the sender's message. Return its cluster and the response, or the error.
 
@@ -72,9 +91,14 @@ def accept(
         link_nonce: `NONCE_BYTES` random bytes for this connection.
         now_ms: this gateway's clock.
         idle_timeout: seconds before this gateway closes an idle connection.
+        recent_moves: answers a message that has a generation.
     """
-    raw = _decoded(value)
-    if raw is None or len(raw) not in _REQUEST_SIZES or raw[0] != _VERSION:
+    raw = _decoded(value) or b""
+    query = b""
+    if len(raw) - _GENERATION.size in _REQUEST_SIZES:
+        query = raw[-_GENERATION.size :]
+        raw = raw[: -_GENERATION.size]
+    if len(raw) not in _REQUEST_SIZES or raw[0] != _VERSION:
         return TokenFault.MALFORMED
     offers = raw[_REQUEST.size :]
     _, nonce = _REQUEST.unpack_from(raw)
@@ -82,27 +106,33 @@ def accept(
     key, tag = next((pair for pair in known if pair[0] is not None), (None, b""))
     if key is None:
         return TokenFault.UNKNOWN_KEY
-    if not key.verify_handshake(nonce, b"", tag):
+    if not key.verify_handshake(nonce, query, tag):
         return TokenFault.BAD_MAC
     parameters = _PARAMETERS.pack(
         link_nonce, now_ms, max(1, min(int(idle_timeout), _MAX_IDLE_SECONDS))
     )
-    proof = key.handshake_tag(nonce, parameters)
-    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof)
+    moves = recent_moves.since(int.from_bytes(query)).encode() if query else b""
+    proof = key.handshake_tag(nonce, parameters + moves)
+    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof + moves)
 
 
 def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> HelloResult | TokenFault:
     """Verify the receiver's response, using the `peer` and `nonce` of the request."""
     raw = _decoded(value)
-    if raw is None or len(raw) != _RESPONSE.size or raw[0] != _VERSION:
+    if raw is None or len(raw) < _RESPONSE.size or raw[0] != _VERSION:
         return TokenFault.MALFORMED
-    _, name, link_nonce, time_ms, idle_timeout, tag = _RESPONSE.unpack(raw)
+    moves = raw[_RESPONSE.size :]
+    missed_moves = decode_missed_moves(moves)
+    if moves and missed_moves is None:
+        return TokenFault.MALFORMED
+    _, name, link_nonce, time_ms, idle_timeout, tag = _RESPONSE.unpack_from(raw)
     key = ring.sending_key(peer, name)
     if key is None:
         return TokenFault.UNKNOWN_KEY
-    if not key.verify_handshake(nonce, _PARAMETERS.pack(link_nonce, time_ms, idle_timeout), tag):
+    parameters = _PARAMETERS.pack(link_nonce, time_ms, idle_timeout)
+    if not key.verify_handshake(nonce, parameters + moves, tag):
         return TokenFault.BAD_MAC
-    return HelloResult(key, link_nonce, time_ms, idle_timeout)
+    return HelloResult(key, link_nonce, time_ms, idle_timeout, missed_moves)
 
 
 def _encoded(raw: bytes) -> bytes:

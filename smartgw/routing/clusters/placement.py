@@ -1,14 +1,23 @@
 """Decides whether a gateway may accept a write to a pinned or moved app."""
 
+import re
 from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.policy import AppPolicy
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
-BEHIND_DETAIL: Final = "this gateway has not applied the app's latest owner yet"
+BEHIND_DETAIL: Final = "this gateway may not have the app's latest owner yet"
+_OWNERSHIP_EPOCH: Final = re.compile(rb"; epoch=([0-9]{1,10})\Z")
+"""The epoch of a cluster list does not match, because it has 16 digits."""
+
+
+def guard_epoch(header_value: bytes) -> int:
+    """Return the ownership epoch in a write guard's 421, or 0 if it refers to the cluster list."""
+    match = _OWNERSHIP_EPOCH.search(header_value)
+    return 0 if match is None else int(match[1])
 
 
 def is_behind(policy: AppPolicy, epoch: int | None) -> bool:
@@ -17,7 +26,12 @@ def is_behind(policy: AppPolicy, epoch: int | None) -> bool:
 
 
 def write_refusal(
-    view: ClusterView, policy: AppPolicy, token: ForwardToken | None, *, only_here: bool
+    view: ClusterView,
+    app_id: str,
+    policy: AppPolicy,
+    token: ForwardToken | None,
+    *,
+    only_here: bool,
 ) -> tuple[Reason, str] | None:
     """Return the error and its detail if a write cannot reach the app's owner, or None.
 
@@ -26,10 +40,16 @@ def write_refusal(
         only_here: no other cluster can serve the write.
     """
     owner = None if policy.owner == ANY_CLUSTER else policy.owner
+    is_unpinned_after_move = policy.owner is None and policy.owner_epoch > 0
+    if only_here and is_unpinned_after_move and view.affinity:
+        owner = view.owner(app_id)
     if (only_here or token is not None) and owner not in (None, view.own_id):
         return Reason.OWNER_MISMATCH, f"cluster {owner} owns the app"
     if token is not None and (token.owner_epoch or 0) < policy.owner_epoch:
         return Reason.OWNER_MISMATCH, "the forwarding gateway has not applied the app's latest move"
     if not only_here and owner is not None and not view.lists(owner):
         return Reason.OWNER_UNLISTED, f"the app is pinned to cluster {owner}"
+    if is_unpinned_after_move and view.mode is Mode.UNKNOWN:
+        # Serving the app here, like other unpinned apps, could write to its former owner.
+        return Reason.OWNER_UNLISTED, "the app has moved, and the directory is unavailable"
     return None

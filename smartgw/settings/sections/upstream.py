@@ -56,7 +56,8 @@ class UpstreamConfig(Section):
         le=300,
         description=(
             "Seconds for which requests that nothing else can serve wait for a restarting app or "
-            "host. With 0, they wait only for a tunnel that is reconnecting."
+            "host, and for which writes wait while their app moves. With 0, requests wait only "
+            "for a tunnel that is reconnecting."
         ),
     )
     url_check_interval: Seconds = Field(

@@ -23,7 +23,7 @@ from smartgw.transport.exchange import (
     placeholder_request,
 )
 from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
-from smartgw.transport.sockets import has_unread, reset_on_close, unsent
+from smartgw.transport.sockets import has_hung_up, has_unread, reset_on_close, unsent
 from smartgw.transport.timeouts import TimedDownstream
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import (
@@ -790,6 +790,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Keep a closing connection open a little longer, because its client is still sending."""
         now = self._listener.loop.time()
         self.deadline = min(now + self._listener.timeouts.linger, self._linger_end)
+
+    def cancel_if_disconnected(self) -> None:
+        if self.exchange is not None and has_hung_up(self.transport):
+            self._client_disconnected(self.exchange)
 
     def _client_disconnected(self, exchange: Exchange) -> None:
         """Cancel the exchange of a client that has gone, and abort the connection."""

@@ -22,6 +22,7 @@ from smartgw.routing.clusters.forward_tokens import (
     TokenSigner,
 )
 from smartgw.routing.clusters.peer_hello import PATH, HelloResult, finish, hello
+from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import HostSubset
@@ -49,12 +50,14 @@ class PeerHandshake(ForwardSigner):
     Attributes:
         key: the id of the key that both sides proved, None before the handshake.
         idle_timeout: seconds that the connection may stay idle.
+        missed_moves: the peer's moves since `generation`, if that was given.
     """
 
     __slots__ = (
         "_cluster",
         "_counter",
         "_gateway",
+        "_generation",
         "_keyring",
         "_loop",
         "_nonce",
@@ -63,6 +66,7 @@ class PeerHandshake(ForwardSigner):
         "_url",
         "idle_timeout",
         "key",
+        "missed_moves",
     )
 
     def __init__(
@@ -71,7 +75,10 @@ class PeerHandshake(ForwardSigner):
         gateway: GatewayAddress,
         keyring: Keyring,
         loop: asyncio.AbstractEventLoop,
+        generation: int | None = None,
     ) -> None:
+        self._generation = generation
+        self.missed_moves: MissedMoves | None = None
         self._cluster = cluster
         self._gateway = gateway
         self._url = gateway.url
@@ -92,7 +99,7 @@ class PeerHandshake(ForwardSigner):
         use_bbr_if_distant(transport.get_extra_info("socket"))
         # Use a new nonce for each connection, because a name may first resolve to the wrong server.
         self._nonce = os.urandom(NONCE_BYTES)
-        value = hello(self._keyring, self._cluster.id, self._nonce)
+        value = hello(self._keyring, self._cluster.id, self._nonce, self._generation)
         if value is None:
             return Verdict(Proof.REFUSED, "the directory lists no key for this peer")
         host = format_authority(self._gateway.host, self._gateway.port).encode()
@@ -113,6 +120,7 @@ class PeerHandshake(ForwardSigner):
                 f"the peer failed to prove that it holds its cluster's key: {result.value}",
             )
         self.key = result.key.key_id
+        self.missed_moves = result.missed_moves
         self._signer = TokenSigner(result.key, result.nonce)
         self.idle_timeout = result.idle_timeout * _IDLE_TIMEOUT_FRACTION
         self._offset_ms = result.time_ms - int(self._loop.time() * 1000)
@@ -157,8 +165,9 @@ class PeerHandshake(ForwardSigner):
 
 
 def _owner_epoch(exchange: Exchange, target: VirtualHost) -> int | None:
-    """Return the ownership epoch for a write. Reads and model calls may go to any cluster."""
-    if exchange.request.method in SAFE_METHODS or exchange.deployed is not None:
+    """Return the ownership epoch for a write or an upgrade, which a move pauses."""
+    is_plain_read = exchange.request.method in SAFE_METHODS and exchange.upgrade is None
+    if is_plain_read or exchange.deployed is not None:
         return None
     return target.policy.owner_epoch
 
@@ -542,6 +551,19 @@ class PeerPool(ExchangePool):
             else:
                 connection.close()
         return failed
+
+    async def missed_moves(self, gateway: GatewayAddress, generation: int) -> MissedMoves | None:
+        """Return the moves that a gateway has applied after a generation, or None on failure."""
+        handshake = PeerHandshake(
+            self._cluster, gateway, self._keyring, self.pools.loop, generation
+        )
+        tls = None if self._cluster.plain else self._peer_pools.tls
+        try:
+            connection = await self.pools.dialer.dial_gateway(gateway, tls, handshake, handshake)
+        except ConnectFailed:
+            return None
+        connection.close()
+        return handshake.missed_moves
 
     # ---- directory changes ----
 

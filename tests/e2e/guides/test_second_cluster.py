@@ -1,24 +1,46 @@
-"""Follows docs/guides/second-cluster.md, with one gateway in each cluster."""
+"""Follows docs/guides/second-cluster.md, with one gateway in each of two regions, 100 ms apart."""
 
 import os
+import secrets
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
+import pytest
+
+from tests.support.gateway import wait_until
 from tests.support.guide_packages import without_systemd
-from tests.support.guides import MARKS, Operator, follow
+from tests.support.guide_shell import fill, run_failing
+from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.postgres.machines import (
+    allow_ssh,
+    create_table,
+    for_installed_version,
+    query,
+    run_postgres,
+    start_app,
+)
+from tests.support.postgres.writers import Writer
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.alone, pytest.mark.needs("pg_ctlcluster", "sshd", "openssl")]
 
 SHOP = "shop.apps.example.com"
 GATEWAYS = ("gw-1", "west-1")
+REGIONS = (("gw-1", "shop-1", "laptop"), ("west-1", "shop-2"))
+PEERS = {"shop-1": "shop-2", "shop-2": "shop-1"}
 
 
-def test_an_app_fails_over_and_moves(operator: Operator) -> None:
+def test_an_app_fails_over_and_moves_with_its_database(operator: Operator) -> None:
+    regions = [[operator[name] for name in region] for region in REGIONS]
+    operator.internet.separate(regions, round_trip=0.1)
     operator.install()
-    primary = operator.start_app("shop-1")
-    standby = operator.start_app("shop-2")
+    primary = start_app(operator["shop-1"])
+    standby = start_app(operator["shop-2"])
     operator.type("gw-1", "smartgw invite host --app shop")
     operator.type("shop-1", "smartgw host http://127.0.0.1:3000 --join TOKEN")
     operator.wait_until_served({SHOP: "shop-1"})
+    operator.type("gw-1", "smartgw tokens create laptop")
+    operator.type("laptop", "smartgw login https://api.apps.example.com")
 
     with follow("guides/second-cluster.md") as guide:
         operator.run(guide.next("invite gateway"))
@@ -32,21 +54,103 @@ def test_an_app_fails_over_and_moves(operator: Operator) -> None:
         assert "x-failover-cluster: west" in operator.repeat(guide.next("curl"), "shop-2")
         write = guide.next("POST")
         operator.repeat(write, "HTTP/2 503")
-        primary = operator.start_app("shop-1")
+        primary = start_app(operator["shop-1"])
         operator.wait_until_served({SHOP: "shop-1"}, GATEWAYS)
 
-        operator.run(guide.next("--hold"))
-        assert "app_moving" in operator.run(write)
-        assert operator.get(SHOP) == "shop-1"
         assert "POST" not in standby.output
-        operator.run(guide.next("apps move"))
+        move_to_west = guide.next("--to west")
+        operator.run(move_to_west)
         assert "west (pinned)" in operator.run(guide.next("smartgw apps owner"))
+        assert "shop-2" in operator.run(write)
+        assert "POST" in standby.output
+        operator.run(guide.next("--to east"))
 
-    operator.wait_until_served({SHOP: "shop-2"}, GATEWAYS)
-    operator.repeat(write, "Unsupported method")  # the app's own response
-    assert "POST" in standby.output
+        with run_postgres(operator["shop-1"]), run_postgres(operator["shop-2"]):
+            create_table(operator["shop-1"])
+            set_up_replica(operator, guide)
+            allow_ssh(operator, "laptop", list(PEERS))
+            operator.save(
+                "laptop", "move-shop.sh", for_installed_version(guide.file("move-shop.sh"))
+            )
+            move = guide.next("sh move-shop.sh west")
+            recovery = guide.next("--abort")
+            check_lagging_replica_is_not_promoted(operator, recovery)
+            check_moves_fail_no_write(operator, move)
 
     # Reads also survive the loss of the owner's region, which leaves NATS without a majority.
+    operator.run(move_to_west)
+    operator.wait_until_served({SHOP: "shop-2"}, GATEWAYS)
     operator["west-1"].power_off()
     operator.wait_until_served({SHOP: "shop-1"}, ("gw-1",))
     assert "POST" not in primary.output
+
+
+def set_up_replica(operator: Operator, guide: Guide) -> None:
+    password = secrets.token_hex(32)
+
+    def filled(text: str, server: str) -> str:
+        peer = operator[PEERS[server]].address
+        return for_installed_version(text).replace("PEER", peer).replace("PASSWORD", password)
+
+    def run(command: Command, stdin: str = "") -> None:
+        operator.run(replace(command, line=filled(command.line, command.machine)), stdin)
+
+    path = "/etc/postgresql/15/main/conf.d/replication.conf"
+    on_both = [guide.next("pg_hba.conf"), guide.next(".pgpass")]
+    for server in PEERS:
+        operator.save(server, for_installed_version(path), filled(guide.file(path), server))
+        for command in on_both:
+            run(replace(command, machine=server))
+    run(guide.next("restart"))
+    run(guide.next("createuser"), stdin=f"{password}\n{password}\n")
+    for fragment in ("stop", "mv", "pg_basebackup", "standby.signal", "start"):
+        run(guide.next(fragment))
+
+
+def check_lagging_replica_is_not_promoted(operator: Operator, recovery: Command) -> None:
+    """The replica stops replaying just before the pause, after the script's first check."""
+    stall = """ssh root@shop-2 'psql -c "SELECT pg_wal_replay_pause()"'"""
+    script = f'smartgw() {{ {stall}; command smartgw "$@"; }}; set -- west; . ./move-shop.sh'
+    output = run_failing(operator, Command(script, "laptop"))
+    assert "are paused" in output
+    assert "Timed out: has_replayed" in output
+    for server in PEERS:
+        assert query(operator[server], "SELECT pg_is_in_recovery()") == ["t"]
+    assert operator.get(SHOP) == "shop-1"
+
+    def going_back(old: str, new: str) -> Command:
+        line = for_installed_version(recovery.line).replace("OLD", old).replace("NEW", new)
+        return replace(recovery, line=line)
+
+    operator.run(going_back("shop-1", "shop-2"))
+    # As after a finished move to shop-1, going back must not make shop-2 a second primary.
+    assert "No such file" in run_failing(operator, going_back("shop-2", "shop-1"))
+    assert query(operator["shop-2"], "SELECT pg_is_in_recovery()") == ["t"]
+    query(operator["shop-2"], "SELECT pg_wal_replay_resume()")
+
+
+def check_moves_fail_no_write(operator: Operator, move: Command) -> None:
+    """Ten moves and an aborted move, at 50 writes a second and with uploads during the pause."""
+    writer = Writer(operator["visitor"], SHOP, [operator[name] for name in GATEWAYS])
+    large_body = os.urandom(10_000_000)
+
+    with writer.running(per_second=50), ThreadPoolExecutor() as threads:
+        for number, (cluster, server) in enumerate([("west", "shop-2"), ("east", "shop-1")] * 5):
+            job = operator.start(fill(move, "west", cluster))
+            job.wait_for("are paused, and")
+            uploads = writer.upload(large_body if number < 2 else b"an order")
+            assert f"now owned by {cluster}" in job.finish()
+            assert [upload.response for upload in uploads] == [server, server]
+
+        operator.type("laptop", "smartgw apps move shop --to west --hold")
+        waiting = threads.submit(writer.upload, large_body)
+        operator.type("laptop", "sleep 1 && smartgw apps move shop --abort")
+        assert [upload.response for upload in waiting.result()] == ["shop-1", "shop-1"]
+
+    for size in sorted({write.size for write in writer.writes}):
+        seconds = [write.seconds for write in writer.writes if write.size == size]
+        print(f"{len(seconds)} writes of {size} bytes, and the longest took {max(seconds):.1f} s")
+    assert [write for write in writer.writes if write.status != 200] == []
+    rows = sorted(write.row for write in writer.writes)
+    assert sorted(query(operator["shop-1"], "TABLE writes")) == rows
+    wait_until(lambda: sorted(query(operator["shop-2"], "TABLE writes")) == rows)

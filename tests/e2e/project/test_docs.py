@@ -96,6 +96,7 @@ SYSTEM_PROGRAMS |= {"grep", "printf", "prometheus", "promtool", "tail"}
 SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "rm"}
 SYSTEM_PROGRAMS |= {"env", "jupyter", "vite", "openssl", "for", "done", "echo"}
 SYSTEM_PROGRAMS |= {"export", "llama-server", "npm", "seq", "client/bin/pip", "client/bin/python"}
+SYSTEM_PROGRAMS |= {"pg_ctlcluster", "runuser"}
 INSTALLERS = ("./install", "/opt/smartgw/install")
 
 

@@ -21,7 +21,7 @@ from tests.support.paths import REPO
 @pytest.mark.parametrize("name", BUGS)
 def test_the_checker_catches(name: str, tmp_path: Path) -> None:
     output = tmp_path / "run"
-    options = ["--seed", "1", "--plant", name, "--only", BUGS[name].step, "--output", str(output)]
+    options = ["--seed", "1", "--plant", name, "--output", str(output)]
     code = subprocess.call([sys.executable, "-m", "tests.chaos", *options], cwd=REPO)
     if code == SKIPPED:
         pytest.skip("requires root, and loop devices for a power loss")

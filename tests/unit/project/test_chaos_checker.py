@@ -256,7 +256,7 @@ def test_schedules_repeat_and_keep_a_majority_of_disks() -> None:
         for episode in episodes:
             assert sum(step.kind.startswith("wipe-") for step in episode) <= 1
             kinds |= {step.kind for step in episode}
-    assert kinds == schedule.TARGETS.keys()
+    assert kinds == {*schedule.TARGETS, *schedule.STOPS, "force-move"}
 
 
 def test_a_blackout_cuts_all_current_machines_at_once() -> None:
@@ -284,3 +284,5 @@ def test_the_timeline_shows_steps_errors_and_problems() -> None:
 def test_planted_bugs_still_apply(name: str) -> None:
     bug = planted.BUGS[name]
     compile(bug.apply((REPO / bug.path).read_text()), bug.path, "exec")
+    assert schedule.one_at_a_time(1, [bug.step])
+    assert bug.check in checker.check(History())

@@ -143,6 +143,7 @@ def test_forwarded_write_waits_for_the_end_of_a_move() -> None:
     assert not script.attempts
     script.publish("c1", epoch=2)
     script.targets.fence.resume("shop", moved=True)
+    script.now += 0.05
     script.play("poll send 200")
     assert script.result == 200
 

@@ -93,6 +93,9 @@ class AppResource(StoredObject, PolicyResource, AppWrite):
     moving_to: str | None = Field(
         examples=["us-1"], description="Read-only. The target of the move in progress, or null."
     )
+    unpinning: bool = Field(
+        examples=[False], description="Read-only. Whether the move in progress removes the pin."
+    )
     internal: bool = Field(
         examples=[False],
         description=(

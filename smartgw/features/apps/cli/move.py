@@ -20,6 +20,7 @@ _REASONS: Final = {
     "pending": "has not applied the change yet",
     "draining": "has writes in flight (a write whose client left counts until its timeout)",
     "silent": "is not reporting",
+    "stopped": "is stopped, and would start with the old owner in its saved state",
     "rejected": "rejected the change; see smartgw gateways",
     "starting": "has just started and is still discovering the other gateways",
 }
@@ -32,8 +33,8 @@ _FORCE_RISK: Final = (
 def run(args: argparse.Namespace) -> int:
     if args.abort and (args.hold or args.force):
         args.usage_error("--abort cannot be combined with --hold or --force")
-    if not args.abort and args.to is None:
-        args.usage_error("pass --to CLUSTER to move the app, or --abort to cancel its move")
+    if not (args.abort or args.unpin) and args.to is None:
+        args.usage_error("pass --to CLUSTER or --unpin to move the app, or --abort to cancel")
     api = connect(args).with_timeout(TIMEOUT + _STEP_SECONDS)
     path = f"/api/v3/apps/{segment(args.app)}/move"
     move = api.delete(path, name=args.app) if args.abort else _move(api, path, args)
@@ -82,8 +83,11 @@ def _gateway_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
 def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
     yield "Writes are paused. Waiting for these gateways to confirm:"
     yield from _gateway_lines(gateways)
-    if any(row["reason"] in ("silent", "rejected") for row in gateways):
-        yield f"If you are sure that they are stopped, run again with --force. {_FORCE_RISK}"
+    if any(row["reason"] in ("silent", "stopped", "rejected") for row in gateways):
+        yield (
+            "The move continues once they are back. To resume writes now, interrupt this command, "
+            f"and run it with --abort instead of --to, or add --force. {_FORCE_RISK}"
+        )
 
 
 def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]:
@@ -93,14 +97,21 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
         yield "Continued without confirmation from:"
         yield from _gateway_lines(move["unconfirmed"])
     match move["phase"]:
+        case "unchanged" if args.unpin:
+            yield f"{args.app} is not pinned, and is owned by {owner}."
         case "unchanged":
             yield f"{args.app} is already owned by {owner}."
         case "held":
             yield f"Writes to {args.app} are paused, and it is still owned by {owner}."
-            yield f"To finish the move, run: {command} --to {args.to}"
+            if args.unpin:
+                yield f"To finish the move to {move['moving_to']}, run: {command} --unpin"
+            else:
+                yield f"To finish the move, run: {command} --to {args.to}"
             yield f"To cancel it, run: {command} --abort"
         case "aborted":
             yield f"Aborted the move. {args.app} is still owned by {owner}; writes have resumed."
+        case _ if args.unpin:
+            yield f"{args.app} is no longer pinned, and is owned by {owner}; writes have resumed."
         case _:
             yield f"{args.app} is now owned by {owner}; writes have resumed."
     skipped = {row["gateway"] for row in move["unconfirmed"]}
@@ -112,6 +123,12 @@ MOVE: Final = action(
     "move an app to another owner cluster, briefly pausing its writes",
     argument("app", metavar="APP", help="app ID"),
     argument("--to", metavar="CLUSTER", one_of="step", help="the new owner: a cluster ID, or any"),
+    argument(
+        "--unpin",
+        action="store_true",
+        one_of="step",
+        help="remove the pin, and return the app to the cluster that the hash of its ID selects",
+    ),
     argument(
         "--abort",
         action="store_true",

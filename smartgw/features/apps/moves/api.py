@@ -29,8 +29,14 @@ from smartgw.control.api.resources import Records, store_of
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport
-from smartgw.features.apps.moves.confirmations import Obstacle, obstacle_of, unheard_gateways
-from smartgw.features.apps.placement import changing_owner
+from smartgw.features.apps.moves.confirmations import (
+    Obstacle,
+    absent_gateways,
+    obstacle_of,
+    unheard_gateways,
+    writing_clusters,
+)
+from smartgw.features.apps.placement import changing_owner, move_command
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.proxy.worker.topics import HOST_COUNT
@@ -63,7 +69,13 @@ Obstacles = Mapping[str, Obstacle]
 class MoveWrite(Model):
     """The target and options of a move."""
 
-    to: Id = Field(examples=["us-1"], description="The new owner: a cluster ID, or `any`.")
+    to: Id | None = Field(
+        examples=["us-1"],
+        description=(
+            "The new owner: a cluster ID, or `any`. Null removes the pin, which returns the app to "
+            "the cluster that the hash of its ID selects."
+        ),
+    )
     hold: bool = Field(
         default=False, description="Stop the writes, but do not change the owner yet."
     )
@@ -103,6 +115,9 @@ class Move(Model):
     )
     owner: str | None = Field(examples=["us-1"], description="The current effective owner.")
     owner_epoch: int = Field(examples=[2])
+    moving_to: str | None = Field(
+        examples=["us-1"], description="The target of the move, or null if the move has ended."
+    )
     unconfirmed: list[UnconfirmedGateway] = Field(
         description="The gateways that have not confirmed the pause, or that `force` skipped."
     )
@@ -140,7 +155,8 @@ class MovesApi(Endpoints, tag="apps"):
             return self._reply(call, app, "unchanged" if body.owner_epoch is None else "moved")
         if body.owner_epoch not in (None, app.owner_epoch):
             raise _superseded(app.app_id)
-        if app.moving_to not in (None, body.to):
+        target = body.to or self._hashed_owner(app)
+        if app.moving_to not in (None, target):
             raise ApiError(
                 409,
                 "move_in_progress",
@@ -148,8 +164,10 @@ class MovesApi(Endpoints, tag="apps"):
                 f"cancel it with: smartgw apps move {shlex.quote(app.app_id)} --abort",
             )
         if app.moving_to is None:
-            await self._check_target(app, body.to, force=body.force)
-            app = await self._step(call, app, "move_start", owner=app.owner, moving_to=body.to)
+            await self._check_move(app, body)
+            app = await self._step(
+                call, app, "move_start", owner=app.owner, moving_to=target, unpinning=not body.to
+            )
         unconfirmed = await self._wait_for_gateways(app)
         # The move may have been aborted, or completed by another request, in the meantime.
         latest = await self._current(call)
@@ -161,7 +179,7 @@ class MovesApi(Endpoints, tag="apps"):
             return self._reply(call, app, "pausing", unconfirmed)
         if body.hold:
             return self._reply(call, app, "held", unconfirmed)
-        await self._check_target(app, body.to, force=body.force)
+        await self._check_move(app, body)
         if call.request.transport is None:
             # Whoever interrupted the command expects that the move can still be aborted.
             return self._reply(call, app, "pausing", unconfirmed)
@@ -203,10 +221,23 @@ class MovesApi(Endpoints, tag="apps"):
         return app
 
     async def _step(
-        self, call: ApiRequest, app: App, action: str, *, owner: str | None, moving_to: str | None
+        self,
+        call: ApiRequest,
+        app: App,
+        action: str,
+        *,
+        owner: str | None,
+        moving_to: str | None,
+        unpinning: bool = False,
     ) -> App:
         """Store the next step of a move, unless the placement has changed since `app` was read."""
-        after = replace(app, owner=owner, moving_to=moving_to, owner_epoch=app.owner_epoch + 1)
+        after = replace(
+            app,
+            owner=owner,
+            owner_epoch=app.owner_epoch + 1,
+            moving_to=moving_to,
+            unpinning=unpinning,
+        )
 
         def make(current: Record | None) -> App:
             if not isinstance(current, App) or _placement(current) != _placement(app):
@@ -225,10 +256,55 @@ class MovesApi(Endpoints, tag="apps"):
         listed = () if view.clusters is None else view.clusters.clusters
         return sorted(item.id for item in listed if item.can_own_apps) or [view.own_id]
 
+    def _hashed_owner(self, app: App) -> str:
+        """Return the cluster that would own an app without its pin.
+
+        Raises:
+            ApiError: That cluster is unknown, or is not the target of the move in progress, where
+                a database may already have been promoted.
+        """
+        view = self._context.view
+        owner = view.own_id if view.mode is Mode.NONE else view.owner(app.app_id)
+        if owner is None:
+            raise ApiError(
+                503,
+                "directory_unknown",
+                "the cluster directory is unavailable, so the hash cannot choose an owner; see "
+                f"smartgw status{_pause_note(app)}",
+            )
+        if app.moving_to not in (None, owner):
+            raise ApiError(
+                409,
+                "move_in_progress",
+                f'app "{app.app_id}" is moving to {app.moving_to}, but the hash now chooses '
+                f"{owner}{_pause_note(app)}. To finish the move with a pin, run: "
+                f"{move_command(app.app_id, app.moving_to)}",
+            )
+        return owner
+
+    async def _check_move(self, app: App, body: MoveWrite) -> None:
+        """Raise ApiError unless the requested owner can take over the app."""
+        if body.to is not None:
+            await self._check_target(app, body.to, force=body.force)
+        elif (target := self._hashed_owner(app)) != app.owner:
+            await self._check_target(app, target, force=body.force)
+            # The directory may have changed while the hosts were being counted.
+            self._hashed_owner(app)
+        if self._is_owner_unlisted(app) and not body.force:
+            raise ApiError(
+                409,
+                "owner_unlisted",
+                f'the owner "{app.owner}" is not in the cluster directory, so its gateways cannot '
+                f"confirm the move; make sure that they are stopped, and add --force",
+            )
+
+    def _is_owner_unlisted(self, app: App) -> bool:
+        return app.owner not in (None, ANY_CLUSTER, *self._clusters())
+
     async def _check_target(self, app: App, target: str, *, force: bool) -> None:
         """Raise ApiError unless the target is known and has a healthy host for the app."""
         clusters = self._clusters()
-        note = "" if app.moving_to is None else ". Writes stay paused until you finish or abort"
+        note = _pause_note(app)
         is_known = target == ANY_CLUSTER or target in clusters
         # Without the directory, a whole cluster could be missing from the confirmations.
         if self._context.view.mode is Mode.UNKNOWN and not (force and is_known):
@@ -306,6 +382,13 @@ class MovesApi(Endpoints, tag="apps"):
             reports += (item.report for item in others if item.report.leaving)
             unheard = unheard_gateways(reports, self._clusters(), remote)
             obstacles |= dict.fromkeys(unheard, Obstacle.SILENT)
+            for cluster in writing_clusters(self._context.view, app.app_id, app.owner):
+                members = self._context.extensions.members_of(cluster.id)
+                if members:
+                    obstacles.pop(f"{cluster.id}/*", None)  # they are listed by name instead
+                obstacles |= absent_gateways(cluster, members, reports, app.app_id, generation)
+            if self._is_owner_unlisted(app):
+                obstacles[f"{app.owner}/*"] = Obstacle.SILENT
             if time.time() < self._context.started_at + _LISTEN_SECONDS:
                 obstacles.setdefault(heartbeat.name, Obstacle.STARTING)
         return obstacles
@@ -324,6 +407,7 @@ class MovesApi(Endpoints, tag="apps"):
                 "phase": phase,
                 "owner": self._context.view.owner(app.app_id, app.owner),
                 "owner_epoch": app.owner_epoch,
+                "moving_to": app.moving_to,
                 "unconfirmed": self._rows(call, unconfirmed or {}),
                 "not_resumed": self._rows(call, not_resumed or {}),
             }
@@ -359,6 +443,10 @@ def _is_own_remote(call: ApiRequest, report: GatewayReport) -> bool:
 
 def _placement(app: App) -> dict[str, Any]:
     return {"owner": app.owner, "owner_epoch": app.owner_epoch, "moving_to": app.moving_to}
+
+
+def _pause_note(app: App) -> str:
+    return "" if app.moving_to is None else ". Writes stay paused until you finish or abort"
 
 
 def _superseded(app_id: str) -> ApiError:

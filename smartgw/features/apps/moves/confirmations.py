@@ -12,6 +12,9 @@ from typing import Final
 
 from smartgw.control.health.heartbeat import MAX_DRAINING, GatewayReport
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING
+from smartgw.routing.clusters.view import ClusterView
+from smartgw_hosts.ownership.clusters import DirectoryCluster
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 _ALL_APPS: Final = "*"
 
@@ -23,6 +26,8 @@ class Obstacle(StrEnum):
     """It reports, but has not applied the step yet."""
     DRAINING = "draining"
     SILENT = "silent"
+    STOPPED = "stopped"
+    """It has shut down, and would start with the old owner in its saved state."""
     REJECTED = "rejected"
     STARTING = "starting"
     """The gateway that runs the move has not listened long enough to know all other gateways."""
@@ -49,6 +54,55 @@ def obstacle_of(
     if _ALL_APPS in report.draining or _digest(app_id) in report.draining:
         return Obstacle.SILENT if silent else Obstacle.DRAINING
     return None
+
+
+def writing_clusters(view: ClusterView, app_id: str, pinned: str | None) -> list[DirectoryCluster]:
+    """Return the clusters whose hosts take an app's writes, unless there is only one cluster.
+
+    All of their gateways must save a pause, because a gateway that starts in isolation trusts its
+    saved state. A gateway of another cluster can only forward a write to them.
+    """
+    if view.clusters is None or not view.peers:
+        return []
+    is_everywhere = pinned == ANY_CLUSTER or (pinned is None and not view.affinity)
+    owner = view.owner(app_id, pinned)
+    return [
+        cluster
+        for cluster in view.clusters.clusters
+        if cluster.can_own_apps and (is_everywhere or cluster.id == owner)
+    ]
+
+
+def absent_gateways(
+    cluster: DirectoryCluster,
+    members: Collection[str],
+    reports: Iterable[GatewayReport],
+    app_id: str,
+    generation: int,
+) -> dict[str, Obstacle]:
+    """Return the gateways of a cluster that are not running and have not confirmed a pause.
+
+    Args:
+        members: The IDs of the cluster's machines. A manual setup has none, so its gateways are
+            counted against the URLs in the directory, and missing ones appear as `CLUSTER/*`.
+        reports: The last report of each gateway, including gateways that have shut down.
+    """
+    heard = {
+        report.gateway: report
+        for report in reports
+        if report.cluster == cluster.id and not report.tenants
+    }
+    absent = {
+        report.name: Obstacle.STOPPED
+        for report in heard.values()
+        if report.leaving and obstacle_of(report, app_id, generation, silent=True)
+    }
+    for gateway in members:
+        if gateway not in heard:
+            absent[f"{cluster.id}/{gateway}"] = Obstacle.SILENT
+    if not members and len(heard) < len(cluster.gateways):
+        absent[f"{cluster.id}/*"] = Obstacle.SILENT
+    return absent
 
 
 def unheard_gateways(

@@ -10,8 +10,10 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Takeover
 from smartgw.features.apps.moves.api import MovesApi
+from smartgw.features.apps.moves.doubt import MoveWatcher
 from smartgw.features.apps.moves.problems import MOVE_UNFINISHED
 from smartgw.features.apps.moves.service import DrainReporter
+from smartgw.features.apps.placement import move_command
 from smartgw.features.apps.queries import MOVING, get_app
 from smartgw.proxy.worker.topics import WORKER_EXITED
 from smartgw.state import predecessor
@@ -34,6 +36,7 @@ class MovesFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._reporter = DrainReporter(context)
+        self._watcher = MoveWatcher(context)
         self._first_seen: dict[tuple[str, int], float] = {}
         self._marker: Path | None = None
 
@@ -47,7 +50,11 @@ class MovesFeature(Feature):
         if folder is not None and not predecessor.holds_locks() and (folder / _MARKER).exists():
             self._reporter.record_crash()
 
+    async def start(self) -> None:
+        self._watcher.hold_writes()
+
     def started(self) -> None:
+        self._watcher.start()
         # During a handover, the marker belongs to the previous process until `take_over`.
         if not predecessor.holds_locks():
             self._mark_running()
@@ -61,8 +68,10 @@ class MovesFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self._reporter.update()
+        self._watcher.update(changed)
 
     async def stop(self) -> None:
+        await self._watcher.stop()
         await self._reporter.stop()
         if self._marker is not None:
             with suppress(OSError):
@@ -75,12 +84,19 @@ class MovesFeature(Feature):
         return [
             Finding(
                 MOVE_UNFINISHED,
-                {"app": app_id, "target": app.moving_to},
+                {
+                    "app": app_id,
+                    "target": app.moving_to,
+                    "finish": move_command(app_id, None if app.unpinning else app.moving_to),
+                },
                 Subject(SubjectKind.APP, app_id),
             )
             for (app_id, _), since in self._first_seen.items()
             if now - since >= UNFINISHED_SECONDS and (app := get_app(state, app_id))
         ]
+
+    def can_take_over(self) -> bool:
+        return not self._watcher.is_starting
 
     def handover_state(self) -> Mapping[str, Any]:
         return {"processes": self._reporter.processes()}

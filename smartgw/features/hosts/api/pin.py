@@ -122,38 +122,48 @@ class PinApi(Endpoints, tag="apps"):
         """Pin a new app to a cluster.
 
         Call this before enrolling the app's first host. It registers the app if necessary. Nothing
-        changes if the cluster already owns the app, or if the app has an `owner`, hosts or
-        enrollments.
+        changes if there is only one cluster, or if the app has an `owner`, hosts or enrollments, or
+        has ever moved. A move removes the pin.
         """
         context = self._context
         app_id = call.path["app_id"]
         store = store_of(context)
         check_known(context.view, body.cluster)
 
-        def plan(state: ConfigState) -> StateChange:
-            app = get_app(state, app_id)
-            if not _is_unplaced(state, app_id):
+        def register(state: ConfigState) -> StateChange:
+            if app_key(app_id) in state.records or not _is_unplaced(state, app_id):
                 return {}
-            if app is not None:
-                return {app_key(app_id): replace(app, owner=body.cluster, owner_epoch=1)}
             if context.settings.apps == "registered" or was_deleted(state, app_id):
                 raise ChangeRefused(
                     "not_registered",
                     f'App "{app_id}" is not registered. '
                     f"Run: smartgw apps create APP --owner {body.cluster}",
                 )
-            return {app_key(app_id): App(app_id, owner=body.cluster)}
+            return {app_key(app_id): App(app_id)}
+
+        def pin(state: ConfigState) -> StateChange:
+            app = get_app(state, app_id)
+            if app is None or not _is_unplaced(state, app_id):
+                return {}
+            return {app_key(app_id): replace(app, owner=body.cluster, owner_epoch=1)}
 
         pinned = False
         try:
             await store.sync()
             if (
-                self._needs_pin(app_id, body.cluster)
+                context.view.affinity
+                and context.view.peers
                 and _is_unplaced(store.state, app_id)
                 and not await self.has_hosts(app_id)
             ):
+                # A separate change, because rolling back an app's creation deletes the app.
+                if (await store.commit(register)).change:
+                    subject = {"app_id": app_id}
+                    await context.audit.record(
+                        call, "app.create", subject, before=None, after={"owner": None}
+                    )
                 with changing_owner():
-                    pinned = bool((await store.commit(plan)).change)
+                    pinned = bool((await store.commit(pin)).change)
         except NameTaken as error:
             raise name_taken(call, store.state, error, "/label") from None
         except Conflict:

@@ -74,8 +74,22 @@ class CanaryTable:
         """Return the current routing table with the rollout's change applied."""
         base = self._table.snapshot
         if self._cached is None or self._cached[0] is not base:
-            self._cached = base, self._table.variant(self.apps.values(), self.canary.deleted)
+            apps = [self._with_current_placement(app) for app in self.apps.values()]
+            self._cached = base, self._table.variant(apps, self.canary.deleted)
         return self._cached[1]
+
+    def _with_current_placement(self, app: AppUpdate) -> AppUpdate:
+        """Apply the moves since this table was built, because a waiting write outlives them."""
+        current = self._table.snapshot.app(app.app_id)
+        if current is None or current.policy.owner_epoch == app.policy.owner_epoch:
+            return app
+        policy = replace(
+            app.policy,
+            owner=current.policy.owner,
+            owner_epoch=current.policy.owner_epoch,
+            moving_to=current.policy.moving_to,
+        )
+        return replace(app, policy=policy)
 
 
 class VariantChooser:

@@ -1,22 +1,22 @@
-"""Moving an app between two clusters, one of which has two workers."""
+"""Moving an app between two clusters, one of which has two workers.
 
-import json
-import threading
+These gateways let no write wait. test_waiting_writes.py covers the waiting.
+"""
+
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
-from typing import Any
 
 import pytest
 
 from smartgw.cli.main import main
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import Downstream, RawResponse
+from tests.support.moving_app import Shop
+from tests.support.raw_http import RawResponse
 from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
-from tests.support.upstreams import Connection, Request, accept_websocket, per_request
 
 Cli = Callable[..., tuple[int, str]]
 
@@ -42,60 +42,6 @@ def cli(federation: Federation, capsys: pytest.CaptureFixture[str]) -> Cli:
         return code, " ".join((output.err + output.out).split())
 
     return run
-
-
-class Shop:
-    """An app whose hosts answer with their cluster. Requests to /slow wait for `release`."""
-
-    def __init__(self, federation: Federation, owner: str, *others: str, **record: object) -> None:
-        self.federation = federation
-        self.id = federation.app(owner)
-        self.hostname = federation.hostname(self.id)
-        self.release = threading.Event()
-        self.received: list[tuple[str, str]] = []
-        assert self.api("PUT", "?wait=10", record)[0] == 200
-        self.hosts = {cluster: self._host(cluster) for cluster in (owner, *others)}
-
-    def _host(self, cluster: str) -> Any:
-        def respond(connection: Connection, request: Request) -> None:
-            if request.header_values("upgrade"):
-                accept_websocket(connection, request)
-                connection.wait_closed()
-                return
-            connection.read_body(request)
-            self.received.append((cluster, request.raw_target.decode()))
-            if request.raw_target == b"/slow":
-                self.release.wait(60)
-            connection.reply(cluster.encode())
-
-        return self.federation.host(cluster, self.id, per_request(respond))
-
-    def api(self, method: str, path: str, body: object = None, at: str = "c1") -> tuple[int, Any]:
-        gateway = self.federation.gateways[at]
-        status, answer = gateway.internal(f"/api/v3/apps/{self.id}{path}", method, body)
-        return status, json.loads(answer)
-
-    def move(self, to: str, at: str = "c1", **options: object) -> Any:
-        """Send one request of a move, and return the progress or the reason of the error."""
-        while True:
-            status, move = self.api("POST", "/move", {"to": to, **options}, at)
-            if status != 200:
-                return move["error"]["reason"]
-            if all(row["reason"] != "starting" for row in move["unconfirmed"]):
-                return move
-
-    def post(self, at: str, path: str = "/") -> RawResponse:
-        return self.federation.gateways[at].request(self.hostname, path, "POST", body=b"order")
-
-    def writers(self) -> list[bytes]:
-        """Return the cluster that accepts a write through each gateway."""
-        return [self.post(at).body for at in self.federation.gateways]
-
-    def start_write(self, at: str, path: str) -> Downstream:
-        client = self.federation.gateways[at].downstream()
-        head = f"POST {path} HTTP/1.1\r\nHost: {self.hostname}\r\nContent-Length: 0\r\n\r\n"
-        client.send(head.encode())
-        return client
 
 
 def assert_paused(response: RawResponse) -> None:
@@ -307,6 +253,18 @@ def test_move_needs_force_while_the_directory_is_unknown(federation: Federation)
         assert [shop.move(target) for target in ("c2", "c1", "any")] == ["directory_unknown"] * 3
         assert shop.move("c2", force=True) == "directory_unknown"
         assert shop.api("GET", "")[1]["owner_epoch"] == 0
+        assert shop.move("c1", force=True)["phase"] == "moved"
+    finally:
+        federation.update_directory()
+
+
+def test_move_away_from_an_unlisted_owner_needs_force(federation: Federation) -> None:
+    shop = Shop(federation, "c2", "c1")
+    wait_until(lambda: shop.move("c2", at="c2")["phase"] == "moved")
+    federation.update_directory("c2")
+    try:
+        assert shop.move("c1") == "owner_unlisted"
+        assert shop.api("GET", "")[1]["moving_to"] is None
         assert shop.move("c1", force=True)["phase"] == "moved"
     finally:
         federation.update_directory()

@@ -137,6 +137,7 @@ class Installation(ExitStack):
             # A restarted gateway finds an outdated owner in its snapshot.
             "state": {"bucket": BUCKET, "dir": str(self._folder / name)},
             "processes": {"workers": WORKERS[name]},
+            "upstream": {"restart_timeout": 10.0},
         }
         gateway = Gateway(cluster, settings)
         self.relays[name] = relay

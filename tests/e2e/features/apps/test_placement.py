@@ -169,9 +169,68 @@ def test_enrollments_follow_the_owner(federation: Federation, run: Run) -> None:
 
     run("apps", "create", other, "--limit=7")
     create = ("hosts", "enroll", "--key", KEY, "--app", other)
-    assert "Pinned" in run(*create, "h3", "--cluster=west")[2]
+    assert "Pinned" in run("invite", "host", "--app", other, "--cluster=west")[2]
     assert "host h4 of west" in run(*create, "h4")[1]
     assert api(federation, "GET", f"apps/{other}")[1]["limit"] == 7
+
+
+def test_an_enrollment_does_not_pin(federation: Federation, run: Run) -> None:
+    app = new_app("west")
+    assert run("hosts", "enroll", "h5", "--key", KEY, "--app", app, "--cluster=east")[0] == 0
+    assert placement(federation, app) == (None, 0)
+
+
+def test_the_pin_of_an_invitation_can_be_undone(federation: Federation, run: Run) -> None:
+    app = new_app("west")
+    undo = f"smartgw apps move {app} --unpin"
+    invite = ("invite", "host", "--app", app, "--cluster=west")
+    assert undo in run(*invite)[2]
+    assert placement(federation, app) == ("west", 1)
+    assert "no longer pinned, and is owned by west" in run(*undo.split()[1:])[1]
+    assert "is not pinned" in run(*undo.split()[1:])[1]
+    assert "Pinned" not in run(*invite)[2]
+    assert placement(federation, app) == (None, 3)
+
+
+def test_rolling_back_a_pin_keeps_the_app_that_it_registered(
+    federation: Federation, run: Run
+) -> None:
+    app = new_app("west")
+    assert pin(federation, app, "east")[1]["pinned"]
+    changes = json.loads(run("history", "--json")[1])["changes"]
+    generations = {each["action"]: each["generation"] for each in changes if app in each["subject"]}
+    assert f"apps move {app} --unpin" in run("rollback", str(generations["app.pin"]), "--force")[2]
+    run("rollback", str(generations["app.create"]), "--force")
+    assert placement(federation, app) == ("east", 1)
+
+
+def test_a_move_returns_an_app_to_the_hashed_owner(federation: Federation, run: Run) -> None:
+    app = new_app("west")
+    unpin = ("apps", "move", app, "--unpin")
+    # This leaves a deletion marker with the pin, which must not come back at the end.
+    api(federation, "PUT", f"apps/{app}", {"owner": "east"})
+    api(federation, "DELETE", f"apps/{app}")
+    api(federation, "PUT", f"apps/{app}", {})
+    assert 'no healthy host in cluster "west"' in run(*unpin)[2]
+    federation.clusters["west"].enroll("hashed", [app])
+    federation.host("west", app, host_id="hashed")
+
+    assert f"to west, run: smartgw apps move {app} --unpin" in run(*unpin, "--hold")[1]
+    assert api(federation, "PUT", f"apps/{app}", {"limit": 9000})[1]["unpinning"]
+    try:
+        federation.update_directory(changed={"west": {"state": "gone"}})
+        assert "is moving to west, but the hash now chooses" in run(*unpin, "--force")[2]
+    finally:
+        federation.update_directory()
+    assert run("apps", "move", app, "--abort")[0] == 0
+    assert placement(federation, app) == ("east", 2)
+    assert not api(federation, "GET", f"apps/{app}")[1]["unpinning"]
+
+    assert run(*unpin)[0] == 0
+    assert placement(federation, app) == (None, 4)
+    wait_for_writes(federation, app)
+    assert run("apps", "delete", app, "--force")[0] == 0
+    assert api(federation, "PUT", f"apps/{app}", {})[1]["owner"] is None
 
 
 def test_hosts_that_another_cluster_enrolled_by_pattern_prevent_a_pin(
@@ -300,21 +359,17 @@ def test_a_restore_keeps_a_later_owner(federation: Federation, tmp_path: Path) -
     assert placement(federation, app) == ("east", 1)
 
 
-def test_an_unreachable_cluster_prevents_a_pin_but_not_the_enrollment(
+def test_an_unreachable_cluster_prevents_a_pin_but_not_the_invitation(
     federation: Federation, run: Run
 ) -> None:
     app = new_app("west")
     federation.urls["south"] = ["http://127.0.0.1:1"]
     try:
         federation.update_directory()
-        current = api(federation, "GET", f"discovery/owner?app={app}")[1]["owner"]
-        cluster = "north" if current == "east" else "east"
-        code, _, notes = run(
-            "hosts", "enroll", "h9", "--key", KEY, "--app", app, "--cluster", cluster
-        )
+        code, _, notes = run("invite", "host", "--app", app, "--cluster=east")
         assert code == 0
         assert "no gateway of south confirmed" in notes
-        assert api(federation, "GET", f"apps/{app}")[0] == 404
+        assert placement(federation, app) == (None, 0)
     finally:
         del federation.urls["south"]
         federation.update_directory()

@@ -347,6 +347,16 @@ async def test_move_is_held_aborted_and_finished(app: App, user: str) -> None:
         await dashboard.wait_text(f"{app.id} is now owned by c1")
         assert app.write() == b"c1 1.0"
 
+        await dashboard.wait_dialog_closed()
+        await dashboard.wait_text("Owner\nc1", "main")  # the next move needs the new epoch
+        await dashboard.click("Move app")
+        await dashboard.fill("New owner", "(unpin)")
+        await dashboard.fill("Hold before changing the owner", True)
+        await dashboard.click("Move app")
+        await dashboard.wait_dialog_closed()
+        await confirm(dashboard, "Finish move")
+        await dashboard.wait_text("Automatic", "main")
+
 
 @as_operator_and_tenant
 async def test_suspend_resume_and_delete(app: App, user: str) -> None:

@@ -189,20 +189,19 @@ def test_calls_of_a_plain_app_reach_the_host_despite_a_traffic_split(clusters: F
     assert parsed(clients(clusters, app)[0].post("b", before))["text"] == "ab"
 
 
+@pytest.mark.parametrize("to", ["c1", None], ids=["pinned", "unpinned"])
 def test_a_stored_response_does_not_let_a_write_reach_the_previous_owner(
-    clusters: Federation,
+    clusters: Federation, to: str | None
 ) -> None:
     """The gateway rejects the write itself, because this host has no write guard."""
-    app = clusters.app("c2", protocol="llm", owner="c2")
+    app = clusters.app("c1", protocol="llm", owner="c2")
     for cluster in clusters.clusters:
         clusters.host(cluster, app, model_server())
     callers = clients(clusters, app)
     response_id = callers[0].create("a")
     assert [caller.post("b", response_id).status for caller in callers] == [200, 200]
     move = f"/api/v3/apps/{app}/move"
-    wait_until(
-        lambda: b'"moved"' in clusters.gateways["c1"].internal(move, "POST", {"to": "c1"})[1]
-    )
+    wait_until(lambda: b'"moved"' in clusters.gateways["c1"].internal(move, "POST", {"to": to})[1])
     for caller in callers:
         assert error_of(caller.post("c", response_id)) == (503, "response_unavailable")
         assert parsed(caller.send(f"/{response_id}"))["text"] == "a"

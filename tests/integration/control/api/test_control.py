@@ -120,6 +120,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "owner": None,
         "owner_epoch": 0,
         "moving_to": None,
+        "unpinning": False,
         "listener": None,
         "acme": True,
         "policy": None,

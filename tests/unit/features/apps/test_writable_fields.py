@@ -17,6 +17,7 @@ VALUES: dict[str, Any] = {
     "access": AccessPolicy(internal=True),
     "owner_epoch": 1,
     "moving_to": "us-1",
+    "unpinning": True,
     "listener": "office",
     "policy": "staff",
 }

@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring
 from smartgw.routing.clusters.peer_hello import HelloResult, accept, finish, hello
+from smartgw.routing.clusters.recent_moves import MAX_RECENT_MOVES, MoveStep, RecentMoves
 from smartgw.telemetry.labels import TokenFault
+from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES
 from smartgw_hosts.protocol.identity import Identity
 
 _C1, _C1_NEXT, _C2, _C2_NEXT, _C3 = (Identity.from_seed(bytes([n]) * 32) for n in range(1, 6))
@@ -144,3 +146,22 @@ def test_too_many_keys_are_malformed() -> None:
     assert accept_hello(base64.b64encode(raw + raw[17:] * 3))[0] == "c1"
     assert rejection(base64.b64encode(raw + raw[17:] * 4)) is TokenFault.MALFORMED
     assert rejection(base64.b64encode(raw[:17])) is TokenFault.MALFORMED
+
+
+@given(bit=_BITS)
+def test_a_query_for_moves_and_its_largest_answer_are_authenticated(bit: int) -> None:
+    steps = (MoveStep(10 + number, f"app-{number}", 2) for number in range(MAX_RECENT_MOVES))
+    recent = RecentMoves().with_steps(steps)
+    query = hello(_SENDER, "c2", _SENDER_NONCE, generation=0)
+    assert query is not None
+    rejection(_flipped(query, bit))
+    accepted = accept(query, _RECEIVER, _RECEIVER_NONCE, _NOW, 75.0, recent)
+    assert not isinstance(accepted, TokenFault)
+    _, reply = accepted
+    assert len(reply) <= MAX_CHALLENGE_BYTES
+    result = finish(reply, _SENDER, "c2", _SENDER_NONCE)
+    assert isinstance(result, HelloResult)
+    assert result.missed_moves == recent.since(0)
+    without_last_move = reply[:-16]
+    for altered in (_flipped(reply, bit), without_last_move):
+        assert isinstance(finish(altered, _SENDER, "c2", _SENDER_NONCE), TokenFault)

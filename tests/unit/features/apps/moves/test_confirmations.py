@@ -14,10 +14,13 @@ from smartgw.control.health.heartbeat import (
 )
 from smartgw.features.apps.moves.confirmations import (
     Obstacle,
+    absent_gateways,
     draining_digests,
     obstacle_of,
     unheard_gateways,
+    writing_clusters,
 )
+from tests.support.scripted_router import view_owned_by
 
 NOT_SAVED = ReportedRefusal(generation=9, since=5, reason="not_on_disk", detail="")
 
@@ -68,3 +71,32 @@ def test_restarted_gateway_learns_of_gateways_that_it_has_not_heard() -> None:
     remote = {"edge-1": True, "edge-2": True, "edge-of-others": False}
     unheard = unheard_gateways(reports, ["east", "north", "west"], remote)
     assert sorted(unheard) == ["north/*", "remote/edge-2", "west/cut-off"]
+
+
+@pytest.mark.parametrize(
+    ("pinned", "expected"), [(None, ["c2"]), ("c1", ["c1"]), ("any", ["c1", "c2"]), ("gone", [])]
+)
+def test_only_the_old_owner_needs_all_gateways(pinned: str | None, expected: list[str]) -> None:
+    clusters = writing_clusters(view_owned_by("c2"), "shop", pinned)
+    assert [cluster.id for cluster in clusters] == expected
+    assert writing_clusters(view_owned_by("c1"), "shop", pinned) == []
+
+
+@pytest.mark.parametrize(
+    ("members", "stopped_at", "expected"),
+    [
+        (["gw"], 6, {"c2/gw": Obstacle.STOPPED}),
+        (["gw"], 7, {}),
+        (["gw", "forgotten"], 7, {"c2/forgotten": Obstacle.SILENT}),
+        ([], 7, {}),
+        ([], None, {"c2/*": Obstacle.SILENT}),
+    ],
+)
+def test_a_gateway_that_is_not_running_must_have_saved_the_pause(
+    members: list[str], stopped_at: int | None, expected: dict[str, Obstacle]
+) -> None:
+    reports = [report(cluster="c1"), report(cluster="c2", gateway="edge", tenants=("acme",))]
+    if stopped_at is not None:
+        reports.append(report(stopped_at, cluster="c2").model_copy(update={"leaving": True}))
+    cluster = view_owned_by("c2").peers["c2"]
+    assert absent_gateways(cluster, members, reports, "shop", 7) == expected

@@ -16,12 +16,15 @@ import {
 /** Each request waits up to three seconds for the gateways. */
 const MAX_REQUESTS = 5;
 const ANY_CLUSTER = "any";
+/** The form's value for removing the pin. It is not a valid cluster ID. */
+const UNPIN = "(unpin)";
 
 /** @type {Record<string, string>} */
 const OBSTACLES = {
   pending: "has not applied the change yet",
   draining: "still has writes in flight",
   silent: "is not reporting",
+  stopped: "is stopped, and would start with the old owner in its saved state",
   rejected: "rejected the change",
   starting: "has just started and is still discovering the other gateways",
 };
@@ -75,12 +78,13 @@ function unfinishedMove(app) {
  */
 function startMove(app, targets) {
   const options = targets.map((value) => ({ value, label: clusterName(value) }));
+  if (app.owner) options.push({ value: UNPIN, label: "Automatic (remove the pin)" });
   const mover = new Mover(app);
   dialog({
     title: `Move ${app.app_id}`,
     submitLabel: "Move app",
     body: html`
-      <p>Writes get 503 until every gateway has finished its writes in flight, usually for under a second. Reads continue.</p>
+      <p>New writes wait until every gateway has finished its writes in flight, usually for under a second. Reads continue.</p>
       ${field({ name: "to", label: "New owner", options })}
       ${field({
         name: "hold",
@@ -90,8 +94,10 @@ function startMove(app, targets) {
       })}
     `,
     command: ({ to, hold }) =>
-      command("apps", "move", app.app_id, "--to", to, ...(hold ? ["--hold"] : [])),
-    onSubmit: ({ to, hold }) => mover.run({ to, hold }),
+      to === UNPIN
+        ? command("apps", "move", app.app_id, "--unpin", ...(hold ? ["--hold"] : []))
+        : command("apps", "move", app.app_id, "--to", to, ...(hold ? ["--hold"] : [])),
+    onSubmit: ({ to, hold }) => mover.run({ to: to === UNPIN ? null : to, hold }),
   });
 }
 
@@ -104,6 +110,7 @@ function finishMove(app) {
     submitLabel: "Finish move",
     body: html`
       <p>The owner changes to ${clusterName(to)}, and writes resume there.</p>
+      ${app.unpinning ? html`<p>The app will no longer be pinned.</p>` : nothing}
       ${field({
         name: "force",
         label: "Continue without gateways that do not confirm",
@@ -112,8 +119,10 @@ function finishMove(app) {
       })}
     `,
     command: ({ force }) =>
-      command("apps", "move", app.app_id, "--to", to, ...(force ? ["--force"] : [])),
-    onSubmit: ({ force }) => mover.run({ to, force }),
+      app.unpinning
+        ? command("apps", "move", app.app_id, "--unpin", ...(force ? ["--force"] : []))
+        : command("apps", "move", app.app_id, "--to", to, ...(force ? ["--force"] : [])),
+    onSubmit: ({ force }) => mover.run({ to: app.unpinning ? null : to, force }),
   });
 }
 
@@ -142,7 +151,7 @@ class Mover {
 
   /**
    * Repeats the request until the move is held or complete, and throws if gateways keep it waiting.
-   * @param {{to: string, hold?: boolean, force?: boolean}} options
+   * @param {{to: string | null, hold?: boolean, force?: boolean}} options
    */
   async run(options) {
     let move = await this.step(options);

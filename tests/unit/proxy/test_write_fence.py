@@ -1,0 +1,126 @@
+"""Writes that wait for their app's owner, as scripts of the events in `Script.events`."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from smartgw.base.errors import Reason
+from smartgw.routing.clusters.recent_moves import MissedMoves, app_digest
+from smartgw.routing.clusters.view import ClusterView, Mode
+from tests.support.scripted_router import Scenario, Script
+
+LOCAL = Scenario(b"POST", hosts=1, restart_timeout=10, moves=True)
+REMOTE = replace(LOCAL, owner="c2")
+FORWARDED = replace(LOCAL, forwarded=True, sender_epoch=0)
+UPLOAD = replace(REMOTE, uploading=True)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "events", "destinations", "result"),
+    [
+        # A queued write leaves its queue, and goes to whoever owns the app afterward.
+        (LOCAL, "pause poll resume_at_c2 poll send 200", "h0 c2", 200),
+        (LOCAL, "pause resume_at_c1 poll send 200", "h0 h0", 200),
+        (REMOTE, "pause resume_at_c2 pause poll resume_at_c3 poll send 200", "c2 c3", 200),
+        (UPLOAD, "pause large_body resume_at_c1 poll send body_end 200", "c2 h0", 200),
+        (LOCAL, "pause wait_15s poll", "h0", Reason.APP_MOVING),
+        (replace(LOCAL, method=b"GET"), "pause send 200", "h0", 200),
+        # A write that waits for a restarting host follows the move too.
+        (LOCAL, "refuse revoke pause poll resume_at_c2 poll send 200", "h0 c2", 200),
+        (LOCAL, "refuse pause resume_at_c2 poll poll send 200", "h0 c2", 200),
+        (LOCAL, "send pause app_refused resume_at_c2 poll send 200", "h0 c2", 200),
+        # A peer or a host may learn of the move first.
+        (REMOTE, "send moving poll pause poll resume_at_c1 poll send 200", "c2 h0", 200),
+        (REMOTE, "send pause moving resume_at_c3 poll send 200", "c2 c3", 200),
+        (LOCAL, "send moving poll pause resume_at_c2 poll send 200", "h0 c2", 200),
+        (REMOTE, "send moving wait_15s poll", "c2", Reason.APP_MOVING),
+        # Only a complete write that no app has received can wait.
+        (REMOTE, "send pause moving_but_ran", "c2", Reason.APP_MOVING),
+        (UPLOAD, "send large_body moving", "c2", Reason.APP_MOVING),
+        (LOCAL, "send pause reset", "h0", Reason.UPSTREAM_RESET),
+        # A forwarded write returns to its sender, unless the sender already knows the new owner.
+        (FORWARDED, "pause", "h0", Reason.APP_MOVING),
+        (FORWARDED, "send moving", "h0", Reason.APP_MOVING),
+        (replace(FORWARDED, sender_epoch=2), "pause poll resume_at_c1 poll send 200", "h0", 200),
+        (replace(FORWARDED, sender_epoch=2), "wait_15s poll", "", Reason.NOT_READY),
+    ],
+)
+def test_script(scenario: Scenario, events: str, destinations: str, result: int | Reason) -> None:
+    script = Script(scenario)
+    script.play(events)
+    assert [attempt.name for attempt in script.attempts] == destinations.split()
+    assert script.result == result
+
+
+def test_a_write_stops_delaying_the_move_once_it_waits() -> None:
+    script = Script(REMOTE)
+    script.play("send pause")
+    assert script.targets.fence.drained() == {}
+    script.play("moving")
+    assert (script.targets.fence.drained(), script.result) == ({"shop": 1}, None)
+
+
+@pytest.mark.parametrize(
+    ("missed", "waits"),
+    [
+        (MissedMoves(is_incomplete=True), True),
+        (MissedMoves({app_digest("shop"): 2}), True),
+        (MissedMoves({app_digest("blog"): 2}), False),
+    ],
+)
+def test_a_missed_move_stops_only_the_writes_in_doubt(missed: MissedMoves, waits: bool) -> None:
+    script = Script(LOCAL)
+    script.targets.fence.set_missed(missed, [script.exchange])
+    assert ("send" not in script.events()) == waits
+    script.targets.fence.set_missed(MissedMoves(), [script.exchange])
+    script.play("poll send 200" if waits else "send 200")
+    assert script.result == 200
+
+
+@pytest.mark.parametrize(("epoch", "result"), [(1, None), (2, Reason.APP_MOVING)])
+def test_a_write_in_flight_survives_a_missed_pause_but_not_a_missed_move(
+    epoch: int, result: Reason | None
+) -> None:
+    script = Script(LOCAL)
+    script.play("send")
+    script.targets.fence.set_missed(MissedMoves({app_digest("shop"): epoch}), [script.exchange])
+    assert script.result == result
+
+
+def test_a_former_owner_without_a_directory_refuses_the_writes_of_an_unpinned_app() -> None:
+    script = Script(LOCAL, ClusterView(Mode.UNKNOWN, "c1"))
+    script.play("pause resume_at_c2")
+    script.publish(None, epoch=2)
+    script.play("poll")
+    assert script.result == Reason.OWNER_UNLISTED
+
+
+@settings(max_examples=1_000)
+@given(
+    scenario=st.sampled_from(
+        [LOCAL, REMOTE, FORWARDED, UPLOAD, replace(LOCAL, hosts=2, tunneled=True, siblings=2)]
+    ),
+    choices=st.binary(min_size=30, max_size=30),
+)
+def test_a_write_is_sent_only_to_the_current_owner_and_runs_once(
+    scenario: Scenario, choices: bytes
+) -> None:
+    script = Script(scenario)
+    owner = scenario.owner
+    played = []
+    for choice in choices:
+        if not (names := list(script.events())):
+            break
+        event = names[choice % len(names)]
+        played.append(event)
+        if event == "pause":
+            owner = None
+        elif event.startswith("resume_at_"):
+            owner = event.removeprefix("resume_at_")
+        elif event == "send":
+            *earlier, attempt = script.attempts
+            assert ("c1" if attempt.destination == "host" else attempt.name) == owner, played
+            assert not any(other.may_have_run for other in earlier), played
+        script.play(event)
