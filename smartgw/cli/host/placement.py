@@ -69,7 +69,8 @@ class InstallationClusters:
                 first = "" if owner == cluster else f"start a host in {owner}, and then "
                 notes.append(
                     f'Pinned app "{app}" to cluster {cluster}, which receives its writes. To undo '
-                    f"this, {first}run: smartgw apps move {shlex.quote(app)} --unpin"
+                    f"this and return it to its default owner, {first}run: "
+                    f"smartgw apps move {shlex.quote(app)} --unpin"
                 )
         return notes
 

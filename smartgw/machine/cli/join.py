@@ -62,6 +62,8 @@ examples:
   ssh gw-1 smartgw invite gateway | smartgw join -
 """
 _MAX_TOKEN_BYTES: Final = 16_384
+_PROPAGATION_SECONDS: Final = 2.0
+"""The time within which a change takes effect on every gateway."""
 
 
 def run(args: argparse.Namespace) -> int:
@@ -71,6 +73,9 @@ def run(args: argparse.Namespace) -> int:
 
     def report(api: ApiEndpoint) -> None:
         membership = wait_for_machine(ApiClient(api), machine.id, "active")
+        if len(membership.machines_in(machine.cluster)) == 1:
+            # A script's next command, such as one that pins an app, must see the new cluster.
+            time.sleep(_PROPAGATION_SECONDS)
         result = {"machine": machine.id, "cluster": machine.cluster}
         print_result(args, result, _summary(membership, machine))
         sys.stdout.flush()

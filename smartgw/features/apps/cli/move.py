@@ -84,10 +84,8 @@ def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
     yield "Writes are paused. Waiting for these gateways to confirm:"
     yield from _gateway_lines(gateways)
     if any(row["reason"] in ("silent", "stopped", "rejected") for row in gateways):
-        yield (
-            "The move continues once they are back. To resume writes now, interrupt this command, "
-            f"and run it with --abort instead of --to, or add --force. {_FORCE_RISK}"
-        )
+        yield "The move continues once they are back. To end the pause sooner, press Ctrl-C."
+        yield f"Then cancel the move with --abort, or add --force, which has a risk: {_FORCE_RISK}"
 
 
 def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]:
@@ -114,6 +112,7 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
             yield f"{args.app} is no longer pinned, and is owned by {owner}; writes have resumed."
         case _:
             yield f"{args.app} is now owned by {owner}; writes have resumed."
+            yield f"It is pinned. To let the hash choose its owner again, run: {command} --unpin"
     skipped = {row["gateway"] for row in move["unconfirmed"]}
     if late := [row["gateway"] for row in move["not_resumed"] if row["gateway"] not in skipped]:
         yield f"Not applied yet on {', '.join(late)}. For details, run: smartgw gateways"

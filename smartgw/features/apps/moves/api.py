@@ -141,7 +141,10 @@ class MovesApi(Endpoints, tag="apps"):
         "POST",
         _PATH,
         _MOVE,
-        ResponseSpec(409, "The target has no healthy host, or another move interfered."),
+        ResponseSpec(
+            409,
+            "The target has no healthy host, the owner cannot confirm, or another move interfered.",
+        ),
     )
     async def move_app(self, call: ApiRequest, body: MoveWrite) -> Reply:
         """Move an app to another owner.
@@ -165,6 +168,8 @@ class MovesApi(Endpoints, tag="apps"):
             )
         if app.moving_to is None:
             await self._check_move(app, body)
+            if not body.force:
+                self._check_none_stopped(call, app)
             app = await self._step(
                 call, app, "move_start", owner=app.owner, moving_to=target, unpinning=not body.to
             )
@@ -339,6 +344,24 @@ class MovesApi(Endpoints, tag="apps"):
         return Reply({"hosts": await self._local_hosts(call.path["app"])})
 
     # ---- confirmations ----
+
+    def _check_none_stopped(self, call: ApiRequest, app: App) -> None:
+        """Raise ApiError instead of pausing writes for a confirmation that cannot arrive."""
+        clusters = {item.id for item in writing_clusters(self._context.view, app.app_id, app.owner)}
+        stopped = {
+            item.report.name: Obstacle.STOPPED
+            for item in self._context.heartbeat.presence()
+            if item.report.leaving and item.report.cluster in clusters
+        }
+        if stopped:
+            names = ", ".join(row["gateway"] for row in self._rows(call, stopped))
+            raise ApiError(
+                409,
+                "gateway_stopped",
+                f"the move needs a confirmation from these stopped gateways: {names}. Start them, "
+                "or add --force if you accept that one which starts in isolation sends writes to "
+                "the old owner. Nothing was changed",
+            )
 
     async def _wait_for_gateways(self, app: App, skipped: Obstacles | None = None) -> Obstacles:
         """Wait for the gateways to confirm the app's record, and return those that have not."""

@@ -5,6 +5,8 @@ so only the gateways keep writes away from the old owner.
 """
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -14,7 +16,7 @@ import pytest
 
 from tests.support.faulty_networks import FaultyRelay
 from tests.support.federation import Federation
-from tests.support.gateway import wait_until
+from tests.support.gateway import Gateway, wait_until
 from tests.support.moving_app import Shop
 from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
 
@@ -37,10 +39,16 @@ def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]
 def nats_relay(federation: Federation) -> Iterator[FaultyRelay]:
     gateway = federation.gateways["c2"]
     with closing(FaultyRelay(("127.0.0.1", federation.nats.port))) as relay:
-        gateway.terminate()
+        shut_down(gateway)
         gateway.edit_config({"nats": {"servers": [f"nats://127.0.0.1:{relay.port}"]}})
         gateway.start()
         yield relay
+
+
+def shut_down(gateway: Gateway) -> None:
+    """Let a gateway save its hosts and report that it is leaving, however long that takes."""
+    os.kill(gateway.pid, signal.SIGTERM)
+    wait_until(lambda: not gateway.running)
 
 
 @contextmanager
@@ -165,13 +173,20 @@ def test_a_flood_of_waiting_writes_leaves_room_for_other_apps(federation: Federa
     assert shop.received == [("c2", "/")] * statuses.count(200)
 
 
-def test_a_move_waits_for_a_stopped_gateway_of_the_old_owner(federation: Federation) -> None:
+def test_a_move_needs_a_stopped_gateway_of_the_old_owner(federation: Federation) -> None:
     shop = Shop(federation, "c2", "c1")
     gateway = federation.gateways["c2"]
     stopped = {"gateway": gateway_name(gateway), "reason": "stopped"}
-    gateway.terminate()
+    shut_down(gateway)
     try:
-        wait_until(lambda: shop.move("c1")["unconfirmed"] == [stopped])
+        status, refusal = shop.api("POST", "/move", {"to": "c1"})
+        assert (status, refusal["error"]["reason"]) == (409, "gateway_stopped")
+        assert stopped["gateway"] in refusal["error"]["message"]
+        assert shop.api("GET", "")[1]["moving_to"] is None
+        # A move that has already begun waits for the gateway instead.
+        assert shop.move("c1", hold=True, force=True)["phase"] == "held"
+        move = shop.move("c1")
+        assert (move["phase"], move["unconfirmed"]) == ("pausing", [stopped])
     finally:
         gateway.start()
     finish(shop, "c1")
@@ -184,7 +199,7 @@ def test_a_gateway_that_starts_without_nats_holds_only_the_moved_app(
     moved = Shop(federation, "c2", "c1")
     staying = Shop(federation, "c2")
     gateway = federation.gateways["c2"]
-    gateway.terminate()
+    shut_down(gateway)
     assert moved.move("c1", force=True)["phase"] == "moved"
     with cut(nats_relay):
         gateway.start()
@@ -222,7 +237,7 @@ def test_an_owner_that_starts_in_isolation_serves_writes(
 ) -> None:
     shop = Shop(federation, "c2")
     other_site, gateway = federation.gateways.values()
-    gateway.terminate()
+    shut_down(gateway)
     other_site.freeze()
     try:
         with cut(nats_relay):
