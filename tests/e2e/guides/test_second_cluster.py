@@ -39,6 +39,8 @@ def test_an_app_fails_over_and_moves_with_its_database(operator: Operator) -> No
     operator.type("gw-1", "smartgw invite host --app shop")
     operator.type("shop-1", "smartgw host http://127.0.0.1:3000 --join TOKEN")
     operator.wait_until_served({SHOP: "shop-1"})
+    # The certificate of the API can be issued after the app's.
+    operator.repeat(Command("curl -sSI https://api.apps.example.com/", "laptop"), "HTTP/2")
     operator.type("gw-1", "smartgw tokens create laptop")
     operator.type("laptop", "smartgw login https://api.apps.example.com")
 
@@ -124,7 +126,7 @@ def check_lagging_replica_is_not_promoted(operator: Operator, recovery: Command)
 
     operator.run(going_back("shop-1", "shop-2"))
     # As after a finished move to shop-1, going back must not make shop-2 a second primary.
-    assert "No such file" in run_failing(operator, going_back("shop-2", "shop-1"))
+    assert "No such file" in run_failing(operator, going_back("shop-2", "shop-1"), status=2)
     assert query(operator["shop-2"], "SELECT pg_is_in_recovery()") == ["t"]
     query(operator["shop-2"], "SELECT pg_wal_replay_resume()")
 

@@ -343,6 +343,7 @@ async def test_move_is_held_aborted_and_finished(app: App, user: str) -> None:
         await dashboard.wait_text("Pinned", "main")
         await dashboard.click("Move app")
         await dashboard.fill("New owner", "c1")
+        await dashboard.fill("Continue without gateways that do not confirm", True)
         await dashboard.click("Move app")
         await dashboard.wait_text(f"{app.id} is now owned by c1")
         assert app.write() == b"c1 1.0"

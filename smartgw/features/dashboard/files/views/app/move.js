@@ -41,7 +41,8 @@ function clusterName(cluster) {
  */
 export function ownerCard(app, owner, clusters) {
   const targets = [...clusters, ANY_CLUSTER].filter((cluster) => cluster !== owner);
-  const canMove = clusters.length > 1 && !app.moving_to;
+  const isStranded = app.owner && ![...clusters, ANY_CLUSTER].includes(app.owner);
+  const canMove = clusters.length > (isStranded ? 0 : 1) && !app.moving_to;
   const actions = canMove
     ? button({ label: "Move app", right: "write", onClick: () => startMove(app, targets) })
     : nothing;
@@ -92,12 +93,24 @@ function startMove(app, targets) {
         type: "checkbox",
         help: "Keeps writes paused, so that you can promote a database before you finish the move.",
       })}
+      ${forceField()}
     `,
-    command: ({ to, hold }) =>
-      to === UNPIN
-        ? command("apps", "move", app.app_id, "--unpin", ...(hold ? ["--hold"] : []))
-        : command("apps", "move", app.app_id, "--to", to, ...(hold ? ["--hold"] : [])),
-    onSubmit: ({ to, hold }) => mover.run({ to: to === UNPIN ? null : to, hold }),
+    command: ({ to, hold, force }) => {
+      const flags = [...(hold ? ["--hold"] : []), ...(force ? ["--force"] : [])];
+      return to === UNPIN
+        ? command("apps", "move", app.app_id, "--unpin", ...flags)
+        : command("apps", "move", app.app_id, "--to", to, ...flags);
+    },
+    onSubmit: ({ to, hold, force }) => mover.run({ to: to === UNPIN ? null : to, hold, force }),
+  });
+}
+
+function forceField() {
+  return field({
+    name: "force",
+    label: "Continue without gateways that do not confirm",
+    type: "checkbox",
+    help: "Such a gateway may still send writes to the old owner, where they can be lost. Select this only if you are sure that it is stopped.",
   });
 }
 
@@ -111,12 +124,7 @@ function finishMove(app) {
     body: html`
       <p>The owner changes to ${clusterName(to)}, and writes resume there.</p>
       ${app.unpinning ? html`<p>The app will no longer be pinned.</p>` : nothing}
-      ${field({
-        name: "force",
-        label: "Continue without gateways that do not confirm",
-        type: "checkbox",
-        help: "Such a gateway may still send writes to the old owner, where they can be lost. Select this only if you are sure that it is stopped.",
-      })}
+      ${forceField()}
     `,
     command: ({ force }) =>
       app.unpinning
