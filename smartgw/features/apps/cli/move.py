@@ -84,8 +84,8 @@ def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
     yield "Writes are paused. Waiting for these gateways to confirm:"
     yield from _gateway_lines(gateways)
     if any(row["reason"] in ("silent", "stopped", "rejected") for row in gateways):
-        yield "The move continues once they are back. To end the pause sooner, press Ctrl-C."
-        yield f"Then cancel the move with --abort, or add --force, which has a risk: {_FORCE_RISK}"
+        yield "The move continues once they are back. You can also press Ctrl-C and use --abort."
+        yield f"If you are sure that they are stopped, run again with --force. {_FORCE_RISK}"
 
 
 def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]:
@@ -101,10 +101,11 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
             yield f"{args.app} is already owned by {owner}."
         case "held":
             yield f"Writes to {args.app} are paused, and it is still owned by {owner}."
+            force = " --force" if move["unconfirmed"] else ""
             if args.unpin:
-                yield f"To finish the move to {move['moving_to']}, run: {command} --unpin"
+                yield f"To finish the move to {move['moving_to']}, run: {command} --unpin{force}"
             else:
-                yield f"To finish the move, run: {command} --to {args.to}"
+                yield f"To finish the move, run: {command} --to {args.to}{force}"
             yield f"To cancel it, run: {command} --abort"
         case "aborted":
             yield f"Aborted the move. {args.app} is still owned by {owner}; writes have resumed."

@@ -358,9 +358,9 @@ class MovesApi(Endpoints, tag="apps"):
             raise ApiError(
                 409,
                 "gateway_stopped",
-                f"the move needs a confirmation from these stopped gateways: {names}. Start them, "
-                "or add --force if you accept that one which starts in isolation sends writes to "
-                "the old owner. Nothing was changed",
+                f"nothing was changed, because a stopped gateway cannot confirm the move: {names}. "
+                "Start it and try again, or add --force. If a skipped gateway later starts without "
+                "reaching the others, it can send writes to the old owner, where they may be lost",
             )
 
     async def _wait_for_gateways(self, app: App, skipped: Obstacles | None = None) -> Obstacles:

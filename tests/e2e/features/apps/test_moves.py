@@ -231,6 +231,8 @@ def test_silent_gateway_is_named_and_only_force_skips_it(federation: Federation,
             move = shop.move("c1")
             assert move["phase"] == "pausing"
             assert [row["gateway"] for row in move["unconfirmed"]] == [gateway_name(frozen)]
+            held = cli(shop.id, "--to", "c1", "--hold", "--force")[1]
+            assert f"run: smartgw apps move {shop.id} --to c1 --force" in held
             code, output = cli(shop.id, "--to", "c1", "--force")
         finally:
             frozen.thaw()

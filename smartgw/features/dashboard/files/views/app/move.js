@@ -110,7 +110,7 @@ function forceField() {
     name: "force",
     label: "Continue without gateways that do not confirm",
     type: "checkbox",
-    help: "Such a gateway may still send writes to the old owner, where they can be lost. Select this only if you are sure that it is stopped.",
+    help: "Such a gateway may still send writes to the old owner, where they can be lost. Select this only if you are sure that it is stopped. Writes still in flight on any gateway are aborted.",
   });
 }
 
@@ -167,6 +167,11 @@ class Mover {
       move = await this.step(options);
     }
     if (move.phase === "pausing") throw new Error(waitingMessage(move.unconfirmed));
+    if (move.unconfirmed.length) {
+      const next = move.phase === "held" ? " Select the same option to finish the move." : "";
+      const skipped = describeObstacles(move.unconfirmed);
+      toast(`Continued without confirmation: ${skipped}.${next}`, "warning");
+    }
     if (move.phase === "held") toast(`Writes to ${this.appId} are paused.`);
     else toast(`${this.appId} is now owned by ${clusterName(move.owner)}.`);
   }
@@ -181,9 +186,13 @@ class Mover {
 }
 
 /** @param {{gateway: string, reason: string}[]} gateways */
+function describeObstacles(gateways) {
+  return gateways
+    .map(({ gateway, reason }) => `${gateway} ${OBSTACLES[reason] ?? reason}`)
+    .join("; ");
+}
+
+/** @param {{gateway: string, reason: string}[]} gateways */
 function waitingMessage(gateways) {
-  const reasons = gateways.map(
-    ({ gateway, reason }) => `${gateway} ${OBSTACLES[reason] ?? reason}`,
-  );
-  return `Writes are paused, but the move is not finished: ${reasons.join("; ")}. Try again, or close this dialog to abort the move.`;
+  return `Writes are paused, but the move is not finished: ${describeObstacles(gateways)}. Try again, or close this dialog to abort the move.`;
 }
