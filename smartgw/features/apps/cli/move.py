@@ -80,11 +80,17 @@ def _gateway_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
         yield f"  {row['gateway']} {_REASONS.get(row['reason'], row['reason'])}"
 
 
+def _needs_repair(gateway: Mapping[str, str]) -> bool:
+    """Return whether waiting alone is unlikely to bring this gateway's confirmation."""
+    return gateway["reason"] in ("silent", "stopped", "rejected")
+
+
 def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
     yield "Writes are paused. Waiting for these gateways to confirm:"
     yield from _gateway_lines(gateways)
-    if any(row["reason"] in ("silent", "stopped", "rejected") for row in gateways):
-        yield "The move continues once they are back. You can also press Ctrl-C and use --abort."
+    if any(map(_needs_repair, gateways)):
+        yield "The move continues once they confirm. You can also press Ctrl-C and use --abort,"
+        yield "unless you have already demoted or promoted a database."
         yield f"If you are sure that they are stopped, run again with --force. {_FORCE_RISK}"
 
 
@@ -101,7 +107,9 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
             yield f"{args.app} is already owned by {owner}."
         case "held":
             yield f"Writes to {args.app} are paused, and it is still owned by {owner}."
-            force = " --force" if move["unconfirmed"] else ""
+            if not all(map(_needs_repair, move["unconfirmed"])):
+                yield "Writes may still be running. Repeat this step before promoting a database."
+            force = " --force" if any(map(_needs_repair, move["unconfirmed"])) else ""
             if args.unpin:
                 yield f"To finish the move to {move['moving_to']}, run: {command} --unpin{force}"
             else:

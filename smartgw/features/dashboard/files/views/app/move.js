@@ -47,7 +47,7 @@ export function ownerCard(app, owner, clusters) {
     ? button({ label: "Move app", right: "write", onClick: () => startMove(app, targets) })
     : nothing;
   const help =
-    clusters.length > 1
+    clusters.length > 1 || isStranded
       ? "The owner serves the app, and the other clusters forward its requests there. The new owner needs a healthy host before you move the app."
       : "With a second cluster, you can move the app between clusters here.";
   return card(
@@ -168,7 +168,7 @@ class Mover {
     }
     if (move.phase === "pausing") throw new Error(waitingMessage(move.unconfirmed));
     if (move.unconfirmed.length) {
-      const next = move.phase === "held" ? " Select the same option to finish the move." : "";
+      const next = move.phase === "held" ? " Those gateways may still be sending writes." : "";
       const skipped = describeObstacles(move.unconfirmed);
       toast(`Continued without confirmation: ${skipped}.${next}`, "warning");
     }
@@ -194,5 +194,5 @@ function describeObstacles(gateways) {
 
 /** @param {{gateway: string, reason: string}[]} gateways */
 function waitingMessage(gateways) {
-  return `Writes are paused, but the move is not finished: ${describeObstacles(gateways)}. Try again, or close this dialog to abort the move.`;
+  return `Writes are paused, but the move is not finished: ${describeObstacles(gateways)}. Try again, or close this dialog and select Abort move.`;
 }
