@@ -5,7 +5,7 @@ import json
 import logging
 import sys
 import time
-from typing import Any
+from typing import Any, TextIO
 
 from smartgw.client.output import width, wrap_line
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -43,10 +43,19 @@ class _TextFormatter(logging.Formatter):
         return "\n".join([*lines, copyable] if copyable else lines)
 
 
+class _StderrHandler(logging.StreamHandler[TextIO]):
+    """Drops the records that cannot be written, for example because the disk is full."""
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        # The default prints a traceback to the same stream, which leaves fragments in the log.
+        if not isinstance(sys.exception(), OSError):
+            super().handleError(record)
+
+
 def log_to_stderr(level: str, *, as_json: bool) -> None:
     """Send log records at or above `level` to stderr, as text or JSON."""
     time_format = "%H:%M:%S" if sys.stderr.isatty() else None
-    handler = logging.StreamHandler(sys.stderr)
+    handler = _StderrHandler(sys.stderr)
     handler.setFormatter(
         _JsonFormatter()
         if as_json

@@ -53,7 +53,7 @@ def test_a_full_disk_is_named_as_the_cause(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.expected_traceback("No space left on device|Logging error")  # it may be cut off
+@pytest.mark.expected_traceback("No space left on device")
 def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(tmp_path: Path) -> None:
     if not can_create_disks():
         pytest.skip("needs root and loop devices")
