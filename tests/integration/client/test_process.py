@@ -45,3 +45,24 @@ def test_a_copyable_snippet_is_logged_verbatim() -> None:
     result = subprocess.run(argv, capture_output=True, text=True, env=os.environ, check=True)
     assert result.stderr.splitlines()[0].endswith(" WARNING add:")
     assert "\n[[host]]\nid = 1\n" in result.stderr
+
+
+def test_a_record_that_cannot_be_written_is_dropped_without_a_traceback() -> None:
+    program = """
+import errno, logging, sys
+from smartgw.client.process import log_to_stderr
+
+def write(text):
+    if "lost" in text:
+        raise OSError(errno.ENOSPC, "No space left on device")
+    sys.stdout.write(text)
+
+sys.stderr.write = write
+log_to_stderr("info", as_json=False)
+logging.error("lost")
+logging.error("kept")
+"""
+    argv = [sys.executable, "-c", program]
+    result = subprocess.run(argv, capture_output=True, text=True, check=True)
+    (line,) = result.stdout.splitlines()
+    assert line.endswith(" ERROR kept")
