@@ -109,7 +109,9 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
             yield f"Writes to {args.app} are paused, and it is still owned by {owner}."
             if not all(map(_needs_repair, move["unconfirmed"])):
                 yield "Writes may still be running. Repeat this step before promoting a database."
-            force = " --force" if any(map(_needs_repair, move["unconfirmed"])) else ""
+            # A gateway that has just failed still looks as if it were about to confirm.
+            may_be_down = any(row["reason"] != "draining" for row in move["unconfirmed"])
+            force = " --force" if may_be_down else ""
             if args.unpin:
                 yield f"To finish the move to {move['moving_to']}, run: {command} --unpin{force}"
             else:
