@@ -280,7 +280,7 @@ SUBCOMMANDS: dict[str, Subcommand] = {
     ),
     "gateways remove": Subcommand(
         "smartgw.machine.cli.remove",
-        "Remove a machine that is down for good",
+        "Remove dead machines and take over their apps",
         extras="gateway",
     ),
     "gateways set-address": Subcommand(

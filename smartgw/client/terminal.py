@@ -18,3 +18,8 @@ def ask(question: str) -> str | None:
     print(question, end="", file=sys.stderr, flush=True)
     text = sys.stdin.readline()
     return text.strip() if text else None
+
+
+def confirm(question: str) -> bool:
+    """Ask a yes-or-no question. Without a terminal, the answer is no."""
+    return (ask(f"{question} [y/N] ") or "").lower() in ("y", "yes")

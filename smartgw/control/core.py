@@ -39,6 +39,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_cluster_identity, load_gateway_identity
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.quorum import LostQuorum
 from smartgw.state.service import SharedState, reserved_names
 from smartgw.state.settings import SETTINGS_KEY, stored_settings
 from smartgw.telemetry.detect_runtime import detect_runtime
@@ -173,6 +174,9 @@ class Core(Context):
         )
         self.handover = Handover(self, self.api_listeners, self.features)
         self.api.collect_routes()
+
+    def lost_quorum(self) -> LostQuorum | None:
+        return self.extensions.lost_quorum() or super().lost_quorum()
 
     async def load(self, takeover: Takeover | None) -> None:
         """Create the data planes.

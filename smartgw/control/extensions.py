@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from smartgw.control.api.operations import Operation
     from smartgw.proxy.auth.jwt import Caller
+    from smartgw.state.quorum import LostQuorum
     from smartgw.state.service import SyncedState
     from smartgw_hosts.joining.messages import NatsAccess
     from smartgw_hosts.protocol.identity import PublicKey
@@ -104,5 +105,7 @@ class Extensions:
     """Returns the IDs of a cluster's machines, running or not. A manual setup has none."""
     is_disk_full: Callable[[], bool] = lambda: False
     """Returns whether this machine's disk is too full for NATS, which explains failed writes."""
+    lost_quorum: Callable[[], LostQuorum | None] = lambda: None
+    """Explains a lost quorum in terms of machines, which a manual setup does not have."""
     runtime: Runtime = field(default_factory=Runtime)
     """What runs the gateway, which decides the commands in advice."""

@@ -128,6 +128,10 @@ class Statuses:
         """Return whether calls can reach a deployment of a catalog. `since` is not tracked."""
         return _UNKNOWN
 
+    def has_standby(self, app_id: str, cluster: str) -> bool:
+        """Return whether a cluster has a healthy host for an app, or the app needs no hosts."""
+        return False
+
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""
         return lambda: None

@@ -135,7 +135,8 @@ class HealthMonitor(BackgroundService):
 
     def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
-        problems = root_causes(findings, self._subject, self._runtime())
+        has_quorum = self._context.lost_quorum() is None
+        problems = root_causes(findings, self._subject, self._runtime(), has_quorum=has_quorum)
         started, ended = self.history.update(problems, wall_time)
         for tracked in started:
             problem = tracked.problem

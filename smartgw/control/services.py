@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from smartgw.routing.clusters.view import ClusterView
     from smartgw.settings.gateway import Settings
     from smartgw.state.config_state import ConfigState
+    from smartgw.state.quorum import LostQuorum
     from smartgw.state.service import SyncedState
     from smartgw.state.store import JetStreamStore
     from smartgw.transport.listeners import Listeners
@@ -143,6 +144,10 @@ class Services:
             on_state: called with True after a connect and with False after a disconnect.
         """
         return self.nats.connection(purpose, lambda: self.data_plane.local.flush_writes(), on_state)
+
+    def lost_quorum(self) -> LostQuorum | None:
+        """Return the explanation for operators, if changes are blocked for lack of a quorum."""
+        return None if self.store is None else self.store.lost_quorum
 
     @property
     def is_replaced(self) -> bool:

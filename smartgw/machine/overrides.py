@@ -68,5 +68,10 @@ class MembershipOverrides:
         )
         return replace(membership, machines=machines)
 
+    def unstored_removals(self, membership: Membership) -> frozenset[str]:
+        """Return the IDs of the active machines that only `mark_removed` has removed so far."""
+        marked = (other for other in membership.active if self._removal_marker(other).exists())
+        return frozenset(machine.id for machine in marked)
+
     def _removal_marker(self, machine: Machine) -> Path:
         return self._directory.managed / f"removed-{machine.id}-{int(machine.joined_at)}"

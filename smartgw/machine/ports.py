@@ -6,6 +6,7 @@ machines all read it. The supervisor copies the ports to smartgw.toml.
 
 import tomllib
 from collections.abc import Iterator
+from typing import Final
 
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -13,6 +14,14 @@ from smartgw.features.gateways.records import CHANGEABLE_PORTS, Ports
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.settings.load import ConfigProblem
 from smartgw.settings.values import split_host_port
+
+_SETTINGS: Final = {
+    "http": ("listen", "http"),
+    "https": ("listen", "https"),
+    "peers": ("listen", "peers"),
+    "dns": ("dns", "listen"),
+}
+"""The table and key in smartgw.toml, by port name."""
 
 
 def check_listen_ports(directory: MachineDirectory, requested: Ports | None = None) -> None:
@@ -49,18 +58,18 @@ def port_problems(
         if any(port == getattr(ports, name) for ports in accepted):
             continue
         expected = getattr(current.ports, name)
-        fix = f"change it back to {expected}"
+        fix = f"change it back to {expected}" if expected else "remove it"
         if name in CHANGEABLE_PORTS:
             fix = f"run `smartgw gateways set-address --port {name}={port}`, or {fix}"
-        message = f"uses port {port}, but this machine's {name} port is {expected}"
-        yield ConfigProblem(str(directory.config), f"listen.{name}", None, message, fix)
+        message = f"uses port {port}, but this machine's {name} port is {expected or 'off'}"
+        yield ConfigProblem(str(directory.config), ".".join(_SETTINGS[name]), None, message, fix)
 
 
 def _configured_ports(directory: MachineDirectory) -> dict[str, int]:
     """Return the port of the first address of each listener that other machines connect to."""
-    listen = tomllib.loads(directory.config.read_text(encoding="utf-8")).get("listen", {})
+    tables = tomllib.loads(directory.config.read_text(encoding="utf-8"))
     ports = {}
-    for name in (*CHANGEABLE_PORTS, "peers"):
-        if value := listen.get(name):
+    for name, (table, key) in _SETTINGS.items():
+        if value := tables.get(table, {}).get(key):
             ports[name] = split_host_port(value if isinstance(value, str) else value[0])[1]
     return ports

@@ -73,6 +73,11 @@ class JetStreamError(Exception):
         return self.code in _DISABLED
 
     @property
+    def leaderless(self) -> bool:
+        """Whether the servers have no leader, during an election or for lack of a quorum."""
+        return self.code == _NO_LEADER
+
+    @property
     def last_revision(self) -> int | None:
         """The current revision, if the error is that a write expected a different revision."""
         match = _LAST_SEQUENCE.search(str(self))
@@ -80,11 +85,10 @@ class JetStreamError(Exception):
 
 
 class IncompatibleBucket(JetStreamError):
-    """A bucket is not marked with the data format that this version uses."""
+    """A bucket is not, or cannot be, marked with the data format that this version uses."""
 
-    def __init__(self, name: str) -> None:
-        fix = "start with an empty NATS store or another state.bucket"
-        super().__init__(0, incompatible(f"the bucket {name}", fix=fix))
+    def __init__(self, text: str) -> None:
+        super().__init__(0, text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +139,7 @@ def parse_response(payload: bytes) -> dict[str, Any]:
         code = error.get("err_code", 0)
         if code == _NO_LEADER:
             # The server says "temporarily unavailable", even if the other machines never return.
-            text = "it has no leader, which needs a majority of the machines (see `smartgw status`)"
+            text = "NATS is electing a leader, or too few of its servers are connected"
         raise JetStreamError(code if type(code) is int else 0, text)
     return response
 
@@ -156,6 +160,17 @@ def subject(bucket: str, key: str) -> str:
 def bucket_info_subject(bucket: str) -> str:
     """Return the subject that requests the properties of a bucket."""
     return f"$JS.API.STREAM.INFO.{stream(bucket)}"
+
+
+def check_server_version(version: str) -> None:
+    """Raise IncompatibleBucket if a server would create a bucket without its format marker.
+
+    NATS ignores stream metadata before 2.10, and such a bucket would be refused even after NATS has
+    been upgraded.
+    """
+    match = re.match(r"([0-9]+)\.([0-9]+)\.[0-9]+", version)
+    if match and (int(match[1]), int(match[2])) < (2, 10):
+        raise IncompatibleBucket(f"nats-server {match[0]} is too old; upgrade it to 2.15 or later")
 
 
 def create_bucket_request(
@@ -238,7 +253,9 @@ def parse_bucket_info(response: Mapping[str, Any]) -> Bucket:
     try:
         config, state = response["config"], response["state"]
         if (config.get("metadata") or {}).get(_FORMAT_METADATA) != str(DATA_FORMAT):
-            raise IncompatibleBucket(str(config["name"]).removeprefix("KV_"))
+            name = str(config["name"]).removeprefix("KV_")
+            fix = "start with an empty NATS store or another state.bucket"
+            raise IncompatibleBucket(incompatible(f"the bucket {name}", fix=fix))
         return Bucket(
             identity=str(response["created"]),
             revision=int(state["last_seq"]),

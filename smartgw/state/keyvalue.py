@@ -47,6 +47,10 @@ class NatsRequester:
         self._count = 0
         nats.subscribe_raw(f"{self._prefix}*", self._on_response, MAX_PENDING_REQUESTS)
 
+    @property
+    def server_version(self) -> str:
+        return self._nats.server_version
+
     async def request(
         self, subject: str, payload: bytes = b"", *, headers: bytes = b"", timeout: float = 2.0
     ) -> Delivery:
@@ -134,6 +138,8 @@ class KeyValue:
         The first write gets the revision `after_revision` + 1.
         """
         request = jetstream.create_bucket_request(self.name, replicas, self._kind, after_revision)
+        with self._guard(request[0]):
+            jetstream.check_server_version(self._requests.server_version)
         response = await self.call(*request, tolerate={jetstream.IN_USE})
         return self._parse(response) if response else None
 

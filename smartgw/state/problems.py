@@ -51,6 +51,7 @@ HOSTNAME_CONFLICT = ProblemType(
         "The app that claimed a name first keeps it. The other apps are not served under that name."
     ),
     next="Find the names with smartgw apps, and remove each from all but one app.",
+    needs_quorum=True,
 )
 CHANGES_BLOCKED = ProblemType(
     id="changes_blocked",

@@ -43,7 +43,7 @@ from smartgw.state.interface import (
     without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
-from smartgw.state.keyvalue import NatsRequester
+from smartgw.state.keyvalue import NatsRequester, ResponseLost
 from smartgw.state.kinds import Record, claims_of, describe_key, encode, key_of, kind_at
 from smartgw.state.problems import (
     CHANGE_NOT_APPLIED,
@@ -51,6 +51,7 @@ from smartgw.state.problems import (
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
 )
+from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
@@ -65,6 +66,8 @@ MAX_NAMED_RECORDS: Final = 3
 """The number of records to name in a problem message."""
 _CONFLICTS_BEFORE_PAUSE: Final = 2
 """The number of conflicts after which a batch asks other writers to pause."""
+_ELECTION_CHECKS: Final = 2
+"""The number of consecutive calls of `check_writes` that a leader election can span."""
 
 T = TypeVar("T")
 
@@ -128,6 +131,7 @@ class JetStreamStore:
         self._tenants = TenantQueue()
         self._write_error = ""
         self._has_probe_failed = self._is_storage_suspect = False
+        self._leaderless_checks = 0
         self._is_disk_full = is_disk_full
         self._counters = dict.fromkeys(("conflicts", "write_failures"), 0)
 
@@ -182,6 +186,11 @@ class JetStreamStore:
         return self._follower.fault
 
     @property
+    def lost_quorum(self) -> LostQuorum | None:
+        """The explanation, if the bucket has had no leader for longer than an election takes."""
+        return TOO_FEW_SERVERS if self._leaderless_checks > _ELECTION_CHECKS else None
+
+    @property
     def age(self) -> float | None:
         if self.live:
             return 0.0
@@ -205,6 +214,8 @@ class JetStreamStore:
         if self._follower.needs_restore:
             effect = "Apps are served from the gateways' own copies, and changes are rejected."
             yield bucket_lost(self._name, self.fault, effect)
+        elif lost := self.lost_quorum:
+            yield Finding(CHANGES_BLOCKED, lost.facts())
         elif reason := self.fault or self._write_error:
             age_note = f" from {age:.0f} s ago" if age else ""
             details: dict[str, object] = {
@@ -245,8 +256,27 @@ class JetStreamStore:
         NATS checks its storage only when it stores a write, but each stored write uses up a
         generation. The probe is therefore stored only after NATS has failed to store a change.
         """
-        if self.fault:
-            return
+        if not self.fault:
+            await self._probe()
+        if (self.fault or self._has_probe_failed) and await self._is_leaderless():
+            self._leaderless_checks += 1
+        else:
+            self._leaderless_checks = 0
+
+    async def _is_leaderless(self) -> bool:
+        """Return whether the bucket lacks a majority, as opposed to a connection or permission."""
+        try:
+            return not jetstream.has_quorum(await self._follower.kv.describe())
+        except JetStreamError as error:
+            return error.leaderless
+        except ResponseLost:
+            # NATS also ignores a forbidden request, but then the bucket has never been read.
+            bucket = self._follower.bucket
+            return bucket is not None and bucket.replicas > 1
+        except NatsUnavailable:
+            return False
+
+    async def _probe(self) -> None:
         try:
             await self._writer.probe(store=self._is_storage_suspect)
         except (NatsUnavailable, JetStreamError) as error:

@@ -486,11 +486,10 @@ class BucketFollower(BackgroundService):
         if absent:
             fault = "JetStream is not enabled in NATS (nats-server -js)"
         elif isinstance(error, ResponseLost):
-            fault = (
-                "JetStream is not responding: it has no leader, or this user lacks permission "
-                f"({error})"
-            )
-        elif isinstance(error, JetStreamError) and not isinstance(error, IncompatibleBucket):
+            fault = f"NATS has no leader, or this user lacks permission ({error})"
+        elif isinstance(error, JetStreamError) and not (
+            error.leaderless or isinstance(error, IncompatibleBucket)
+        ):
             fault = f"JetStream rejected the request: {error}"
         else:
             fault = str(error)

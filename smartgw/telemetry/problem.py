@@ -99,6 +99,7 @@ class ProblemType:
             up, where a supervisor runs the gateway, NATS and Valkey.
         caused_by: The problem is hidden while any of these is present, whatever its subject.
         symptom: The problem is hidden while another finding `affects` its subject.
+        needs_quorum: `next` changes the shared state, so it is withheld while there is no quorum.
         tenant_text: What tenants see of the problem. By default, they do not see it.
     """
 
@@ -110,6 +111,7 @@ class ProblemType:
     next_supervised: str = ""
     caused_by: tuple["ProblemType", ...] = ()
     symptom: bool = False
+    needs_quorum: bool = False
     tenant_text: TenantText | None = None
 
 

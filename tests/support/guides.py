@@ -177,7 +177,8 @@ class Operator:
     def start_app(self, machine: str) -> Job:
         """Start a web server on port 3000 that responds with the machine's name."""
         server = "python -m http.server 3000 --bind 127.0.0.1"
-        job = self[machine].start(f"hostname > index.html && echo $$ > app.pid && exec {server}")
+        files = "hostname > index.html && touch healthz && echo $$ > app.pid"
+        job = self[machine].start(f"{files} && exec {server}")
         job.wait_for("Serving HTTP")
         return job
 

@@ -411,6 +411,22 @@ class Internet:
                     # Most distributions default to CUBIC, but this computer may not.
                     _run(f"ip route add {route} congctl cubic")
 
+    @contextmanager
+    def partition(
+        self, here: Sequence[LinuxMachine], there: Sequence[LinuxMachine]
+    ) -> Iterator[None]:
+        """Silently drop all packets between two groups. Other machines can still reach both."""
+        for source, target in (*product(here, there), *product(there, here)):
+            with target.network.inside():
+                _run("nft add table partition")
+                _run("nft add chain partition in { type filter hook input priority 0 ; }")
+                _run(f"nft add rule partition in ip saddr {source.public_address} drop")
+        # After a failure the partition stays, so that diagnostics show the state that failed.
+        yield
+        for machine in (*here, *there):
+            with machine.network.inside():
+                _run("nft delete table partition")
+
     def issue_certificate(self, hostname: str, *, age: float = 0) -> tuple[str, str]:
         """Return a certificate and its key. Programs that start afterward trust the certificate.
 

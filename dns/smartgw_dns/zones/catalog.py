@@ -15,6 +15,7 @@ import dns.rrset
 from smartgw_dns.zones.zone import (
     CNAME,
     DNAME,
+    GATEWAYS,
     MAX_NAME_BYTES,
     NS,
     BytesMap,
@@ -184,6 +185,10 @@ def _step(
         if cname is not None:
             builder.answer.append(OwnedRRset(name, cname))
             return cname.rdatas[0]
+        if qtype in (A, AAAA) and _knows_no_gateway(entry):
+            # A resolver would cache an empty answer, but after an error it asks another server.
+            builder.rcode = SERVFAIL
+            return None
         builder.authority.append(OwnedRRset(zone.apex.owner, zone.negative))
         return None
     if (
@@ -199,6 +204,10 @@ def _step(
         builder.authority.append(OwnedRRset(zone.apex.owner, servers))
         _add_addresses(builder, zone, servers)
     return None
+
+
+def _knows_no_gateway(entry: Entry) -> bool:
+    return entry.get(GATEWAYS) is not None and entry.get(A) is None and entry.get(AAAA) is None
 
 
 def _add_referral(builder: _AnswerBuilder, zone: Zone, place: Match) -> None:

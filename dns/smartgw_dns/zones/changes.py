@@ -10,10 +10,12 @@ from enum import Enum
 from itertools import islice
 
 from smartgw_dns.zones.catalog import MAX_ALIAS_STEPS, A, Answer, OwnedRRset, ZoneCatalog
+from smartgw_dns.zones.declarations import ADDRESS_TYPES
 from smartgw_dns.zones.edits import Change
 from smartgw_dns.zones.zone import (
     ASTERISK,
     DNAME,
+    GATEWAYS,
     LEADING,
     MAX_NAME_BYTES,
     NS,
@@ -120,6 +122,8 @@ def compare(
     written: dict[bytes, set[int]] = {}
     for change in changes:
         written.setdefault(change.owner.lower(), set()).add(change.rdtype)
+        if change.rdtype == GATEWAYS:
+            written[change.owner.lower()].update(ADDRESS_TYPES)
     kinds = {change.rdtype for change in changes}
     names, complete = _names(before, after, changes)
     own: list[Difference] = []

@@ -1,7 +1,7 @@
 """GATEWAYS records, which declare that a name's addresses are those of the gateways.
 
-A declaration is an ordinary record of a private-use type. The A and AAAA records next to it are
-ordinary too, but users cannot write them.
+A declaration is an ordinary record of a private-use type. Its A and AAAA records are never stored.
+Each name server adds them to its own copy of the zone.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,10 +17,12 @@ DEFAULT_TTL: Final = 20
 MAX_TTL: Final = 60
 """The maximum TTL in seconds. A stopping gateway keeps serving until the TTL has passed."""
 MAX_DECLARATIONS: Final = 1_000
-"""The maximum number per zone. All of them are rewritten when a gateway fails."""
+"""The maximum number per zone. All of them are recomputed when a gateway fails."""
 
 Addresses = Mapping[int, tuple[bytes, ...]]
 """The rdata of a name's A and AAAA records, by type."""
+AddressSource = Callable[[Entry, RRset], Addresses]
+"""Returns the current addresses for a name and its GATEWAYS record."""
 
 
 def declarations(zone: Zone) -> Iterator[tuple[Entry, RRset]]:
@@ -31,58 +33,42 @@ def declarations(zone: Zone) -> Iterator[tuple[Entry, RRset]]:
             yield entry, declaration
 
 
-def addresses_of(entry: Entry) -> Addresses:
-    """Return the addresses that a name currently has."""
-    return {
-        rdtype: rrset.rdatas if (rrset := entry.get(rdtype)) else () for rdtype in ADDRESS_TYPES
-    }
+def with_addresses(zone: Zone, source: AddressSource) -> Zone:
+    """Return the zone with the current addresses at its declared names, and the same serial.
 
-
-def set_addresses(entry: Entry, ttl: int, addresses: Addresses) -> Iterator[Change]:
-    """Yield the changes that give a name exactly these addresses."""
-    for rdtype in ADDRESS_TYPES:
-        rrset = RRset(rdtype, ttl, addresses[rdtype]) if addresses[rdtype] else None
-        if entry.get(rdtype) != rrset:
-            yield Change(entry.owner, rdtype, rrset)
-
-
-def with_address_deletions(zone: Zone, written: Sequence[Change]) -> list[Change]:
-    """Return a user's changes, preceded by the deletion of each deleted declaration's addresses.
-
-    The deletions come first so that the same write can put other addresses or a CNAME there.
+    The result is the same object if the zone already has these addresses.
     """
-    last = {change.owner.lower(): change for change in written if change.rdtype == GATEWAYS}
-    deletions = (
-        Change(change.owner, rdtype, rrset=None)
-        for key, change in last.items()
-        if change.rrset is None and key in zone.declared
-        for rdtype in ADDRESS_TYPES
-    )
-    return [*deletions, *written]
+    changed: dict[bytes, Entry] = {}
+    for entry, declaration in declarations(zone):
+        rrsets = [rrset for rrset in entry.rrsets if rrset.rdtype not in ADDRESS_TYPES]
+        rrsets += [
+            RRset(rdtype, declaration.ttl, rdatas)
+            for rdtype, rdatas in source(entry, declaration).items()
+            if rdatas
+        ]
+        rrsets.sort(key=lambda rrset: rrset.rdtype)
+        if tuple(rrsets) != entry.rrsets:
+            changed[entry.owner.lower()] = Entry(entry.owner, tuple(rrsets), entry.children)
+    if not changed:
+        return zone
+    entries = zone.entries.changed(changed)
+    return Zone.of(zone.origin, entries, zone.records, zone.leading, zone.declared)
 
 
 def implied_changes(
-    before: Zone | None,
-    after: Zone,
-    written: Sequence[Change] | None,
-    initial: Callable[[Entry, RRset], Addresses],
+    before: Zone | None, after: Zone, written: Sequence[Change] | None, *, has_gateways: bool
 ) -> list[Change]:
-    """Validate the declarations in a user's write, and return the address changes they imply.
-
-    An unchanged declaration keeps its current addresses, so importing the same file again changes
-    nothing.
+    """Validate the declarations in a user's write, and delete the addresses that they replace.
 
     Args:
         before: The current zone, if any.
         after: The zone as the user wrote it.
         written: The user's changes, or None if the whole zone is replaced.
-        initial: Returns the addresses for a new or changed declaration.
+        has_gateways: Whether any gateway has a public address.
 
     Raises:
         EditRefused: A declaration is invalid, or the user wrote addresses at a declared name.
     """
-    if not after.declared:
-        return []
     previous = frozenset[bytes]() if before is None else before.declared
     if len(after.declared) > MAX_DECLARATIONS:
         raise EditRefused(ZoneRule.TOO_MANY_GATEWAYS, after.origin)
@@ -93,13 +79,12 @@ def implied_changes(
             raise EditRefused(ZoneRule.MANAGED_ADDRESSES, change.owner)
     changes: list[Change] = []
     for entry, declaration in declarations(after):
-        old = None if before is None else before.entries.get(entry.owner.lower())
-        if old is not None and old.get(GATEWAYS) == declaration:
-            addresses = addresses_of(old)
-        else:
-            _validate(entry.owner, declaration)
-            addresses = initial(entry, declaration)
-        changes += set_addresses(entry, declaration.ttl, addresses)
+        _validate(entry.owner, declaration)
+        if not has_gateways and entry.owner.lower() not in previous:
+            raise EditRefused(ZoneRule.NO_PUBLIC_ADDRESSES, entry.owner)
+        changes += [
+            Change(entry.owner, rdtype, rrset=None) for rdtype in ADDRESS_TYPES if entry.get(rdtype)
+        ]
     return changes
 
 

@@ -155,7 +155,7 @@ def _has_address(entry: Entry) -> bool:
     return any(rrset.rdtype in (A, AAAA, GATEWAYS) for rrset in entry.rrsets)
 
 
-_RESOLVING_TYPES = frozenset({A, AAAA, CNAME, DNAME, NS})
+_RESOLVING_TYPES = frozenset({A, AAAA, GATEWAYS, CNAME, DNAME, NS})
 
 Shadow = tuple[str, tuple[str, ...]]
 """A label below the wildcard's domain, and the types of its records."""

@@ -161,6 +161,11 @@ class NatsClient:
         """The name of the connected server, or "" without a connection."""
         return "" if self._connection is None else self._connection.server_name
 
+    @property
+    def server_version(self) -> str:
+        """The version of the connected server, or "" without a connection."""
+        return "" if self._connection is None else self._connection.server_version
+
     def pinned_to(self, address: NatsAddress) -> "NatsClient":
         """Return a new client with the same credentials that connects only to `address`.
 

@@ -203,6 +203,10 @@ class NatsConnection(Client):
         """The server's `server_name`, which is a random id unless it is configured."""
         return str(self._server_info.get("server_name", ""))[:100]
 
+    @property
+    def server_version(self) -> str:
+        return str(self._server_info.get("version", ""))[:40]
+
     def other_servers(self, address: NatsAddress) -> tuple[NatsAddress, ...]:
         """Return the other servers in the NATS cluster, as advertised by this server."""
         return tuple(

@@ -754,7 +754,11 @@ def _install(
     with installation.lock():
         before = installation.history()
         role = role or _default_role(command, before)
-        has_gateway = bool(before and installation.gateways())
+        machines = [directory for directory, _ in installation.gateways()] if before else []
+        if command[:1] == ["join"]:
+            # A removed machine keeps its unit, but must return in the installation's version.
+            machines = [path for path in machines if not os.path.exists(path / "left")]
+        has_gateway = bool(machines)
         wants_help = "--help" in command or "-h" in command
         upgrades = not command or (command[0] == "init" and has_gateway and not wants_help)
         if role == "gateway" and has_gateway and not upgrades:

@@ -64,7 +64,7 @@ def is_free(port: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DemoMachine:
-    """The only machine of a cluster. `ports` has the fields of `Ports`, and `dns`."""
+    """The only machine of a cluster. `ports` has the fields of `Ports`."""
 
     cluster: str
     directory: MachineDirectory

@@ -16,7 +16,6 @@ from smartgw.client.client import ApiClient, send_api_request
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw.machine.cli.join import join_installation
-from smartgw.machine.cli.options import DEFAULT_PORTS
 from smartgw.machine.init.run import set_up
 from smartgw.machine.supervisor.config import Tables
 from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, key_set, mint
@@ -70,7 +69,7 @@ def init_machine(machine: DemoMachine, folder: Path) -> None:
     args = _parse(machine, "init", f"--domain={BASE_DOMAIN}", "--acme-directory=local")
     # Warnings about the clock and about limits do not matter on loopback.
     with redirect_stderr(io.StringIO()):
-        set_up(args, machine.directory, None, overrides=_settings(machine, folder) | shared)
+        set_up(args, machine.directory, None, overrides=_settings(folder) | shared)
 
 
 def join_machine(machine: DemoMachine, first: DemoMachine, folder: Path) -> None:
@@ -81,7 +80,7 @@ def join_machine(machine: DemoMachine, first: DemoMachine, folder: Path) -> None
             _parse(machine, "join", "--rebalance"),
             machine.directory,
             Invitation.find(token),
-            overrides=_settings(machine, folder),
+            overrides=_settings(folder),
         )
 
 
@@ -95,16 +94,13 @@ def _parse(machine: DemoMachine, command: str, *options: str) -> argparse.Namesp
             "--address=127.0.0.1",
             f"--id={machine.id}",
             f"--cluster={machine.cluster}",
-            *(f"--port={name}={machine.ports[name]}" for name in DEFAULT_PORTS),
+            *(f"--port={name}={port}" for name, port in machine.ports.items()),
         ]
     )
 
 
-def _settings(machine: DemoMachine, folder: Path) -> Tables:
-    return {
-        "dns": {"listen": [machine.address("dns")]},
-        "plugins": {"dir": folder / "plugins"},
-    }
+def _settings(folder: Path) -> Tables:
+    return {"plugins": {"dir": folder / "plugins"}}
 
 
 def add_samples(api: ApiClient, folder: Path) -> None:

@@ -121,7 +121,7 @@ def _invite_gateway(args: argparse.Namespace) -> int:
     command = _command(args, result)
     notes = [
         f"Run this as root on the new machine, which joins cluster {result['cluster']} unless you "
-        "add --cluster NAME.",
+        "add --cluster NAME. A machine that was removed returns to its own cluster.",
         f"It admits {plural(args.uses, 'machines')} until {result['expires']}."
         + _dns_hint(result, command),
         "Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "

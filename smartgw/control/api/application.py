@@ -35,6 +35,7 @@ from smartgw.control.api.operations import (
     refuse_methods,
 )
 from smartgw.control.api.patch import with_patches
+from smartgw.control.api.quorum import quorum_advice
 from smartgw.control.api.quotas import CLIENT, DnsQuota, ServiceRates
 from smartgw.control.api.relay import Relay
 from smartgw.control.api.responses import (
@@ -139,7 +140,13 @@ class Api:
         """Return the application of the internal listener. `host` is its address."""
         guard = self._guard(internal=True)
         origin_check = _origin_check(host, lambda: self._context.settings.dashboard.origins)
-        app = application(self.operations(internal=True), guard, self.metering, origin_check)
+        app = application(
+            self.operations(internal=True),
+            guard,
+            self.metering,
+            origin_check,
+            quorum_advice(self._context.lost_quorum),
+        )
         for feature in self._context.features:
             feature.mount(app, guard)
         return app
@@ -156,6 +163,7 @@ class Api:
             _https_check(lambda: bool(self._context.settings.listen.https)),
             anonymous_allowance(),
             cross_origin.preflights(),
+            quorum_advice(self._context.lost_quorum),
         )
         app.middlewares.insert(0, cross_origin.response_headers())
         for feature in self._context.features:

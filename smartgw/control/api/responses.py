@@ -371,15 +371,29 @@ def unknown(kind: str, name: str) -> ApiError:
     return ApiError(404, f"unknown_{kind}", f"{kind} {name} not found")
 
 
-def not_stored(error: StateUnavailable) -> ApiError:
+class Unavailable(ApiError):
+    """The 503 error for an unavailable store.
+
+    Attributes:
+        cause: The original message, to which callers may add context with `with_message`.
+        sent: As in `StateUnavailable`, or None if the error is not about a particular write.
+    """
+
+    def __init__(self, message: str, *, sent: bool | None = None) -> None:
+        super().__init__(503, "state_unavailable", message, headers={"Retry-After": "1"})
+        self.cause = message
+        self.sent = sent
+
+
+def not_stored(error: StateUnavailable) -> Unavailable:
     """Return the error for a failed write, stating whether it may have been stored anyway."""
     if error.sent:
         outcome = "the change may have been stored anyway: check, or send it again"
     else:
         outcome = "the change was not stored: try again"
-    return unavailable(f"{error.reason}; {outcome}")
+    return Unavailable(f"{error.reason}; {outcome}", sent=error.sent)
 
 
 def unavailable(message: str) -> ApiError:
     """Return the 503 error for an unavailable store. `message` should end with the fix."""
-    return ApiError(503, "state_unavailable", message, headers={"Retry-After": "1"})
+    return Unavailable(message)

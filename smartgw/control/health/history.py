@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.state.quorum import FIX_MUST_WAIT
 from smartgw.telemetry.problem import (
     MAX_PROBLEMS,
     Finding,
@@ -81,7 +82,11 @@ class ProblemHistory:
 
 
 def root_causes(
-    findings: Iterable[Finding], gateway: Subject, runtime: Runtime | None = None
+    findings: Iterable[Finding],
+    gateway: Subject,
+    runtime: Runtime | None = None,
+    *,
+    has_quorum: bool = True,
 ) -> tuple[Problem, ...]:
     """Return the most urgent problems in order, rendered as by `render_finding`.
 
@@ -107,15 +112,21 @@ def root_causes(
     # Select before rendering, because rendering thousands of findings would stall requests.
     most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
     return tuple(
-        _render(finding, others.get((finding.type, subject), ()), gateway, runtime)
+        _render(finding, others.get((finding.type, subject), ()), gateway, runtime, has_quorum)
         for subject, finding in most_urgent
     )
 
 
 def _render(
-    finding: Finding, others: Sequence[Finding], gateway: Subject, runtime: Runtime | None
+    finding: Finding,
+    others: Sequence[Finding],
+    gateway: Subject,
+    runtime: Runtime | None,
+    has_quorum: bool,
 ) -> Problem:
     problem = render_finding(finding, gateway, runtime)
+    if finding.type.needs_quorum and not has_quorum:
+        problem = replace(problem, next=FIX_MUST_WAIT)
     messages = (render_finding(other, gateway, runtime).message for other in others)
     return replace(problem, message=" Also: ".join((problem.message, *messages)))
 

@@ -28,6 +28,7 @@ CLIENTS_RATE_LIMITED = ProblemType(
     effect="This client gets 429. Other clients are not affected.",
     next="If the traffic is legitimate, raise {fix}",
     tenant_text=TenantText(),
+    needs_quorum=True,
 )
 CONFIG_REJECTED = ProblemType(
     id="config_rejected",
@@ -129,6 +130,7 @@ SETTING_MISSING = ProblemType(
     message="{gateway} needs the shared setting {setting}, which is not set.",
     effect="{effect}",
     next="Run: smartgw config set {setting}={example}",
+    needs_quorum=True,
 )
 PROCESS_FAILING = ProblemType(
     id="process_failing",

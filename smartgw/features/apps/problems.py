@@ -15,6 +15,7 @@ CATALOG_BYPASSED = ProblemType(
     message='App "{app}" {how}, which bypasses {catalog}.',
     effect="Callers can use the model without the catalog's keys or budgets.",
     next="{next}",
+    needs_quorum=True,
 )
 ROUTES_DIFFER = ProblemType(
     id="routes_differ",
@@ -25,4 +26,5 @@ ROUTES_DIFFER = ProblemType(
         "Apply the same objects in both clusters. If {other} is gone: smartgw controller "
         "--release {quoted}"
     ),
+    needs_quorum=True,
 )

@@ -102,7 +102,7 @@ class CertificateService:
         self._serve = partial(serve, self._records.path)
         self._workers_barrier = sync_barrier
         resolvers = [*map(split_host_port, config.section(DomainsConfig).resolvers)]
-        resolver = NameServerClient(lambda: nameserver().zones.catalog, resolvers, check_address)
+        resolver = NameServerClient(lambda: nameserver().catalog, resolvers, check_address)
         self._resolver = resolver
         preflight = PreflightChecks(
             resolver,

@@ -1,194 +1,219 @@
-"""Keeps the addresses of GATEWAYS records in line with the gateways' health.
+"""Provides the addresses of GATEWAYS records, from this gateway's own view of the other gateways.
 
-The gateway that holds a lease stores each change as an ordinary zone write. All name servers
-therefore agree on the records and the serial, and nothing changes while the shared
-state is unavailable.
+Nothing here writes to the shared state, because the loss of a site can take the quorum with it.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Iterator
-from typing import Any, Final
+from functools import cache, partial
+from typing import Final
 
 from smartgw.control.context import Context
-from smartgw.control.health.heartbeat import MISSING_SECONDS, GatewayReport
-from smartgw.features.dns.catalog import Version
-from smartgw.features.dns.pool import Member, PoolTracker, of_type, select
-from smartgw.features.dns.problems import DNS_FAILOVER_STALLED
+from smartgw.control.health.events import summarize_names
+from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, DnsReport, GatewayReport
+from smartgw.features.dns.pool import (
+    STOPPED,
+    Member,
+    MemberState,
+    PoolTracker,
+    addresses_of,
+    drain_withdraws_address,
+    select,
+)
+from smartgw.features.dns.pool_file import PoolFile
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
-from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
-from smartgw.state.lease import LEASE_TTL_SECONDS, LeaderLease
-from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.readiness import Phase
-from smartgw_dns.zones.declarations import (
-    ADDRESS_TYPES,
-    Addresses,
-    addresses_of,
-    declarations,
-    set_addresses,
-)
-from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, edit
+from smartgw.transport.upstream.dialer import ConnectFailed
+from smartgw.transport.upstream.peer_pool import GatewayEndpoint, PeerPool
+from smartgw_dns.zones.declarations import Addresses, declarations
 from smartgw_dns.zones.records import PREFER_OWNER
 from smartgw_dns.zones.zone import Entry, RRset, text_of
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.protocol.challenge import Proof
+from smartgw_hosts.tasks import BackgroundService, cancel_and_wait, spawn
 
-WITHDRAW_SECONDS: Final = LEASE_TTL_SECONDS + 5.0
-"""How long a draining gateway waits to be removed from DNS. The lease may have to expire first."""
-PROPAGATION_SECONDS: Final = 2.0
-"""Time allowed for a change to reach the other gateways."""
-STALLED_SECONDS: Final = 60.0
-"""How long an address may wait for its removal before this is reported as a problem."""
+WITHDRAW_SECONDS: Final = 4.0
+"""Time allowed for every name server to withdraw a draining gateway."""
+DISCOVERY_SECONDS: Final = HEARTBEAT_SECONDS + 1.0
+"""The time within which every running gateway sends a report."""
+_PROBE_TIMEOUT: Final = 3.0
+_MAX_CONCURRENT_PROBES: Final = 128
 
 _log = logging.getLogger(__name__)
 
 
 class DnsFailover(BackgroundService):
-    """Reports this gateway's public addresses, and updates the zones if it holds the lease."""
+    """Reports this gateway's public addresses, and keeps its name server's answers up to date."""
 
     def __init__(self, context: Context, nameserver: Nameserver) -> None:
         self._context = context
         self._nameserver = nameserver
         self._addresses = context.settings.section(DnsConfig).public_addresses
+        self._file = PoolFile(context.settings.state.dir)
         self._tracker = PoolTracker()
         self._pool: tuple[Member, ...] = ()
+        self._probes: set[asyncio.Task[None]] = set()
+        self._running = False
         self._reported_status = ""
-        self._knows_all_gateways = False
-        self._lease: LeaderLease | None = None
-        self._checked: object = None
-        self._error = ""
-        self._stalled: tuple[bytes, float] | None = None
-        self._drain_started: float | None = None
+        self._discovery_ends: float | None = None
+        self._applied: object = None
         self._cached_until = 0.0
 
     def start(self) -> None:
-        """Start following the reports. Call it before the heartbeat starts."""
+        """Restore the pool, and follow the reports. Call it before the zones are loaded."""
         context = self._context
-        if (store := context.store) is not None:
-            state = context.settings.state
-            self._lease = LeaderLease(
-                store.requests, state.bucket, state.replicas, context.heartbeat.name, key="dns"
-            )
-            context.heartbeat.on_report.append(self._record)
+        if context.store is None:
+            return
+        now = time.monotonic()
+        saved = self._file.load()
+        self._tracker.restore(saved, now)
+        self._update_pool(now, own_status="unready")
+        if saved:
+            self._nameserver.start_answering()
+        else:
+            self._discovery_ends = now + DISCOVERY_SECONDS
+        context.heartbeat.on_report.append(self._record)
+        self._running = True
 
-    def report(self) -> dict[str, Any]:
-        """Return this gateway's fields of its `DnsReport`."""
-        if not self._addresses:
-            return {}
+    async def stop(self) -> None:
+        """Stop updating the answers. Safe to call more than once."""
+        self._running = False
+        await cancel_and_wait(self._task, *self._probes)
+        await self._file.stop()
+
+    def report(self) -> DnsReport:
+        """Return the DNS section of this gateway's report."""
         self._reported_status = self._status()
-        return {"addresses": self._addresses, "status": self._reported_status}
+        return DnsReport(addresses=self._addresses, status=self._reported_status)
 
     def check(self, now: float) -> None:
-        """Update the pool, and start an update of the zones if needed. Call once a second."""
-        context = self._context
-        heartbeat = context.heartbeat
-        if self._addresses and self._status() != self._reported_status:
-            heartbeat.report_soon()
-        if context.drain.phase is Phase.SERVING:
-            self._drain_started = None
-        listening = heartbeat.listening(now)
-        self._pool = self._tracker.update(now, listening)
-        if listening is not None and listening.until - listening.since >= MISSING_SECONDS:
-            self._knows_all_gateways = True
-        # In a handover, the process that does not report cannot see its own gateway's status.
-        informed = self._knows_all_gateways and heartbeat.reporting and self._pool
-        if listening is None or not informed or not self._nameserver.declaring:
-            self._stalled = None
-            self._checked = None
+        """Update the pool, and the answers if needed. Call once a second."""
+        if not self._running:
             return
-        if self._tracker.is_overdue(now, listening):
-            heartbeat.report_soon()  # the echo of this report proves that NATS is not at fault
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._update(), name="dns failover")
+        context = self._context
+        status = self._status()
+        if status != self._reported_status:
+            context.heartbeat.report_soon()
+        self._update_pool(now, own_status=status)
+        if self._nameserver.declaring:
+            self._check_silent_gateways(now)
+        discovered = self._has_discovered_gateways(now)
+        if discovered and context.heartbeat.reporting:
+            self._file.save(self._pool)
+        inputs = (discovered, self._pool, context.state.revision, context.view.clusters)
+        if inputs != self._applied and (self._task is None or self._task.done()):
+            self._applied = inputs
+            self._task = asyncio.create_task(self._refresh(discovered), name="dns failover")
 
-    def findings(self) -> Iterator[Finding]:
-        """Yield a finding if an address should have been removed from a zone long ago."""
-        if self._stalled is not None and time.monotonic() - self._stalled[1] >= STALLED_SECONDS:
-            why = self._error or "the gateway that updates the zones disagrees with this gateway"
-            yield Finding(DNS_FAILOVER_STALLED, {"zone": text_of(self._stalled[0]), "why": why})
-
-    def initial_addresses(self, entry: Entry, declaration: RRset) -> Addresses:
-        """Return the addresses for a new declaration. Thread-safe. Raises EditRefused."""
-        if not (pool := self._pool):
-            raise EditRefused(ZoneRule.NO_PUBLIC_ADDRESSES, entry.owner)
-        return select(pool, None, self._preferred_cluster(entry, declaration))
+    async def wait_for_discovery(self) -> None:
+        """Wait until a gateway that has just started knows the other gateways."""
+        if self._discovery_ends is not None:
+            await asyncio.sleep(self._discovery_ends - time.monotonic())
+        self.check(time.monotonic())
 
     def known_addresses(self) -> Addresses:
-        """Return the addresses of all gateways, whether or not they are ready."""
-        addresses = sorted({address for member in self._pool for address in member.addresses})
-        return {rdtype: tuple(of_type(addresses, rdtype)) for rdtype in ADDRESS_TYPES}
+        """Return the addresses of all gateways, whether or not they are ready. Thread-safe."""
+        return addresses_of(self._pool)
+
+    def may_be_cached(self) -> bool:
+        """Return whether resolvers may still return this gateway's addresses.
+
+        Call it just before a drain begins, and then until it returns False.
+        """
+        context = self._context
+        now = time.monotonic()
+        is_starting = context.drain.phase is Phase.SERVING
+        if is_starting and drain_withdraws_address(self._pool, context.heartbeat.name):
+            ttls = [
+                declaration.ttl
+                for zone in self._nameserver.declaring.values()
+                for _, declaration in declarations(zone)
+            ]
+            if ttls:
+                self._cached_until = now + WITHDRAW_SECONDS + max(ttls)
+        return now < self._cached_until
+
+    # ---- the gateways' health ----
 
     def _status(self) -> str:
+        if not self._addresses:
+            return ""
         if self._context.drain.phase is not Phase.SERVING:
             return "draining"
         return "ready" if self._context.readiness.ready else "unready"
 
     def _record(self, report: GatewayReport) -> None:
-        if not report.tenants and report.bucket == self._context.settings.state.bucket:
-            self._tracker.record(report, time.monotonic())
-
-    # ---- updating the zones ----
-
-    async def _update(self) -> None:
-        context = self._context
-        assert self._lease is not None, "only a gateway with a store has a pool"
-        try:
-            leads = await self._lease.claim()
-            self._error = ""
-        except StateUnavailable as error:
-            self._error = str(error)
-            leads = False
-        inputs = (
-            leads,
-            self._pool,
-            context.state.revision,
-            self._nameserver.zones.catalog,
-            context.view.clusters,
-        )
-        if inputs == self._checked:
+        if report.tenants or report.bucket != self._context.settings.state.bucket:
             return
-        self._checked = inputs
-        stalled = None
-        for origin in list(self._nameserver.declaring):
-            await asyncio.sleep(0)
-            version = self._nameserver.zones.version(origin)
-            if version is None or not self._pool or not (changes := self._changes(version)):
-                continue
-            if leads and await self._write(version, changes):
-                continue
-            if stalled is None and _removes_address(version, changes):
-                stalled = origin
-        since = time.monotonic() if self._stalled is None else self._stalled[1]
-        self._stalled = None if stalled is None else (stalled, since)
+        dns = report.dns or DnsReport()
+        if report.leaving:
+            dns = DnsReport(addresses=dns.addresses, status=STOPPED)
+        self._tracker.record(report.name, dns, time.monotonic(), report.peer_url)
 
-    def _changes(self, version: Version) -> list[Change]:
-        changes: list[Change] = []
-        for entry, declaration in declarations(version.zone):
-            cluster = self._preferred_cluster(entry, declaration)
-            addresses = select(self._pool, addresses_of(entry), cluster)
-            changes += set_addresses(entry, declaration.ttl, addresses)
-        return changes
+    def _has_discovered_gateways(self, now: float) -> bool:
+        if self._discovery_ends is not None and not self._nameserver.known:
+            # The zones are still missing, so NATS may not be delivering reports either.
+            self._discovery_ends = now + DISCOVERY_SECONDS
+        return self._discovery_ends is None or now >= self._discovery_ends
 
-    async def _write(self, before: Version, changes: list[Change]) -> bool:
-        """Store the changes. Return False if that failed, in which case the next check retries."""
-        store = self._nameserver.store
-        assert store is not None
-        assert self._lease is not None
-        origin = before.zone.origin
-        touched = {origin, *(change.owner.lower() for change in changes)}
+    def _check_silent_gateways(self, now: float) -> None:
+        heartbeat = self._context.heartbeat
+        listening = heartbeat.listening(now)
+        if listening is not None and self._tracker.is_overdue(now, listening):
+            heartbeat.report_soon()  # the echo of this report proves that NATS is not at fault
+        for member in self._tracker.due_for_probe(now):
+            peer = self._context.data_plane.local.links.get(member.cluster)
+            if peer is None or len(self._probes) >= _MAX_CONCURRENT_PROBES:
+                continue
+            for target in peer.endpoints:
+                if isinstance(target, GatewayEndpoint) and target.gateway.url == member.peer_url:
+                    spawn(self._probes, self._probe(member.name, peer, target), name="dns probe")
+
+    async def _probe(self, name: str, peer: PeerPool, target: GatewayEndpoint) -> None:
+        """Open a peer connection, whose handshake only a running gateway can complete."""
+        started = time.monotonic()
         try:
-            # Renew the lease, because writing many zones can take longer than it lasts.
-            if not await self._lease.claim():
-                return False
-            await store.put(before, edit(before.zone, changes), touched)
-        except (Conflict, StateUnavailable, ChangeRefused, EditRefused) as error:
-            self._error = str(error)
-            self._checked = None
-            return False
-        ready = ", ".join(sorted(member.name for member in self._pool if member.ready))
-        _log.info("DNS: updated the addresses in %s; ready: %s", text_of(origin), ready or "none")
-        return True
+            async with asyncio.timeout(_PROBE_TIMEOUT):
+                connection = await peer.connect(target, prove=True)
+        except TimeoutError:
+            self._tracker.record_probe(name, started, responded=False)
+        except ConnectFailed as error:
+            if error.verdict.reason is not Proof.NOT_TRIED:
+                self._tracker.record_probe(name, started, responded=False)
+        else:
+            connection.close()
+            self._tracker.record_probe(name, started, responded=True)
+
+    # ---- the answers ----
+
+    def _update_pool(self, now: float, *, own_status: str) -> None:
+        heartbeat = self._context.heartbeat
+        # In a handover, both processes answer queries, and the process that reports is serving.
+        status = own_status if heartbeat.reporting else "ready"
+        own = DnsReport(addresses=self._addresses, status=status)
+        self._tracker.record(heartbeat.name, own, now)
+        settings = self._context.settings
+        machines_of = self._context.extensions.members_of
+        if settings.gateway in machines_of(settings.cluster):  # a manual setup has no machines
+            self._tracker.forget_removed(machines_of)
+        pool = self._tracker.update(now, heartbeat.listening(now), heartbeat.unreachable)
+        if pool == self._pool:
+            return
+        if self._nameserver.declaring:
+            _log_changes(self._pool, pool)
+        self._pool = pool
+        for_cluster = cache(partial(select, pool))
+
+        def addresses(entry: Entry, declaration: RRset) -> Addresses:
+            return for_cluster(self._preferred_cluster(entry, declaration))
+
+        self._nameserver.address_source = addresses
+
+    async def _refresh(self, discovered: bool) -> None:
+        await self._nameserver.refresh_addresses()
+        if discovered:
+            self._nameserver.start_answering()
 
     def _preferred_cluster(self, entry: Entry, declaration: RRset) -> str | None:
         """Return the owner of the app with this hostname, if the declaration asks for it."""
@@ -203,50 +228,10 @@ class DnsFailover(BackgroundService):
             app_id = apps.holder(hostname) if domain else None
         return None if app_id is None else apps.owner(app_id)
 
-    # ---- draining ----
 
-    def may_be_cached(self) -> bool:
-        """Return whether resolvers may still return this draining gateway's addresses."""
-        if not self._addresses:
-            return False
-        now = time.monotonic()
-        if self._drain_started is None:
-            self._drain_started = now
-        if now - self._drain_started < WITHDRAW_SECONDS and (ttl := self._listed_ttl()) is not None:
-            self._cached_until = now + PROPAGATION_SECONDS + ttl
-        return now < self._cached_until
-
-    def _listed_ttl(self) -> int | None:
-        """Return the highest TTL of the records that this gateway is about to be removed from."""
-        name = self._context.heartbeat.name
-        own = {item for member in self._pool if member.name == name for item in member.addresses}
-        others = {
-            address
-            for member in self._pool
-            if member.ready and member.name != name
-            for address in member.addresses
-        }
-        # An address stays in DNS if another gateway shares it, or if nothing can replace it.
-        leaving = {
-            address
-            for rdtype in ADDRESS_TYPES
-            if of_type(others, rdtype)
-            for address in of_type(own - others, rdtype)
-        }
-        ttls = (
-            declaration.ttl
-            for version in map(self._nameserver.zones.version, self._nameserver.declaring)
-            if version is not None
-            for entry, declaration in declarations(version.zone)
-            if not all(map(leaving.isdisjoint, addresses_of(entry).values()))
-        )
-        return max(ttls, default=None)
-
-
-def _removes_address(version: Version, changes: list[Change]) -> bool:
-    for change in changes:
-        entry = version.zone.entries.get(change.owner.lower())
-        remaining = () if change.rrset is None else change.rrset.rdatas
-        if entry is not None and set(addresses_of(entry)[change.rdtype]).difference(remaining):
-            return True
-    return False
+def _log_changes(before: tuple[Member, ...], after: tuple[Member, ...]) -> None:
+    old = {member.name for member in before if member.state is MemberState.STABLE}
+    new = {member.name for member in after if member.state is MemberState.STABLE}
+    for verb, names in (("withdrew", old - new), ("added", new - old)):
+        if names:
+            _log.info("DNS failover: %s %s", verb, summarize_names(sorted(names)))

@@ -6,11 +6,10 @@ from typing import Any
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.control.health.heartbeat import DnsReport
 from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.failover import DnsFailover
-from smartgw.features.dns.problems import DNS_FAILOVER_STALLED, HOSTNAME_SHADOWED
+from smartgw.features.dns.problems import HOSTNAME_SHADOWED
 from smartgw.features.dns.records import KINDS, changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
@@ -51,7 +50,7 @@ class DnsFeature(Feature):
     )
     kinds = KINDS
 
-    problems = (DNS_FAILOVER_STALLED, HOSTNAME_SHADOWED)
+    problems = (HOSTNAME_SHADOWED,)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -76,7 +75,7 @@ class DnsFeature(Feature):
         return self._failover.may_be_cached()
 
     def _report(self) -> Mapping[str, Any]:
-        return {"dns": DnsReport(**self._failover.report())}
+        return {"dns": self._failover.report()}
 
     @classmethod
     def addresses(cls, settings: Settings) -> Sequence[str]:
@@ -100,7 +99,7 @@ class DnsFeature(Feature):
         await self.nameserver.zones.wait_applied()
 
     def can_take_over(self) -> bool:
-        return self.nameserver.known
+        return self.nameserver.answering
 
     async def release_sockets(self) -> None:
         await self._failover.stop()
@@ -111,7 +110,7 @@ class DnsFeature(Feature):
         await self.nameserver.stop()
 
     def findings(self) -> Iterable[Finding]:
-        return (*self.nameserver.errors(), *self._failover.findings())
+        return self.nameserver.errors()
 
     async def check(self, now: float) -> Sequence[Finding]:
         context = self.context

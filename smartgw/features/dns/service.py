@@ -1,7 +1,8 @@
 """The gateway's DNS server: its zones, sockets and API answers.
 
-The server answers network queries only after all zones are loaded, so that it never denies an
-existing name. With several workers, it runs in the control process.
+The server answers queries only after all zones are loaded and the addresses of their GATEWAYS
+records are known, so that it never denies an existing name. With several workers, it runs in the
+control process.
 """
 
 import asyncio
@@ -29,7 +30,8 @@ from smartgw_dns.forwarder import MAX_CONCURRENT_QUERIES, Forwarder
 from smartgw_dns.respond import Responder
 from smartgw_dns.server import MAX_TCP_CONNECTIONS, Server
 from smartgw_dns.zones.catalog import ZoneCatalog
-from smartgw_dns.zones.zone import text_of
+from smartgw_dns.zones.declarations import AddressSource, with_addresses
+from smartgw_dns.zones.zone import Zone, text_of
 from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import Identity
 
@@ -51,9 +53,10 @@ class Nameserver:
 
     Attributes:
         executor: Runs work on large zones in a thread.
-        zones: The active zones.
+        zones: The active zones as they are stored. Use `catalog` to look up addresses.
         store: Writes zones. None if there is no state store.
-        declaring: The origins of the zones that have GATEWAYS records.
+        declaring: The zones that have GATEWAYS records, by origin.
+        address_source: Provides the addresses of those records. See `refresh_addresses`.
         responder: Answers DNS packets.
         forwarder: Forwards queries to other resolvers. None if forwarding is off.
         resolved: The number of queries answered through the API, by caller role.
@@ -70,7 +73,10 @@ class Nameserver:
         self.executor = BackgroundExecutor()
         self._settings = settings
         self.zones = Zones(self._changed, self.executor)
-        self.declaring: set[bytes] = set()
+        self.declaring: dict[bytes, Zone] = {}
+        self.address_source: AddressSource = lambda _entry, _declaration: {}
+        self._stored = ZoneCatalog()
+        self._may_answer = store is None
         self.store = None if store is None else ZoneStore(store, self.zones, self.executor)
         self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
         spare_descriptors = descriptors.auxiliary_file_limit()
@@ -116,9 +122,7 @@ class Nameserver:
         """Return a client for querying the name servers of any zone."""
         from smartgw_dns.authority import NameServerClient
 
-        client = NameServerClient(
-            lambda: self.zones.catalog, self._lookup_resolvers, self.check_address
-        )
+        client = NameServerClient(lambda: self.catalog, self._lookup_resolvers, self.check_address)
         self._clients.append(client)
         return client
 
@@ -136,15 +140,47 @@ class Nameserver:
             await self.store.stop()
         await self.zones.stop()
 
-    def _changed(self, catalog: ZoneCatalog) -> None:
-        before, self.responder.catalog = self.responder.catalog, catalog
-        for origin in catalog.zones.differing(before.zones):
-            version = self.zones.version(origin)
-            if version is not None and version.zone.declared:
-                self.declaring.add(origin)
-            else:
-                self.declaring.discard(origin)
-        if self._serving is None and self._server is not None and not self._released:
+    # ---- answers ----
+
+    @property
+    def catalog(self) -> ZoneCatalog:
+        """The zones as they are served, with the current addresses of their GATEWAYS records."""
+        return self.responder.catalog
+
+    @property
+    def answering(self) -> bool:
+        """Whether the zones and their addresses are known, so that queries are answered."""
+        return self.known and self._may_answer
+
+    async def refresh_addresses(self) -> None:
+        """Serve the addresses that `address_source` returns now."""
+        for origin in list(self.declaring):
+            if (served := self.catalog.zones.get(origin)) is not None:
+                updated = with_addresses(served, self.address_source)
+                if updated is not served:
+                    self.responder.catalog = self.catalog.changed([updated])
+            await asyncio.sleep(0)
+
+    def _changed(self, stored: ZoneCatalog) -> None:
+        changed: list[Zone] = []
+        removed: list[bytes] = []
+        for origin in stored.zones.differing(self._stored.zones):
+            self.declaring.pop(origin, None)
+            if (zone := stored.zones.get(origin)) is None:
+                removed.append(origin)
+                continue
+            changed.append(with_addresses(zone, self.address_source))
+            if zone.declared:
+                self.declaring[origin] = zone
+        self._stored = stored
+        self.responder.catalog = self.catalog.changed(changed, removed)
+        if self._may_answer or not self.declaring:
+            self.start_answering()
+
+    def start_answering(self) -> None:
+        """Answer queries as soon as the zones are loaded, because no addresses are missing."""
+        self._may_answer = True
+        if self.known and self._serving is None and self._server is not None and not self._released:
             self._serving = asyncio.create_task(self._serve(self._server), name="dns")
 
     async def _serve(self, server: Server) -> None:

@@ -46,7 +46,8 @@ class DnsConfig(FeatureSection):
             examples=[["192.0.2.53:53", "[2001:db8::53]:53"]],
             description="IP addresses and ports of the DNS server, over UDP and TCP. If unset, "
             "queries are answered only through the API. Binding a port below 1024 "
-            "requires privileges. Use the addresses that clients query instead of 0.0.0.0.",
+            "requires privileges. Use the addresses that clients query instead of 0.0.0.0. "
+            "Except in a manual setup, `--port dns=53` sets this for you.",
         )
     )
     public_addresses: PerMachine[
@@ -89,7 +90,7 @@ class DnsConfig(FeatureSection):
         if isinstance(values, Mapping) and "secondary" in values:
             refuse(
                 "is not supported, because the gateways do not transfer zones",
-                "remove it, and set dns.listen on several gateways for redundancy",
+                "remove it, and enable the DNS server on several gateways for redundancy",
                 "secondary",
             )
         return values

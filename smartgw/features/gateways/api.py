@@ -69,6 +69,9 @@ class ProgressReport(Model):
     )
     http_port: int | None = Field(default=None, ge=1, le=65_535, examples=[80])
     https_port: int | None = Field(default=None, ge=1, le=65_535, examples=[443])
+    dns_port: int | None = Field(
+        default=None, ge=1, le=65_535, examples=[53], description="Null if the DNS server is off."
+    )
     progress: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=8000)]] = (
         Field(max_length=16, examples=[{"nats": "ready"}])
     )

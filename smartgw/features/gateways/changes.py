@@ -47,7 +47,9 @@ def check_compatible(*, version: str, own_version: str, clock: float, now: float
         raise ChangeRefused(
             "version_mismatch",
             f"This machine has Smart Gateway {version}, but the installation runs {own_version}. "
-            f"Install version {own_version} on this machine, and run the command again.",
+            f"Install version {own_version} on this machine, and run the command again. The whole "
+            "line from `smartgw invite gateway` installs it, unless this machine still runs a "
+            "gateway. In that case, first run the line from `smartgw invite upgrade --gateway`.",
         )
     if abs(clock - now) > MAX_CLOCK_SKEW_SECONDS:
         direction = "ahead of" if clock > now else "behind"
@@ -98,7 +100,7 @@ def check_vacancy(membership: Membership, machine_id: str, address: str, ports: 
                 f'The installation already has a machine named "{machine_id}", at '
                 f"{other.address}. Choose another name with --id. {fix}",
             )
-        if other.external_address == address and {*astuple(other.ports)} & {*astuple(ports)}:
+        if other.external_address == address and other.ports.numbers & ports.numbers:
             raise ChangeRefused(
                 "duplicate_address",
                 f'The address {address} belongs to the machine "{other.id}". Pass this '

@@ -16,7 +16,7 @@ from smartgw.control.feature import Feature, Tag
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.control.health.problems import PROCESS_FAILING
 from smartgw.features.certificates.feature import CertificatesFeature
-from smartgw.features.gateways import redundancy
+from smartgw.features.gateways import locked_out, redundancy
 from smartgw.features.gateways.api import MembershipApi
 from smartgw.features.gateways.gateways_api import GatewaysApi
 from smartgw.features.gateways.host_access import InstallationAccess
@@ -25,14 +25,17 @@ from smartgw.features.gateways.lifecycle import MachineLifecycle
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.nats_health import MIN_FREE_BYTES, NatsHealth
 from smartgw.features.gateways.local.receipts import load_confirmations
+from smartgw.features.gateways.local.removals import load_notices, notice_id
 from smartgw.features.gateways.local.status import read_status
-from smartgw.features.gateways.machines_api import MachinesApi
+from smartgw.features.gateways.machines_api import MachinesApi, running_machines
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.problems import (
     ADDRESS_CHANGED,
+    HOSTS_NEED_INVITATION,
     MACHINE_DOWN,
     MACHINE_EXCLUDED,
     MACHINE_OUTDATED,
+    REMOVAL_UNFINISHED,
 )
 from smartgw.features.gateways.records import KINDS
 from smartgw.features.gateways.rotation.api import RotationApi
@@ -42,6 +45,7 @@ from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.problems import DISK_FULL
+from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, Subject
@@ -53,9 +57,11 @@ class GatewaysFeature(Feature):
     kinds = KINDS
     problems = (
         ADDRESS_CHANGED,
+        HOSTS_NEED_INVITATION,
         MACHINE_DOWN,
         MACHINE_EXCLUDED,
         MACHINE_OUTDATED,
+        REMOVAL_UNFINISHED,
     )
     api_tags = (Tag("gateways", "The gateways of an installation, and their keys and bundles."),)
 
@@ -69,7 +75,7 @@ class GatewaysFeature(Feature):
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)
-        self._lifecycle = MachineLifecycle(context)
+        self._lifecycle = MachineLifecycle(context, tunnels.service.keys)
         self._rotations = RotationService(context, tunnels.service.keys, certificates)
         if context.store is not None:
             context.store.checks.append(check_installation_names)
@@ -77,6 +83,7 @@ class GatewaysFeature(Feature):
     def extend(self, extensions: Extensions) -> None:
         extensions.host_access = InstallationAccess(self.context, self._directory)
         extensions.members_of = self._members_of
+        extensions.lost_quorum = self._lost_quorum
         extensions.is_disk_full = lambda: bool(self._disk_fault())
         if self._directory is not None:
             extensions.runtime = detect_runtime(str(self._directory.root))
@@ -112,7 +119,12 @@ class GatewaysFeature(Feature):
                 affects=frozenset((gateway_subject(settings.cluster, settings.gateway),)),
             )
         if (membership := self._membership()) is not None:
-            yield from redundancy.findings(membership, self._nats_health)
+            yield from redundancy.findings(
+                membership,
+                self._nats_health,
+                self.context.settings.gateway,
+                running_machines(self.context),
+            )
             yield from stalled_rotations(membership, time.time())
         else:
             yield from self._rotations.reencryption.findings()
@@ -149,6 +161,14 @@ class GatewaysFeature(Feature):
     def _membership(self) -> Membership | None:
         return None if self._directory is None else self._membership_of(self.context.state)
 
+    def _lost_quorum(self) -> LostQuorum | None:
+        if self._nats_health.quorum or (membership := self._membership()) is None:
+            return None
+        context = self.context
+        return redundancy.lost_quorum(
+            membership, self._nats_health, context.settings.gateway, running_machines(context)
+        )
+
     def _members_of(self, cluster: str) -> list[str]:
         membership = self._membership()
         machines = () if membership is None else membership.trusted
@@ -163,6 +183,22 @@ class GatewaysFeature(Feature):
                 subject = Subject("machine", machine.id)
                 facts = {"machine": machine.id, "cluster": machine.cluster}
                 yield Finding(MACHINE_OUTDATED, facts, subject, affects=frozenset((subject,)))
+
+    def _unfinished_removal(
+        self, directory: MachineDirectory, membership: Membership
+    ) -> Iterable[Finding]:
+        """Report the machines that the supervisor has dropped, but the shared state has not."""
+        health = self._nats_health
+        if len(membership.active) == 1 or health.servers > 1 or health.moving:
+            return
+        notices = load_notices(directory)
+        dropped = [
+            machine.id
+            for machine in membership.active
+            if notice_id(membership.installation, machine) in notices
+        ]
+        if dropped:
+            yield Finding(REMOVAL_UNFINISHED, {"machines": ", ".join(dropped)})
 
     def _choose_counters(self, state: ConfigState) -> None:
         """Count rate limits in memory while no other gateway uses the cluster's Valkey."""
@@ -187,6 +223,10 @@ class GatewaysFeature(Feature):
         status = read_status(self._directory)
         self._lifecycle.tick(self._membership())
         findings = list(self._outdated_machines(self._directory))
+        if (membership := self._membership()) is not None:
+            findings += self._unfinished_removal(self._directory, membership)
+            for cluster in membership.clusters:
+                findings += locked_out.findings(self.context.state, cluster)
         if status is not None and status.address_change:
             explained = frozenset((redundancy.QUORUM,))
             findings.append(Finding(ADDRESS_CHANGED, status.address_change, affects=explained))

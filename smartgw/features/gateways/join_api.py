@@ -33,6 +33,7 @@ from smartgw.features.gateways.lifecycle import Placement, current_membership
 from smartgw.features.gateways.local import peer_check
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.peer_check import PeerAnswer, PeerQuery
+from smartgw.features.gateways.locked_out import with_locked_out
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.ownership import choice_required, forecast_moves
 from smartgw.features.gateways.records import (
@@ -85,10 +86,13 @@ class JoinRequest(Model):
 class JoinCheckRequest(JoinRequest):
     """A machine's request to check whether it can join."""
 
-    probe: str = Field(
+    probe: str | None = Field(
         pattern="^[0-9a-f]{32}$",
         examples=["0" * 32],
-        description="What the machine sends to anyone who connects to its ports during the check.",
+        description=(
+            "What the machine sends to anyone who connects to its ports during the check, or null "
+            "if its former servers still use them."
+        ),
     )
 
 
@@ -149,7 +153,7 @@ class JoinApi(Endpoints, tag="gateways"):
         """
         machine = await self._validate(call, body)
         membership = current_membership(store_of(self._context).state)
-        if not _is_admitted(membership, machine):
+        if body.probe is not None and not _is_admitted(membership, machine):
             await self._check_reachable(machine, body.probe)
         return self._reply(membership, {})
 
@@ -185,6 +189,8 @@ class JoinApi(Endpoints, tag="gateways"):
             }
             if membership.cluster(machine.cluster) is None:
                 cluster = _new_cluster(machine.cluster, key, body)
+                if restored is None:  # hosts may remain from an earlier cluster with this name
+                    cluster = with_locked_out(state, cluster)
                 change[CLUSTERS.key(cluster)] = cluster
             elif machine.cluster != self._context.settings.cluster:
                 message = f'Cluster "{machine.cluster}" was just created. Run the command again.'

@@ -25,6 +25,7 @@ from smartgw.features.gateways.records import (
     INSTALLATION_KEY,
     MACHINES,
     NATS_USERS,
+    Cluster,
     FormerMachine,
     Machine,
 )
@@ -32,6 +33,7 @@ from smartgw.features.gateways.rotation.plan import after_removal, gateway_token
 from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.records import TOKENS, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.store import JetStreamStore
@@ -49,6 +51,7 @@ Placement = Annotated[
     ),
 ]
 _EXPIRY_CHECK_SECONDS: Final = 10.0
+_HOST_CHECK_SECONDS: Final = 5.0
 _MAX_FORMER_MACHINES: Final = 16
 _log = logging.getLogger(__name__)
 
@@ -65,8 +68,10 @@ def current_membership(state: ConfigState) -> Membership:
 class MachineLifecycle(BackgroundService):
     """Moves machines to their next state once the conditions are met."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, host_keys: KeyTracker) -> None:
         self._context = context
+        self._host_keys = host_keys
+        self._next_host_check = 0.0
         self._users_checked: tuple[int, float] | None = None
         self._warn = RateLimitedLogger(60.0, _log)
 
@@ -94,6 +99,7 @@ class MachineLifecycle(BackgroundService):
             if own.state == "active":
                 await self._revoke_nats_users(store)
                 await self._advance_others(store, membership)
+                await self._forget_locked_out(store, membership.cluster(own.cluster))
             elif own.state == "joining" and not own.ready and context.readiness.ready:
                 await _update(store, own, lambda _, machine: _put(replace(machine, ready=True)))
             elif own.state == "leaving" and context.drain.phase is Phase.SERVING:
@@ -112,6 +118,22 @@ class MachineLifecycle(BackgroundService):
                     lambda state: change if state is checked else nats_users.revocation(state, now)
                 )
         self._users_checked = version
+
+    async def _forget_locked_out(self, store: JetStreamStore, cluster: Cluster | None) -> None:
+        """Stop reporting the hosts that have received the cluster's key, or have been revoked."""
+        now = time.monotonic()
+        if cluster is None or not cluster.locked_out or now < self._next_host_check:
+            return
+        # Until the enrollments are loaded, every host would seem to have been revoked.
+        if not self._context.readiness.ready:
+            return
+        self._next_host_check = now + _HOST_CHECK_SECONDS
+        behind = set(self._host_keys.hosts_behind())
+        remaining = tuple(host_id for host_id in cluster.locked_out if host_id in behind)
+        if remaining != cluster.locked_out:
+            key = CLUSTERS.key(cluster)
+            change = {key: replace(cluster, locked_out=remaining)}
+            await store.commit(lambda state: change if state.record(key) == cluster else {})
 
     async def _advance_others(self, store: JetStreamStore, membership: Membership) -> None:
         now = time.time()

@@ -1,11 +1,12 @@
 """The API that takes the machine of a gateway out of the installation."""
 
-from collections.abc import Sequence
+from collections.abc import Set
 from dataclasses import replace
 from typing import Final
 
 from pydantic import Field
 
+from smartgw.base import slices
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import Id, Model
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
@@ -17,16 +18,21 @@ from smartgw.features.gateways.clusters.forecast import Move
 from smartgw.features.gateways.lifecycle import Placement, current_membership, removal
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.ownership import (
-    MAX_LISTED_APPS,
+    apps_to_place,
     choice_required,
     forecast_moves,
     pin_apps,
     pinned_to,
+    place_apps,
     still_owns_apps,
 )
 from smartgw.features.gateways.records import MACHINES, Machine
+from smartgw.features.gateways.takeover import TakeoverPlan
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangePlan, ChangeRefused
+from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.protocol.ids import ANY_CLUSTER
+
+MAX_AFFECTED_APPS: Final = 1_000
 
 
 class DepartureWrite(Model):
@@ -36,24 +42,60 @@ class DepartureWrite(Model):
     dry_run: bool = Field(default=False, description="Run the checks, but change nothing.")
 
 
-class RemovalWrite(DepartureWrite):
-    """The options for removing a machine."""
+class RemovalWrite(Model):
+    """The options for removing machines."""
 
-    force: bool = Field(default=False, description="Remove the machine even if it is running.")
+    along_with: list[Id] = Field(
+        default=[],
+        max_length=changes.MAX_MACHINES,
+        description="Other machines that are down, which are removed in the same change.",
+    )
+    rejoining: list[Id] = Field(
+        default=[],
+        max_length=changes.MAX_MACHINES,
+        description="Machines to remove that will join again, so their clusters keep their apps.",
+    )
+    to: Id | None = Field(
+        default=None,
+        description=(
+            "The cluster that takes over the apps of a cluster that loses its last machine. "
+            "Required if there are such apps, except in a dry run that leaves only one cluster."
+        ),
+    )
+    force: bool = Field(default=False, description="Remove the machines even if they are running.")
+    dry_run: bool = Field(default=False, description="Run the checks, but change nothing.")
 
 
 class Departure(Model):
-    """The effects of a machine's departure."""
+    """A machine that is leaving."""
 
     machine: Id = Field(examples=["gw-2"])
-    stranded_apps: list[str] = Field(
-        examples=[[]],
-        description=f"Up to {MAX_LISTED_APPS} apps that are pinned to a cluster that is now gone.",
+
+
+class TakenOverApp(Model):
+    """An app that a lost cluster owns, or whose move to a lost cluster is aborted."""
+
+    app_id: str = Field(examples=["shop"])
+    owner: str = Field(examples=["eu-1"])
+    next_owner: str = Field(examples=["us-1"])
+    has_standby: bool = Field(
+        description="Whether the next owner has a healthy host for the app, or it needs no hosts."
     )
 
 
-_RESPONSES: Final = (
-    ResponseSpec(200, "The machine is being removed.", Departure),
+class MachineRemoval(Model):
+    """The effects of removing machines."""
+
+    machines: list[str] = Field(examples=[["gw-2"]])
+    lost_clusters: list[str] = Field(examples=[["eu-1"]])
+    to: str | None = Field(examples=["us-1"], description="The cluster that takes over, if known.")
+    apps: list[TakenOverApp] = Field(
+        description=f"Up to {MAX_AFFECTED_APPS:,} apps, starting with those without a standby."
+    )
+    app_count: int = Field(examples=[1], description="The number of apps, listed or not.")
+
+
+_ERRORS: Final = (
     ResponseSpec(404, "The machine was not found."),
     ResponseSpec(409, "The machine cannot leave yet. The message suggests a fix."),
 )
@@ -65,7 +107,13 @@ class MachinesApi(Endpoints, tag="gateways"):
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    @endpoint("POST", "/api/v3/gateways/{gateway}/leave", *_RESPONSES, permission=Permission.ADMIN)
+    @endpoint(
+        "POST",
+        "/api/v3/gateways/{gateway}/leave",
+        ResponseSpec(200, "The machine is leaving.", Departure),
+        *_ERRORS,
+        permission=Permission.ADMIN,
+    )
     async def leave_installation(self, call: ApiRequest, body: DepartureWrite) -> Reply:
         """Take a running machine out of the installation.
 
@@ -90,48 +138,105 @@ class MachinesApi(Endpoints, tag="gateways"):
         owned = [move.app_id for move in moving if move.owner == machine.cluster]
         if owned and body.placement == "pin":
             raise still_owns_apps(machine.cluster, owned, pinned=False)
-        await self._commit(call, body, "machine.leave", plan, moving)
-        return Reply(Departure(machine=machine.id, stranded_apps=[]))
+        if not body.dry_run:
+            store = store_of(self._context)
+            await pin_apps(store, moving)
+            if (await store.commit(plan)).change:
+                await self._audit(call, "machine.leave", {"placement": body.placement})
+        return Reply(Departure(machine=machine.id))
 
-    @endpoint("POST", "/api/v3/gateways/{gateway}/remove", *_RESPONSES, permission=Permission.ADMIN)
+    @endpoint(
+        "POST",
+        "/api/v3/gateways/{gateway}/remove",
+        ResponseSpec(200, "The machines are being removed.", MachineRemoval),
+        *_ERRORS,
+        permission=Permission.ADMIN,
+    )
     async def remove_machine(self, call: ApiRequest, body: RemovalWrite) -> Reply:
-        """Remove a machine that is down for good.
+        """Remove machines that are down, and take over their apps.
 
-        The other machines stop trusting its keys, and all gateway tokens are revoked. This
-        operation is idempotent.
+        The other machines stop trusting their keys, and all gateway tokens are revoked. If a
+        cluster loses its last machine, its apps are pinned to `to`, and all other apps keep their
+        owners. This operation is idempotent, and a dry run needs no quorum.
         """
-        state = store_of(self._context).state
-        membership, machine = _find(state, call)
-        if machine.id == self._context.settings.gateway:
-            raise ChangeRefused(
-                "machine_running",
-                f'"{machine.id}" is the machine that received this command. Run `smartgw gateways '
-                "leave` on it, or run this command on another gateway.",
-            )
-        changes.check_not_last(membership, machine)
-        if (
-            machine.state == "active"
-            and machine.id in running_machines(self._context)
-            and not body.force
-        ):
-            raise ChangeRefused(
-                "machine_running",
-                f'"{machine.id}" was running a few seconds ago. Run `smartgw gateways leave` on '
-                "it, which fails no requests. If it is compromised, cut it off from the network "
-                "and add --force.",
-            )
-        moving = await self._forecast(state, call, body)
-        # Apps cannot stay in a cluster that is gone.
-        kept = [move for move in moving if move.owner != machine.cluster]
+        store = store_of(self._context)
+        dead = {call.path["gateway"], *body.along_with}
+        names = dead.union(body.rejoining)
+
+        def takeover_in(state: ConfigState) -> TakeoverPlan:
+            membership = current_membership(state)
+            self._check_removable(membership, names, must_be_down=set() if body.force else dead)
+            return TakeoverPlan.of(membership, dead=dead, rejoining=names - dead, to=body.to)
+
+        if body.dry_run:
+            return Reply(await self._effects(store.state, takeover_in(store.state), names))
+        await store.sync()
+        # Apps move only if the caller has named their new owner.
+        takeover = replace(takeover_in(store.state), to=body.to)
+        effects = await self._effects(store.state, takeover, names)
 
         def plan(state: ConfigState) -> StateChange:
-            membership, machine = _find(state, call)
-            changes.check_not_last(membership, machine)
-            return {} if machine.state == "removed" else removal(state, machine)
+            if takeover_in(state).after != takeover.after:
+                message = "The set of clusters has just changed. Run the command again."
+                raise ChangeRefused("change_in_progress", message)
+            change: dict[str, object] = {}
+            for machine in current_membership(state).trusted:
+                if machine.id in names:
+                    change.update(removal(state, machine))
+            return change
 
-        await self._commit(call, body, "machine.remove", plan, kept)
-        stranded = pinned_to(state, machine.cluster) if _ends_cluster(membership, machine) else []
-        return Reply(Departure(machine=machine.id, stranded_apps=stranded[:MAX_LISTED_APPS]))
+        # The apps come first, because their owners cannot be derived once the cluster is gone.
+        await place_apps(store, takeover)
+        if (await store.commit(plan)).change:
+            await self._audit(call, "machine.remove", effects.model_dump(exclude={"apps"}))
+        return Reply(effects)
+
+    def _check_removable(
+        self, membership: Membership, names: Set[str], *, must_be_down: Set[str]
+    ) -> None:
+        running = running_machines(self._context)
+        for name in sorted(names):
+            machine = membership.machine(name)
+            if machine is None:
+                raise unknown("machine", name[:64])
+            if name == self._context.settings.gateway:
+                raise ChangeRefused(
+                    "machine_running",
+                    f'"{name}" is the machine that received this command. Run `smartgw gateways '
+                    "leave` on it, or run this command on another gateway.",
+                )
+            changes.check_not_last(membership, machine)
+            if machine.state == "active" and name in running and name in must_be_down:
+                raise ChangeRefused(
+                    "machine_running",
+                    f'"{name}" was running a few seconds ago. If it has just failed, try again in '
+                    "15 seconds. Otherwise, run `smartgw gateways leave` on it, which fails no "
+                    "requests. If it is compromised, cut it off from the network and add --force.",
+                )
+
+    async def _effects(
+        self, state: ConfigState, takeover: TakeoverPlan, names: Set[str]
+    ) -> MachineRemoval:
+        statuses = self._context.extensions.statuses
+        apps = []
+        async for app in slices.sliced(await apps_to_place(state, takeover)):
+            if takeover.involves(app):
+                next_owner = takeover.next_owner(app)
+                clusters = takeover.after if next_owner == ANY_CLUSTER else {next_owner}
+                row = TakenOverApp(
+                    app_id=app.app_id,
+                    owner=takeover.owner_of(app),
+                    next_owner=next_owner,
+                    has_standby=any(statuses.has_standby(app.app_id, name) for name in clusters),
+                )
+                apps.append(row)
+        return MachineRemoval(
+            machines=sorted(names),
+            lost_clusters=sorted(takeover.lost),
+            to=takeover.to,
+            apps=sorted(apps, key=lambda row: row.has_standby)[:MAX_AFFECTED_APPS],
+            app_count=len(apps),
+        )
 
     async def _forecast(
         self, state: ConfigState, call: ApiRequest, body: DepartureWrite
@@ -147,22 +252,8 @@ class MachinesApi(Endpoints, tag="gateways"):
             raise choice_required(moving)
         return moving
 
-    async def _commit(
-        self,
-        call: ApiRequest,
-        body: DepartureWrite,
-        action: str,
-        plan: ChangePlan,
-        pins: Sequence[Move],
-    ) -> None:
-        if body.dry_run:
-            return
-        store = store_of(self._context)
-        await pin_apps(store, pins)
-        committed = await store.commit(plan)
-        if committed.change:
-            after = {"placement": body.placement}
-            await self._context.audit.record(call, action, call.path, before=None, after=after)
+    async def _audit(self, call: ApiRequest, action: str, after: object) -> None:
+        await self._context.audit.record(call, action, call.path, before=None, after=after)
 
 
 def running_machines(context: Context) -> set[str]:

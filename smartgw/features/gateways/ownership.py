@@ -11,6 +11,7 @@ from smartgw.features.apps.placement import changing_owner
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.gateways.clusters.forecast import Move, moves
+from smartgw.features.gateways.takeover import TakeoverPlan
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, StateStore
 
@@ -46,6 +47,33 @@ def _pins(moving: Sequence[Move], state: ConfigState) -> StateChange:
             pinned = replace(app, owner=move.owner, owner_epoch=app.owner_epoch + 1)
             change[app_key(move.app_id)] = pinned
     return change
+
+
+async def apps_to_place(state: ConfigState, plan: TakeoverPlan) -> list[App]:
+    """Return the apps whose records a removal changes, sorted by ID."""
+    if plan.before == plan.after:
+        return []
+    apps = filter(plan.changes, state.all_of(App))
+    return await asyncio.to_thread(lambda: sorted(apps, key=lambda app: app.app_id))
+
+
+async def place_apps(store: StateStore, plan: TakeoverPlan) -> None:
+    """Pin apps to the owners that they must have after a removal.
+
+    Raises:
+        StateUnavailable: Some apps may not have been placed. Repeating the call is safe.
+    """
+
+    def place(batch: Sequence[App], state: ConfigState) -> StateChange:
+        current = filter(None, (get_app(state, app.app_id) for app in batch))
+        return {app_key(app.app_id): plan.placed(app) for app in current}
+
+    with changing_owner():
+        # The second pass is for the apps that were created during a long first pass.
+        for _ in range(2):
+            apps = await apps_to_place(store.state, plan)
+            for start in range(0, len(apps), _PINS_PER_CHANGE):
+                await store.commit(partial(place, apps[start : start + _PINS_PER_CHANGE]))
 
 
 def pinned_to(state: ConfigState, cluster: str) -> list[str]:

@@ -16,8 +16,8 @@ MACHINE_DOWN = ProblemType(
     effect="The other machines keep serving. {redundancy}",
     next=(
         "Start the machine, or restore the connection to it. If it is running, check `smartgw "
-        "gateways` there, because it may have removed this machine. Only if it no longer exists: "
-        "smartgw gateways remove {machine}"
+        "gateways` there, because it may have removed this machine. Only if {lost} is lost for "
+        "good: {command}"
     ),
     symptom=True,
 )
@@ -36,5 +36,26 @@ MACHINE_EXCLUDED = ProblemType(
     severity=Severity.CRITICAL,
     message="The other machines have continued without {gateway}.",
     effect="This gateway serves an outdated configuration, and receives no changes.",
-    next="Take it out of DNS and stop it. To use it again, delete its directory and join anew.",
+    next=(
+        "Take it out of DNS and stop it. To use it again, run on it the line that `smartgw invite "
+        "gateway` prints on another gateway."
+    ),
+)
+REMOVAL_UNFINISHED = ProblemType(
+    id="removal_unfinished",
+    severity=Severity.WARNING,
+    message="The removal of {machines} has not finished.",
+    effect="{gateway} has continued alone, but may not have taken over all apps yet.",
+    next="If the command that removes them was interrupted, run it again on {gateway}.",
+)
+HOSTS_NEED_INVITATION = ProblemType(
+    id="hosts_need_invitation",
+    severity=Severity.WARNING,
+    message="Cluster {cluster} has a new key, so these hosts need a new invitation: {hosts}.",
+    effect="They do not trust the cluster's gateways, and get no requests.",
+    next=(
+        "Once a host's data is up to date, start it with its usual options and the line from: "
+        "{command}"
+    ),
+    needs_quorum=True,
 )

@@ -4,7 +4,7 @@ They are the desired state. Each machine's supervisor reads them, updates its ow
 processes, and reports its progress in its own record. They contain no plaintext secrets.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from typing import Annotated, Final, Literal
 
 from pydantic import Field
@@ -85,16 +85,21 @@ class Cluster:
     Attributes:
         keys: The cluster's public key, or two during a rotation.
         rebalance: Whether the cluster took over apps when it was added, instead of pinning them.
+        locked_out: The IDs of the invited hosts that have not received the cluster's current key.
     """
 
     id: Id
     keys: tuple[str, ...]
     rebalance: Annotated[bool, OPTIONAL] = False
+    locked_out: Annotated[tuple[str, ...], OPTIONAL] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ports:
-    """The ports that a machine listens on. `internal` is bound to loopback only."""
+    """The ports that a machine listens on.
+
+    `internal` is bound to loopback only, and `dns` is None while the DNS server is off.
+    """
 
     http: _Port = 80
     https: _Port = 443
@@ -103,9 +108,15 @@ class Ports:
     nats_routes: _Port = 6222
     redis: _Port = 6380
     internal: _Port = 9080
+    dns: Annotated[_Port | None, OPTIONAL] = None
+
+    @property
+    def numbers(self) -> set[int]:
+        """The ports that are in use."""
+        return {port for port in astuple(self) if port is not None}
 
 
-CHANGEABLE_PORTS: Final = ("http", "https")
+CHANGEABLE_PORTS: Final = ("http", "https", "dns")
 """The ports that can change after setup. Machines and hosts learn of a change through the rest."""
 
 

@@ -1,7 +1,7 @@
 """Says which failures an installation survives, and which machines are down."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.features.gateways.addresses import local_address
@@ -9,7 +9,9 @@ from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.nats_plan import server_name
 from smartgw.features.gateways.problems import MACHINE_DOWN, MACHINE_EXCLUDED
+from smartgw.features.gateways.records import Machine
 from smartgw.state.problems import CHANGES_BLOCKED
+from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw_hosts.protocol.addresses import format_authority
 
@@ -59,8 +61,62 @@ def _machine_losses(membership: Membership, health: NatsHealth, changes: int) ->
     return f"Traffic and changes survive the loss of {_MACHINES[survived]}."
 
 
-def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
-    """Yield the machines that are down, or the reason that they cannot store changes."""
+def lost_quorum(
+    membership: Membership, health: NatsHealth, local_id: str, running: Collection[str]
+) -> LostQuorum | None:
+    """Return why there is no quorum and what the operator can do, or None if there is one.
+
+    Args:
+        local_id: This machine, which would be the one to take over.
+        running: The machines whose gateways have reported in the last few seconds.
+    """
+    if health.quorum or health.moving:
+        return None
+    down = ", ".join(health.down)
+    cause = f"no response from {down}" if down else "their routes are blocked"
+    if not down or health.tolerance() >= 0:
+        step = (
+            "Enough machines are running, so wait for them to elect a leader. If they do not, "
+            "check that the firewall allows the NATS route port between them."
+        )
+    elif 2 * len(health.down) < len(membership.trusted):
+        # Only a bucket has lost its majority, and `gateways remove` would wait for an election.
+        step = (
+            f"Either wait for {down} to return, or take over. To take over, stop every machine "
+            f"except {local_id}, and check again for the command."
+        )
+    elif any(machine_id in running for machine_id in health.down):
+        # `gateways remove` refuses such a machine, which may only be restarting.
+        step = (
+            f"Wait for {down} to return. If there is still no response in a few seconds, check "
+            "again for the command to take over."
+        )
+    else:
+        step = (
+            f"Either wait for {down} to return, or take over. Take over only from machines that "
+            "are really down, and read docs/guides/region-down.md first. To take over, run on "
+            f"{local_id}: {_remove_command(membership, health.down, local_id)}"
+        )
+    return LostQuorum(why=f"too few machines are connected ({cause})", next=step)
+
+
+def _remove_command(membership: Membership, lost: Collection[str], local_id: str) -> str:
+    command = f"smartgw gateways remove {' '.join(lost)}"
+    clusters = {machine.cluster for machine in membership.active}
+    remaining = {machine.cluster for machine in membership.active if machine.id not in lost}
+    if 1 < len(remaining) < len(clusters) and (local := membership.machine(local_id)):
+        return f"{command} --to {local.cluster}"
+    return command
+
+
+def findings(
+    membership: Membership, health: NatsHealth, local_id: str, running: Collection[str] = ()
+) -> Iterator[Finding]:
+    """Yield the machines that are down, or the reason that they cannot store changes.
+
+    The arguments are those of `lost_quorum`.
+    """
+    down = [machine for machine in membership.trusted if machine.id in health.down]
     survivors = frozenset(
         gateway_subject(machine.cluster, machine.id)
         for machine in membership.trusted
@@ -86,31 +142,30 @@ def findings(membership: Membership, health: NatsHealth) -> Iterator[Finding]:
             affects=survivors | {Subject(SubjectKind.NATS, server) for server in servers},
             independent=True,
         )
-    elif not health.quorum:
-        cause = (
-            f"no response from {', '.join(health.down)}"
-            if health.down
-            else "their routes are blocked"
-        )
-        facts = {
-            "why": f"too few machines are connected ({cause})",
-            "effect": "Running gateways keep serving traffic, but all changes are rejected.",
-            "next": "Start the machines, or restore the connection to them. If one is running, "
-            "check `smartgw gateways` there, because it may have removed this machine. Use "
-            "`smartgw gateways remove` only for machines that no longer exist.",
-        }
-        yield Finding(CHANGES_BLOCKED, facts, QUORUM, affects=survivors, independent=True)
+    elif lost := lost_quorum(membership, health, local_id, running):
+        explained = survivors.union(*map(_subjects, down))
+        yield Finding(CHANGES_BLOCKED, lost.facts(), QUORUM, affects=explained, independent=True)
     else:
-        for machine in membership.trusted:
-            if machine.id in health.down:
-                yield Finding(
-                    MACHINE_DOWN,
-                    {"machine": machine.id, "redundancy": summary(membership, health)},
-                    Subject("machine", machine.id),
-                    affects=frozenset(
-                        (
-                            gateway_subject(machine.cluster, machine.id),
-                            Subject(SubjectKind.NATS, server_name(machine)),
-                        )
-                    ),
-                )
+        for machine in down:
+            yield _machine_down(membership, health, machine, local_id)
+
+
+def _machine_down(
+    membership: Membership, health: NatsHealth, machine: Machine, local_id: str
+) -> Finding:
+    cluster = [each.id for each in membership.trusted if each.cluster == machine.cluster]
+    # A cluster's apps move only when its last machine is removed.
+    lost = cluster if set(cluster) <= set(health.down) else [machine.id]
+    facts = {
+        "machine": machine.id,
+        "redundancy": summary(membership, health),
+        "lost": f"all of cluster {machine.cluster}" if len(lost) > 1 else "it",
+        "command": _remove_command(membership, lost, local_id),
+    }
+    return Finding(MACHINE_DOWN, facts, Subject("machine", machine.id), affects=_subjects(machine))
+
+
+def _subjects(machine: Machine) -> frozenset[Subject]:
+    """Return a machine's gateway and NATS server."""
+    server = Subject(SubjectKind.NATS, server_name(machine))
+    return frozenset((gateway_subject(machine.cluster, machine.id), server))

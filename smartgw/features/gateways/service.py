@@ -118,6 +118,7 @@ def with_report(
     public_ipv6: str | None,
     http_port: int | None,
     https_port: int | None,
+    dns_port: int | None,
 ) -> Machine:
     """Return a machine's record with the latest report of its supervisor."""
     return replace(
@@ -132,6 +133,7 @@ def with_report(
             machine.ports,
             http=http_port or machine.ports.http,
             https=https_port or machine.ports.https,
+            dns=dns_port,
         ),
     )
 

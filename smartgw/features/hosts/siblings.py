@@ -54,6 +54,7 @@ class SiblingRoutes:
         self._served: dict[str, LabeledApps] = {}
         self._is_stale = False
         self._generation = 0
+        self._peer_url = ""
         self._url = ""
         self._apps: tuple[TunneledApps, ...] = ()
         self._omitted: frozenset[str] = frozenset()
@@ -64,9 +65,13 @@ class SiblingRoutes:
         """Report any change to this gateway's tunneled apps, and forget silent siblings."""
         cluster = self._context.view.own_cluster
         url = ""
-        if cluster is not None and len(cluster.gateways) > 1:
+        if cluster is not None:
             access = self._context.extensions.host_access
             url = (access and access.peer_url()) or own_url(self._context.settings, cluster)
+        # Name servers probe this URL, so a gateway without siblings reports it too.
+        self._peer_url = url
+        if cluster is not None and len(cluster.gateways) == 1:
+            url = ""
         await self._update_served()
         generation = self._context.state.generation
         # The tenants of apps decide only which ones are omitted.
@@ -116,7 +121,7 @@ class SiblingRoutes:
             self._context.heartbeat.report_soon()
 
     def _report(self) -> Mapping[str, Any]:
-        return {"peer_url": self._url, "tunneled_apps": self._apps}
+        return {"peer_url": self._peer_url, "tunneled_apps": self._apps}
 
     def _on_report(self, report: GatewayReport) -> None:
         if report.cluster == self._context.settings.cluster:

@@ -83,6 +83,9 @@ class StatusFeature(Feature, Statuses):
     def deployment(self, app_id: str, deployment: Deployment) -> Status:
         return self.apps.deployment(app_id, deployment)
 
+    def has_standby(self, app_id: str, cluster: str) -> bool:
+        return self.apps.has_standby(app_id, cluster)
+
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)

@@ -10,12 +10,13 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from socket import create_connection
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.client.errors import CommandError
@@ -25,21 +26,33 @@ from smartgw.features.gateways.changes import machine_ports
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import PrivateKeys, load_keys
-from smartgw.features.gateways.local.status import Departure, explain_departure, read_departure
+from smartgw.features.gateways.local.status import (
+    Departure,
+    explain_departure,
+    read_departure,
+    read_status,
+)
 from smartgw.features.gateways.membership import Membership
+from smartgw.features.gateways.nats_plan import replica_count
 from smartgw.features.gateways.records import MACHINE_CODEC, Machine
-from smartgw.machine.cli import setup
+from smartgw.machine.cli import rejoin, setup
 from smartgw.machine.cli.options import (
     FOREGROUND,
     MACHINE_OPTIONS,
     PLACEMENT_OPTIONS,
     directory_from,
 )
-from smartgw.machine.cli.waiting import TIMEOUT_SECONDS, wait_for_machine
+from smartgw.machine.cli.survivor import has_replicas
+from smartgw.machine.cli.waiting import TIMEOUT_SECONDS, wait_for_machine, wait_until
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import Tables, write_config
 from smartgw.machine.supervisor.nat import answering_probes
-from smartgw.machine.supervisor.pinned import CONNECT_TIMEOUT, KeysSwitching, PinnedGateway
+from smartgw.machine.supervisor.pinned import (
+    CONNECT_TIMEOUT,
+    KeysSwitching,
+    PinnedGateway,
+    UnknownToken,
+)
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.preflight import check_machine
 from smartgw.machine.supervisor.start import start
@@ -55,6 +68,9 @@ clock and version first, and changes nothing if a check fails. If it is interrup
 A new cluster changes the owner of most apps, so the command lists those apps and asks for --pin or
 --rebalance.
 
+On a machine that was removed, the command asks before it discards the old state. The machine keeps
+its ID, cluster, addresses and ports, and every app keeps its current owner.
+
 examples:
   smartgw join TOKEN
   smartgw join TOKEN --cluster west --pin
@@ -64,18 +80,27 @@ examples:
 _MAX_TOKEN_BYTES: Final = 16_384
 _PROPAGATION_SECONDS: Final = 2.0
 """The time within which a change takes effect on every gateway."""
+_REPLICA_SECONDS: Final = 60.0
+_TOKEN_RETRY_DELAYS: Final = (0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
+"""Seconds between attempts. A gateway blocks an address that sends ten unknown tokens."""
+
+T = TypeVar("T")
 
 
 def run(args: argparse.Namespace) -> int:
     invitation = _read_invitation(args)
     directory = directory_from(args)
+    with _reporting_file_errors(directory):
+        _prepare_return(args, directory, invitation)
     machine = join_installation(args, directory, invitation)
 
     def report(api: ApiEndpoint) -> None:
         membership = wait_for_machine(ApiClient(api), machine.id, "active")
+        directory.rejoin_options.unlink(missing_ok=True)
         if len(membership.machines_in(machine.cluster)) == 1:
             # A script's next command, such as one that pins an app, must see the new cluster.
             time.sleep(_PROPAGATION_SECONDS)
+            _wait_for_replicas(directory, membership, machine)
         result = {"machine": machine.id, "cluster": machine.cluster}
         print_result(args, result, _summary(membership, machine))
         sys.stdout.flush()
@@ -93,20 +118,79 @@ def join_installation(
     load_balancer: str = "",
 ) -> Machine:
     """Get this machine admitted and save its files, without starting it. Raises CommandError."""
-    gateway = PinnedGateway(
-        address=invitation.url.host, port=invitation.url.port, pins=invitation.pins
-    )
-    try:
+    gateway = _inviting_gateway(invitation)
+    with _reporting_file_errors(directory):
         if (machine := _resume(args, directory, gateway)) is not None:
             return machine
+        if directory.rejoin_options.exists():
+            directory.create()  # so that the checks accept the files that were kept
         plan = replace(setup.plan_machine(args), load_balancer=load_balancer)
         for warning in check_machine(directory, plan, as_service=not args.foreground):
             print_error("smartgw join", f"warning: {warning}")
         return _after_rotation(lambda: _join(args, directory, plan, gateway, invitation, overrides))
+
+
+@contextmanager
+def _reporting_file_errors(directory: MachineDirectory) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
+
+
+def _inviting_gateway(invitation: Invitation) -> PinnedGateway:
+    url = invitation.url
+    return PinnedGateway(address=url.host, port=url.port, pins=invitation.pins)
+
+
+def _prepare_return(
+    args: argparse.Namespace, directory: MachineDirectory, invitation: Invitation
+) -> None:
+    """If this machine was removed, discard its state once the installation would admit it."""
+    machine_id, saved = directory.load() or ("", None)
+    overrides = MembershipOverrides(directory)
+    former = None if saved is None else overrides.with_addresses(saved).machine(machine_id)
+    if saved is None or former is None or former.state == "joining":
+        rejoin.restore_options(args, directory)
+        return
+    gateway = _inviting_gateway(invitation)
+    departure = read_departure(directory)
+    if departure is Departure.COPY:
+        return  # its ID and addresses belong to the original
+    if departure is None and (
+        invitation.hostname != saved.installation.api_hostname
+        or gateway.state_of(former) not in ("absent", "removed")
+    ):
+        return
+    options = rejoin.inherit_options(args, directory, former)
+    plan = setup.plan_machine(args)
+    membership, _ = _after_rotation(lambda: _check(args, directory, plan, gateway, invitation))
+    if membership.installation.id != saved.installation.id:
+        raise CommandError(
+            "this machine has the files of another installation; to delete them, run `smartgw "
+            f"gateways leave --dir {directory.root}` first"
+        )
+    rejoin.confirm(args, directory)
+    rejoin.discard(directory, options)
+
+
+def _wait_for_replicas(
+    directory: MachineDirectory, membership: Membership, machine: Machine
+) -> None:
+    """Wait until a cluster's first machine has the replicas that it would need to take over."""
+    if len(membership.clusters) > replica_count(len(membership.active)):
+        return  # not every cluster can have one
+    is_replicated = partial(has_replicas, directory, machine)
+    try:
+        wait_until("a replica of the shared state", is_replicated, _REPLICA_SECONDS)
+    except CommandError:
+        print_error(
+            "smartgw join",
+            "warning: this machine has no replica of the shared state yet, so it could not take "
+            "over from the others. It gets one automatically while all machines are up.",
+        )
 
 
 def _read_invitation(args: argparse.Namespace) -> Invitation:
@@ -155,7 +239,7 @@ def _resume(
     return machine
 
 
-def _after_rotation(attempt: Callable[[], Machine]) -> Machine:
+def _after_rotation(attempt: Callable[[], T]) -> T:
     """Repeat an attempt to join for as long as a key rotation prevents it."""
     with suppress(KeysSwitching):
         return attempt()
@@ -197,7 +281,7 @@ def _join(
             directory.cluster_key.unlink(missing_ok=True)
             keyfile.generate(directory.cluster_key)
         body["cluster_key"] = keyfile.load(directory.cluster_key).public_key.text
-    answer = gateway.post("/api/v3/join", body)
+    answer = _request_admission(gateway, body)
 
     membership = Membership.from_json(answer["membership"])
     machine = membership.machine(plan.id) or machine
@@ -215,6 +299,15 @@ def _join(
     return machine
 
 
+def _request_admission(gateway: PinnedGateway, body: dict[str, object]) -> Any:
+    """Join with a token that its issuer has just accepted, but this gateway may not have yet."""
+    for delay in _TOKEN_RETRY_DELAYS:
+        with suppress(UnknownToken):
+            return gateway.post("/api/v3/join", body)
+        time.sleep(delay)
+    return gateway.post("/api/v3/join", body)
+
+
 def _check(
     args: argparse.Namespace,
     directory: MachineDirectory,
@@ -224,9 +317,10 @@ def _check(
 ) -> tuple[Membership, str]:
     """Run the checks that involve both sides. Return the membership and the gateway's cluster."""
     # A failed check must leave nothing on disk, so a first attempt presents throwaway keys.
+    # So does a removed machine, which is about to replace its keys.
     keys = (
         load_keys(directory)
-        if directory.machine_key.exists()
+        if directory.machine_key.exists() and directory.load() is None
         else PrivateKeys(Identity.from_seed(os.urandom(SEED_BYTES)))
     )
     candidate = Machine(
@@ -242,9 +336,11 @@ def _check(
         joined_at=time.time(),
         version=version("smart-gateway"),
     )
-    with answering_probes(candidate.address, machine_ports(candidate, candidate.cluster)) as probe:
+    # A machine that has not learned of its removal still has its own servers on these ports.
+    ports = () if read_status(directory) else machine_ports(candidate, candidate.cluster)
+    with answering_probes(candidate.address, ports) as probe:
         body = _request(args, invitation, MACHINE_CODEC.dump(candidate))
-        answer = gateway.post("/api/v3/join/check", {**body, "probe": probe})
+        answer = gateway.post("/api/v3/join/check", {**body, "probe": probe if ports else None})
     membership = Membership.from_json(answer["membership"])
     for other in membership.active:
         if other.id != plan.id:
@@ -318,6 +414,9 @@ COMMAND: Final = Command(
             help="cluster to join or create (default: the inviting gateway's cluster)",
         ),
         *PLACEMENT_OPTIONS,
+        argument(
+            "--yes", action="store_true", help="discard a removed machine's state without asking"
+        ),
         *MACHINE_OPTIONS,
         FOREGROUND,
         JSON,

@@ -46,6 +46,8 @@ def run(args: argparse.Namespace) -> int:
     try:
         saved = directory.load()
         if saved is None:
+            if directory.rejoin_options.exists():  # left by an interrupted `join`
+                _delete_files(directory)
             text = f"This machine is not part of an installation (looked in {directory.root})."
             return print_result(args, {"left": None}, [text])
         machine_id, membership = saved
@@ -56,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
         local_only = args.force or args.delete_installation is not None
         if machine is not None and not local_only and not _is_gone(directory, membership, machine):
             _leave(directory, membership, machine, args.placement)
-        uninstall(directory)
+        _delete_files(directory)
     except OSError as error:
         raise CommandError(
             f"{error.filename or directory.root}: {error.strerror}; run this command as root, or "
@@ -71,6 +73,12 @@ def run(args: argparse.Namespace) -> int:
             f"Move {directory.backup_key} to a safe place before you use this machine again."
         )
     return print_result(args, {"left": machine_id}, lines)
+
+
+def _delete_files(directory: MachineDirectory) -> None:
+    for path in (directory.former_config, directory.rejoin_options):
+        path.unlink(missing_ok=True)
+    uninstall(directory)
 
 
 def _check_deletion(

@@ -27,15 +27,17 @@ def _acme_directory(text: str) -> str:
     return text
 
 
-def parse_port(text: str, names: Collection[str]) -> tuple[str, int]:
-    """Parse NAME=N, where NAME is one of `names`. Raises ValueError."""
+def parse_port(text: str, names: Collection[str]) -> tuple[str, int | None]:
+    """Parse NAME=N, where NAME is one of `names`, or dns=off. Raises ValueError."""
     name, _, number = text.partition("=")
     if name not in names:
         raise ValueError(f"expected NAME=N, where NAME is one of {', '.join(names)}")
+    if text == "dns=off":
+        return name, None
     return name, int_in_range(1, 65_535)(number)
 
 
-DEFAULT_PORTS: Final = asdict(Ports())
+DEFAULT_PORTS: Final = {name: port for name, port in asdict(Ports()).items() if port is not None}
 DIR: Final = argument(
     "--dir",
     metavar="DIR",
@@ -81,8 +83,8 @@ MACHINE_OPTIONS: Final = (
         "--port",
         metavar="NAME=N",
         action="append",
-        type=argument_type(lambda text: parse_port(text, DEFAULT_PORTS)),
-        help="change a port (repeatable); the defaults are "
+        type=argument_type(lambda text: parse_port(text, asdict(Ports()))),
+        help="change a port (repeatable), or enable the DNS server with dns=53; the defaults are "
         + ", ".join(f"{name}={port}" for name, port in DEFAULT_PORTS.items()),
     ),
     DIR,

@@ -1,34 +1,38 @@
-"""`smartgw gateways remove`: removes a machine that is down for good."""
+"""`smartgw gateways remove`: removes machines that are down, and takes over their apps."""
 
 import argparse
+import sys
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
+from smartgw.client import terminal
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.errors import CommandError
-from smartgw.client.output import print_error, print_result
-from smartgw.client.parser import Command, argument, argument_type
+from smartgw.client.output import abbreviate, plural, print_error, print_result, report, table
+from smartgw.client.parser import Command, argument, argument_type, check_cluster
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import Machine
-from smartgw.machine.cli.options import PLACEMENT_OPTIONS, existing_directory_from
+from smartgw.features.gateways.ownership import MAX_LISTED_APPS
 from smartgw.machine.cli.rotate import REMOVAL_NOTICE
 from smartgw.machine.cli.setup import dns_records
+from smartgw.machine.cli.survivor import Survivor
 from smartgw.machine.cli.waiting import fetch_membership, wait_for_machine, wait_until
-from smartgw.machine.overrides import MembershipOverrides
-from smartgw.machine.supervisor.pinned import PinnedGateway
 from smartgw_hosts.protocol.ids import check_id
 
 EXAMPLES: Final = """\
 The other machines stop trusting the machine's keys, stop waiting for it, and rotate the secrets
 that it held. All gateway tokens are revoked. Hosts of its cluster that are offline miss the new
-key, and need a new join token. For a machine that still runs, use `smartgw gateways leave`.
+key, and need a new invitation. For a machine that still runs, use `smartgw gateways leave`.
 
-If half or more of the machines are gone, run this command on a survivor and name all other
-machines. Make sure that they are really down, or the installation splits in two.
+If you remove the last machines of a cluster, another cluster takes over its apps, whether they are
+pinned or not. The command lists those apps and asks first. All other apps keep their owners. If the
+command is interrupted, run it again. See docs/guides/region-down.md.
+
+If half or more of the machines are down, run this command as root on a survivor, and name all of
+them. Make sure that they are really down, or both sides accept writes until the network returns.
 
 examples:
   smartgw gateways remove gw-2
-  smartgw gateways remove west-1 --rebalance
+  smartgw gateways remove east-1 east-2 east-3 --to west
 """
 _COMPROMISE_NOTICE: Final = (
     "If the machine was compromised, also replace all API tokens and the backup key.",
@@ -41,101 +45,173 @@ _ELECTION_SECONDS: Final = 30.0
 def run(args: argparse.Namespace) -> int:
     api = connect(args).with_timeout(60.0)
     membership = fetch_membership(api)
-    known = {machine.id for machine in membership.machines}
-    dead = [machine for machine in membership.machines if machine.id in args.machines]
     # No similar name is suggested: when the command is repeated, that would be a healthy machine.
     lines = [
         f'"{name}" is not a machine of this installation. To list them: smartgw gateways'
         for name in args.machines
-        if name not in known
+        if membership.machine(name) is None
     ]
-    options = {"placement": args.placement, "force": args.force}
-    stranded = {
-        machine.id: api.post(_path(machine), {**options, "dry_run": True})["stranded_apps"]
-        for machine in dead
-    }
-    if not all(_remove(api, machine, options) for machine in dead):
-        _remove_without_quorum(args, api, membership, dead, options)
-    for machine in dead:
+    dead = [machine.id for machine in membership.trusted if machine.id in args.machines]
+    removal = _Removal(args, api, dead)
+    if dead:
+        _remove(args, membership, removal)
+    names = {*args.machines, *removal.rejoining}
+    removed = [machine for machine in membership.machines if machine.id in names]
+    for machine in removed:
         wait_for_machine(api, machine.id, "absent")
-        lines += _summary(membership, machine, stranded[machine.id])
-    lines += [*REMOVAL_NOTICE, *_COMPROMISE_NOTICE] if dead else ["Nothing was changed."]
-    return print_result(args, {"removed": list(stranded), "stranded_apps": stranded}, lines)
+        lines.append(f'"{machine.id}" was removed, and its keys are no longer accepted.')
+        lines += (
+            f"Delete this DNS record if it still exists: {' '.join(record)}"
+            for record in dns_records(membership.installation.domain, machine)
+        )
+    if removal.rejoining:
+        wait_until("the cluster's new key", lambda: _has_final_key(fetch_membership(api)))
+    lines += [*REMOVAL_NOTICE, *_COMPROMISE_NOTICE] if removed else ["Nothing was changed."]
+    lines += removal.summary()
+    result = {"removed": [machine.id for machine in removed], "apps": removal.effects["apps"]}
+    return print_result(args, result, lines)
 
 
-def _path(machine: Machine) -> str:
-    return f"/api/v3/gateways/{machine.id}/remove"
+class _Removal:
+    """The request that removes all machines in one change.
+
+    Attributes:
+        dead: The IDs of the machines that the operator has named.
+        rejoining: The IDs of the survivors that are removed with them.
+        effects: The effects that the operator has confirmed, as the API describes them.
+    """
+
+    def __init__(self, args: argparse.Namespace, api: ApiClient, dead: Sequence[str]) -> None:
+        self.dead = dead
+        self.rejoining: Sequence[str] = ()
+        self.effects: Mapping[str, Any] = {"apps": []}
+        self._args = args
+        self._api = api
+
+    def confirm(self, rejoining: Sequence[str] = (), *, force: bool = False) -> None:
+        """Show any effects that are not confirmed yet. Raises CommandError without a yes."""
+        args = self._args
+        self.rejoining = rejoining
+        body = self._body(to=args.to, force=force or args.force, dry_run=True)
+        effects = self._api.post(self._path, body)
+        if rejoining or effects["apps"] not in ([], self.effects["apps"]):
+            report(_preview(effects, rejoining), sys.stderr)
+            if not args.yes and (args.json or not terminal.confirm("Take over?")):
+                raise CommandError("nothing was changed; to take over, answer y or add --yes")
+            # This is refused if a machine has returned while the question was open.
+            self._api.post(self._path, body)
+        self.effects = effects
+
+    def store(self, *, force: bool = False) -> bool:
+        """Store the removal. Return False if the shared state cannot be changed."""
+        body = self._body(to=self.effects["to"], force=force or self._args.force)
+        answer = self._api.request("POST", self._path, body)
+        if answer.status == 503:
+            return False
+        # An earlier attempt may have succeeded although its response was lost.
+        if answer.status != 404 or not self._is_stored():
+            self._api.result(answer)
+        return True
+
+    def _is_stored(self) -> bool:
+        trusted = {machine.id for machine in fetch_membership(self._api).trusted}
+        return trusted.isdisjoint((*self.dead, *self.rejoining))
+
+    def summary(self) -> Iterator[str]:
+        apps = self.effects["apps"]
+        if not apps and not self.rejoining:
+            return
+        yield ""
+        for owner in sorted({app["next_owner"] for app in apps}):
+            names = [app["app_id"] for app in apps if app["next_owner"] == owner]
+            yield f"Now owned by {owner}: {abbreviate(names, MAX_LISTED_APPS)}"
+        if self.rejoining:
+            yield f"These machines have stopped, and can join again: {', '.join(self.rejoining)}"
+        yield "To bring a machine back, run on it the line from: smartgw invite gateway"
+
+    @property
+    def _path(self) -> str:
+        return f"/api/v3/gateways/{self.dead[0]}/remove"
+
+    def _body(self, **options: object) -> dict[str, object]:
+        return {"along_with": self.dead[1:], "rejoining": self.rejoining, **options}
 
 
-def _remove(api: ApiClient, machine: Machine, options: Mapping[str, object]) -> bool:
-    """Store a removal. Return False if the shared state cannot be changed."""
-    answer = api.request("POST", _path(machine), options)
-    if answer.status not in (404, 503):
-        api.result(answer)
-    return answer.status != 503
-
-
-def _remove_without_quorum(
-    args: argparse.Namespace,
-    api: ApiClient,
-    membership: Membership,
-    dead: Sequence[Machine],
-    options: Mapping[str, object],
-) -> None:
-    def removed() -> bool:
-        return all(_remove(api, machine, options) for machine in dead)
-
-    survivors = [machine for machine in membership.trusted if machine not in dead]
-    if len(survivors) == 1:
-        _continue_alone(args, membership, survivors[0], dead)
-        wait_until("NATS to accept changes", removed)
+def _remove(args: argparse.Namespace, membership: Membership, removal: _Removal) -> None:
+    """Store a removal with the quorum if there is one, and otherwise continue on this machine."""
+    remaining = len(membership.trusted) - len(removal.dead)
+    keeps_majority = remaining > len(removal.dead)
+    survivor = Survivor.find(args, membership)
+    if survivor is not None:
+        survivor.check_all_named(removal.dead)
+    if survivor is None or (keeps_majority and not survivor.dropped):
+        removal.confirm()
+        if not removal.store():
+            _wait_for_election(removal)
         return
+    if survivor.has_quorum and not survivor.dropped:
+        removal.confirm()
+        if removal.store():
+            return
+    rejoining = survivor.check(removal.dead, force=args.force)
+    # Dropping machines restarts NATS, after which the gateway briefly presumes that all are up.
+    removal.confirm(rejoining, force=survivor.dropped.issuperset(removal.dead))
+    survivor.continue_alone()
+    print_error(
+        "smartgw gateways remove",
+        f'there is no quorum, so "{survivor.machine.id}" now continues alone',
+    )
+    # There is no way back now, even if one of the machines has reported in the meantime.
+    wait_until("NATS to accept changes", lambda: removal.store(force=True))
+
+
+def _wait_for_election(removal: _Removal) -> None:
     try:
-        wait_until("NATS to accept changes", removed, _ELECTION_SECONDS)
+        wait_until("NATS to accept changes", removal.store, _ELECTION_SECONDS)
     except CommandError:
         raise CommandError(
-            "the removal cannot be stored, because it needs more than half of the machines. Start "
-            "the machines that can still run. If too many are gone for good, continue on one "
-            "machine by naming all the others in one `smartgw gateways remove` command."
+            "the removal cannot be stored, because there is no quorum. Start the machines that can "
+            "still run, or run this command as root on a surviving machine, and name every machine "
+            "that is down. If those are fewer than half, name all other machines."
         ) from None
 
 
-def _continue_alone(
-    args: argparse.Namespace, membership: Membership, survivor: Machine, dead: Sequence[Machine]
-) -> None:
-    """Have the local supervisor drop all other machines, which NATS cannot decide without them."""
-    for machine in dead:
-        if not args.force and PinnedGateway.of(membership, machine, survivor.cluster).is_up():
-            raise CommandError(
-                f'"{machine.id}" still responds, so continuing without it would split the '
-                "installation in two. Shut it down first, or add --force."
-            )
-    directory = existing_directory_from(args)
-    try:
-        local_id, saved = directory.load() or (None, membership)
-        if (local_id, saved.installation.id) != (survivor.id, membership.installation.id):
-            raise CommandError(
-                f'NATS has no quorum, so run this command as root on "{survivor.id}" itself'
-            )
-        for machine in dead:
-            MembershipOverrides(directory).mark_removed(machine)
-    except OSError as error:
-        raise CommandError(f"{directory.root}: {error.strerror}; run this as root") from None
-    print_error(
-        "smartgw gateways remove", f'NATS has no quorum, so "{survivor.id}" now continues alone'
-    )
+def _has_final_key(membership: Membership) -> bool:
+    """Return whether an invitation would pin the key that its cluster is going to use."""
+    # Until the switch, every machine that joins makes the rotation start over with another key.
+    rotations = (rotation for rotation in membership.rotating if rotation.cluster)
+    return all(rotation.switching and not rotation.repeat for rotation in rotations)
 
 
-def _summary(membership: Membership, machine: Machine, stranded: Sequence[str]) -> Iterator[str]:
-    yield f'"{machine.id}" was removed, and its keys are no longer accepted.'
-    for record in dns_records(membership.installation.domain, machine):
-        yield f"Delete this DNS record if it still exists: {' '.join(record)}"
-    if stranded:
+def _preview(effects: Mapping[str, Any], rejoining: Sequence[str]) -> Iterator[str]:
+    if apps := effects["apps"]:
+        lost = " and ".join(effects["lost_clusters"])
+        yield f"Removing cluster {lost} affects {plural(effects['app_count'], 'apps')}:"
+        yield from (f"  {line}" for line in table([_row(app) for app in apps]))
+        if unlisted := effects["app_count"] - len(apps):
+            yield f"  ... and {unlisted:,} more"
+        if missing := [app["app_id"] for app in apps if not app["has_standby"]]:
+            yield (
+                "These apps have no standby, and stay down until their new owner has a healthy "
+                f"host: {abbreviate(missing, MAX_LISTED_APPS)}"
+            )
         yield (
-            f"These apps are pinned to cluster {machine.cluster}, which no longer exists, so their "
-            f"writes fail: {', '.join(stranded)}. For each, run: "
-            "smartgw apps move APP --to CLUSTER --force"
+            "Promote the apps' databases first, because their writes go to the new owner at once. "
+            f"Writes that were not replicated stay behind in {lost}."
         )
+        yield f"If {lost} is only cut off, it also accepts writes until the network returns."
+    if rejoining:
+        yield (
+            "Without a quorum, only this machine can continue. These machines stop serving until "
+            f"you give each of them a new invitation: {', '.join(rejoining)}"
+        )
+
+
+def _row(app: Mapping[str, Any]) -> tuple[str, str, str]:
+    change = f"{app['owner']} -> {app['next_owner']}"
+    if app["owner"] == app["next_owner"]:
+        change = f"stays in {app['owner']}, and its move is aborted"
+    return app["app_id"], change, "" if app["has_standby"] else "no standby"
 
 
 COMMAND: Final = Command(
@@ -148,7 +224,13 @@ COMMAND: Final = Command(
             type=argument_type(lambda text: check_id("machine id", text)),
             help="the machine's ID, as shown by `smartgw gateways`",
         ),
-        *PLACEMENT_OPTIONS,
+        argument(
+            "--to",
+            metavar="CLUSTER",
+            type=argument_type(check_cluster),
+            help="cluster that takes over a lost cluster's apps (default: the only one left)",
+        ),
+        argument("--yes", action="store_true", help="take over without asking for confirmation"),
         argument("--force", action="store_true", help="remove the machine even if it is running"),
         *GATEWAY_OPTIONS,
     ),

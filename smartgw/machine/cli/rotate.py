@@ -32,8 +32,8 @@ examples:
 """
 
 REMOVAL_NOTICE: Final = (
-    "The other machines rotate the secrets that it held automatically.",
-    "When `smartgw gateways rotate --status` shows that they have finished, take a new backup",
+    "The remaining machines now rotate the secrets of the installation automatically.",
+    "When `smartgw gateways rotate --status` shows that they have finished, take a new backup "
     "and replace unused join tokens, which the rotation invalidates, with `smartgw invite`.",
 )
 

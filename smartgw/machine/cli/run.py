@@ -58,8 +58,9 @@ def run(args: argparse.Namespace) -> int:
         return 0
     if args.setup_pid is not None:
         log_to_stderr("warning", as_json=False)
-        return asyncio.run(_supervise_with_setup(Supervisor(directory), args.setup_pid))
-    if not directory.left.exists():
+        if code := asyncio.run(_supervise_with_setup(Supervisor(directory), args.setup_pid)):
+            return code
+    elif not directory.left.exists():
         check_listen_ports(directory)
         if args.action == "install":
             install(directory)

@@ -4,7 +4,7 @@ import argparse
 import re
 import socket
 from collections.abc import Iterator
-from dataclasses import asdict, astuple, replace
+from dataclasses import asdict, replace
 from ipaddress import ip_address
 from typing import Final
 
@@ -33,6 +33,7 @@ from smartgw.machine.supervisor.nat import answers_at
 from smartgw.machine.supervisor.pinned import CONNECT_TIMEOUT, PinnedGateway
 from smartgw.machine.supervisor.preflight import (
     check_distinct,
+    check_dns_port,
     check_port,
     resolve,
     resolve_wildcard,
@@ -117,7 +118,7 @@ def check_conflicts(membership: Membership, machine: Machine) -> None:
                 f"{other.id} cannot reach the loopback address {machine.address}; pass another "
                 "address from `ip address`"
             )
-        shared_ports = {*astuple(other.ports)} & {*astuple(machine.ports)}
+        shared_ports = other.ports.numbers & machine.ports.numbers
         if other.address_from(machine.cluster) == machine.address and shared_ports:
             raise CommandError(
                 f"{machine.address} is the address of {other.id}; if that machine has a new "
@@ -132,10 +133,14 @@ def _check_new_ports(
     check_distinct(new.ports)
     is_running = read_status(directory) is not None
     # A running gateway releases its own ports before it binds the new ones.
-    own = {*astuple(recorded.ports), *astuple(old.ports)} if is_running else set()
+    own = recorded.ports.numbers | old.ports.numbers if is_running else set()
     for name in CHANGEABLE_PORTS:
         port = getattr(new.ports, name)
-        if port != getattr(old.ports, name) and port not in own:
+        if port in (None, getattr(old.ports, name), *own):
+            continue
+        if name == "dns":
+            check_dns_port(new)
+        else:
             for address in listen_addresses(new.public_address, port):
                 check_port(address, f"--port {name}=N")
 
@@ -192,6 +197,7 @@ def _obstacle(directory: MachineDirectory, membership: Membership, new: Machine)
         return None
     return (
         "The addresses are saved, and take effect when most machines are connected.\n"
+        "If the others are down, wait for them or take over, as `smartgw status` explains.\n"
         f"No response from {', '.join(absent)}. On each machine whose address has changed, run:\n"
         f"  smartgw gateways set-address --address ADDRESS --peer {new.id}={new.address}"
     )
@@ -240,7 +246,13 @@ def _next_steps(
             f"If the gateways host the zone, ns.{membership.installation.domain} does not follow. "
             "Change it with `smartgw zones set`, and change its glue record at your DNS provider."
         )
-    if new.ports != old.ports:
+    if new.ports.dns != old.ports.dns:
+        yield (
+            f"\nThe DNS port is {new.ports.dns}. Allow it in your firewall for both UDP and TCP."
+            if new.ports.dns
+            else "\nThe DNS port is off. Remove this machine from your NS and glue records."
+        )
+    if (new.ports.http, new.ports.https) != (old.ports.http, old.ports.https):
         ports = f"{new.ports.http} for HTTP and {new.ports.https} for HTTPS"
         yield f"\nThe ports are {ports}. Check that your firewall allows them."
     if new.ports.https != old.ports.https:
@@ -271,6 +283,7 @@ examples:
   smartgw gateways set-address --address 10.0.0.6
   smartgw gateways set-address --public-address 203.0.113.7
   smartgw gateways set-address --port http=80 --port https=443
+  smartgw gateways set-address --port dns=53
   smartgw gateways set-address --address 10.1.0.6 --peer gw-1=10.1.0.5
 """
 COMMAND: Final = Command(
@@ -300,7 +313,8 @@ COMMAND: Final = Command(
             metavar="NAME=N",
             type=argument_type(lambda text: parse_port(text, CHANGEABLE_PORTS)),
             action="append",
-            help="new `http` or `https` port (repeatable); changing it restarts the gateway",
+            help="new `http`, `https` or `dns` port, or `dns=off` (repeatable); changing `http` or "
+            "`https` restarts the gateway",
         ),
         argument(
             "--peer",

@@ -124,7 +124,7 @@ def machine_arguments(
         ),
         "--workers": (args.workers, configured_workers(directory.config)),
         **{
-            f"--port {name}": (port, getattr(machine.ports, name))
+            f"--port {name}": (port or "off", getattr(machine.ports, name) or "off")
             for name, port in dict(args.port or ()).items()
         },
     }
@@ -154,7 +154,7 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
     if changes:
         advice = f"to change a setting, use `smartgw config set` or edit {directory.config}"
         if any(change.startswith("--port ") for change in changes):
-            advice = f"only the {' and '.join(CHANGEABLE_PORTS)} ports can be changed"
+            advice = f"only these ports can be changed: {', '.join(CHANGEABLE_PORTS)}"
         raise CommandError(
             f"this machine is already set up with {' and '.join(changes)}, so nothing was changed; "
             f"{advice}; to start over and lose this machine's data, stop it and delete "
@@ -174,6 +174,7 @@ def firewall_rules(machine: Machine) -> dict[str, list[int]]:
     ports = machine.ports
     return {
         "clients and hosts": [ports.http, ports.https],
+        **({"DNS resolvers, also over UDP": [ports.dns]} if ports.dns else {}),
         "other gateways, if you have any": [ports.peers, ports.nats_routes, ports.redis],
         "other gateways and direct hosts, if you have any": [ports.nats],
     }

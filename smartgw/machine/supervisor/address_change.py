@@ -11,7 +11,7 @@ import math
 import time
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from smartgw.base.os.network import default_address, has_address
 from smartgw.client.errors import CommandError
@@ -22,6 +22,7 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import config, nat
+from smartgw.machine.supervisor.dns_addresses import dns_listen_ips
 from smartgw.machine.supervisor.nats.server import is_address_current
 from smartgw.machine.supervisor.services import GATEWAY
 from smartgw.machine.supervisor.steps import LocalMachine
@@ -42,13 +43,26 @@ class _Binding(NamedTuple):
     lost: bool
     http_port: int
     https_port: int
+    dns_port: int | None = None
+    dns_ips: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, record: Machine, *, lost: bool) -> Self:
-        ports = record.ports
+    def of(cls, record: Machine, *, lost: bool, dns_ips: tuple[str, ...] = ()) -> Self:
         return cls(
-            record.address, record.public_address, record.public_ipv6, lost, ports.http, ports.https
+            address=record.address,
+            public_address=record.public_address,
+            public_ipv6=record.public_ipv6,
+            lost=lost,
+            http_port=record.ports.http,
+            https_port=record.ports.https,
+            dns_port=record.ports.dns,
+            dns_ips=dns_ips,
         )
+
+    @classmethod
+    def from_json(cls, values: list[Any]) -> Self:
+        binding = cls(*values)
+        return binding._replace(dns_ips=tuple(binding.dns_ips))
 
     def apply_to(self, record: Machine) -> Machine:
         return replace(
@@ -56,7 +70,9 @@ class _Binding(NamedTuple):
             address=self.address,
             public_address=self.public_address,
             public_ipv6=self.public_ipv6,
-            ports=replace(record.ports, http=self.http_port, https=self.https_port),
+            ports=replace(
+                record.ports, http=self.http_port, https=self.https_port, dns=self.dns_port
+            ),
         )
 
 
@@ -122,7 +138,9 @@ class AddressFollower:
     async def reconcile(self, machine: LocalMachine) -> None:
         """Apply the addresses of `machine`. Raises CommandError or OSError."""
         settings = self._update_config(machine)
-        if self._loaded is not None and (self._needs_handover or self._loaded != settings):
+        if self._loaded is not None and (
+            self._needs_handover or _is_outdated(self._loaded, settings)
+        ):
             # Even if the change is undone, a restart may have loaded it in the meantime.
             self._needs_handover = True
             machine.keep_awake()
@@ -153,12 +171,16 @@ class AddressFollower:
         def generate(binding: _Binding) -> config.Tables:
             record = binding.apply_to(machine.record)
             installation = machine.membership.installation
-            return config.settings(directory, installation, record, address_lost=binding.lost)
+            return config.settings(
+                directory, installation, record, address_lost=binding.lost, dns_ips=binding.dns_ips
+            )
 
-        wanted = _Binding.of(machine.record, lost=machine.address_lost)
+        wanted = _Binding.of(
+            machine.record, lost=machine.address_lost, dns_ips=dns_listen_ips(machine.record)
+        )
         journal = directory.configured_addresses
         try:
-            written = [_Binding(*entry) for entry in json.loads(journal.read_bytes())]
+            written = [_Binding.from_json(entry) for entry in json.loads(journal.read_bytes())]
         except FileNotFoundError:
             written = [_Binding.of(self.in_use, lost=False)]
         outdated = [entry for entry in written if entry != wanted]
@@ -186,6 +208,18 @@ class AddressFollower:
             finished = self._nat_check
             self._nat_check = None
             self._new_public_address = finished.result()
+
+
+def _is_outdated(loaded: config.Tables, wanted: config.Tables) -> bool:
+    """Return whether a gateway with the `loaded` settings has to be replaced.
+
+    A DNS socket whose address has disappeared does no harm, and a new gateway might not become
+    ready while that link is down.
+    """
+    listen = wanted["dns"]["listen"]
+    if listen is not None and set(listen) < set(loaded["dns"]["listen"] or ()):
+        loaded = loaded | {"dns": loaded["dns"] | {"listen": listen}}
+    return loaded != wanted
 
 
 def _likely_successor(lost: str) -> str | None:

@@ -7,7 +7,7 @@ never mentions another machine: what changes with the membership is in managed f
 import json
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Network, ip_address, ip_network
 from pathlib import Path
@@ -32,6 +32,7 @@ from smartgw_hosts.protocol.addresses import check_public_ip, format_authority
 Tables = dict[str, dict[str, Any]]
 """Settings by table. The top-level settings are in the table with an empty name."""
 
+STATE_BUCKET: Final = "smartgw"
 _PRIVATE_NETWORKS: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")
 _SHARED_ADDRESS_SPACE: Final = IPv4Network("100.64.0.0/10")
 _ALIBABA_METADATA: Final = IPv4Network("100.100.0.0/16")
@@ -54,8 +55,13 @@ def settings(
     *,
     workers: int | None = None,
     address_lost: bool = False,
+    dns_ips: Sequence[str] = (),
 ) -> Tables:
-    """Return the settings that are generated for a machine."""
+    """Return the settings that are generated for a machine.
+
+    Args:
+        dns_ips: Where the DNS server listens, which the supervisor fills in before a start.
+    """
     ports = machine.ports
     local = local_address(machine.address, lost=address_lost)
     loopback = [local] if address_lost else []  # for the hosts of `init --app`
@@ -76,7 +82,10 @@ def settings(
             "peers": peer_listen_address(machine.address, ports.peers),
             "internal": f"127.0.0.1:{ports.internal}",
         },
-        "dns": {"public_addresses": public_ips},
+        "dns": {
+            "listen": [format_authority(ip, ports.dns) for ip in dns_ips] if ports.dns else None,
+            "public_addresses": public_ips,
+        },
         "tunnels": {
             # Hosts dial every gateway at its own URL, so they need no load balancer. A name
             # may resolve only among the gateways, so hosts then keep dialing their token's URLs.
@@ -95,7 +104,7 @@ def settings(
             "tls_ca": directory.tls_roots,
         },
         "redis": {"servers": [directory.redis_url]},
-        "state": {"dir": directory.data / "gateway", "bucket": "smartgw"},
+        "state": {"dir": directory.data / "gateway", "bucket": STATE_BUCKET},
         "identity": {"seed_file": directory.cluster_key},
         "encryption": {
             "key_file": directory.encryption_key,
@@ -217,7 +226,8 @@ def update_config(directory: MachineDirectory, old: Tables, new: Tables) -> None
                 # The addresses that the operator has chosen move to the new port too.
                 ports = split_host_port(previous[0])[1], split_host_port(value[0])[1]
                 current, previous = _moved(current, *ports), _moved(previous, *ports)
-            merged = _merge(current, previous, value)
+            merge = _merge_dns_listen if (table, name) == ("dns", "listen") else _merge
+            merged = merge(current, previous, value)
             if merged is None:
                 section.pop(name, None)
             else:
@@ -231,7 +241,25 @@ def _merge(current: Any, old: Any, new: Any) -> Any:
         return new
     if not (isinstance(current, list) and old and set(old) & set(current)):
         return current
-    generated = (item for item in new or () if item in current or item not in old)
+    return _merge_lists(current, old, new or ())
+
+
+def _merge_dns_listen(current: Any, old: Any, new: Any) -> Any:
+    """Like `_merge`, but the operator's addresses follow the port, even when it is turned off."""
+    if new is None:
+        return None
+    current = current or []
+    old = old or []
+    if old and new:
+        ports = split_host_port(old[0])[1], split_host_port(new[0])[1]
+        current = _moved(current, *ports)
+        old = _moved(old, *ports)
+    return _merge_lists(current, old, new)
+
+
+def _merge_lists(current: Sequence[str], old: Sequence[str], new: Sequence[str]) -> list[str]:
+    """Return `new` with the additions and removals that the operator has made to `old`."""
+    generated = (item for item in new if item in current or item not in old)
     return _unique(*generated, *(item for item in current if item not in old))
 
 

@@ -17,6 +17,7 @@ from smartgw.client.client import ApiEndpoint
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import (
+    Departure,
     SupervisorStatus,
     acquire_lock,
     mark_departure,
@@ -132,7 +133,8 @@ class Supervisor:
 
     def stop(self, number: int = signal.SIGTERM) -> None:
         """Begin to shut down. The gateway is stopped with the signal `number`."""
-        self._stop_signal = number
+        if not self._stopping.is_set():
+            self._stop_signal = number
         self._stopping.set()
 
     async def run(self) -> None:
@@ -241,11 +243,11 @@ class Supervisor:
 
     def _local_machine(self) -> LocalMachine:
         record = self._addresses.record
+        overrides = MembershipOverrides(self._directory)
         return LocalMachine(
             directory=self._directory,
-            membership=MembershipOverrides(self._directory).with_removals(
-                self._addresses.membership
-            ),
+            membership=overrides.with_removals(self._addresses.membership),
+            unstored_removals=overrides.unstored_removals(self._addresses.membership),
             address_lost=self._addresses.lost,
             record=record,
             services=self._services,
@@ -292,7 +294,9 @@ class Supervisor:
         async with self._attempt("peers"):
             reason = await self._sync.check_peers(address_lost=self._addresses.lost)
             if reason is not None:
-                self.stop()  # even if the disk is full
+                # A drain would let open connections keep writing to apps that were taken over.
+                number = signal.SIGKILL if reason is Departure.REMOVED else signal.SIGTERM
+                self.stop(number)  # even if the disk is full
                 mark_departure(self._directory, reason)
 
     async def _repeat_housekeeping(self) -> None:

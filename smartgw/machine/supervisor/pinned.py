@@ -26,6 +26,10 @@ class KeysSwitching(CommandError):
     """The installation is switching keys, so the request may succeed if it is repeated later."""
 
 
+class UnknownToken(CommandError):
+    """The token is invalid or revoked, or has not reached this gateway yet."""
+
+
 class WrongKey(CommandError):
     """The server did not prove that it holds a pinned key."""
 
@@ -107,4 +111,6 @@ class PinnedGateway:
         answer = ApiResponse(response.status, document, etag=None)
         if answer.detail("reason") == "rotation_in_progress":
             raise KeysSwitching(answer.error)
+        if answer.status == http.client.FORBIDDEN:
+            raise UnknownToken(answer.error)
         return response_body(answer)

@@ -18,9 +18,10 @@ from typing import Final
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.addresses import bind_address
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.features.gateways.records import Ports
+from smartgw.features.gateways.records import Machine, Ports
 from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.config import listen_addresses, peer_listen_address
+from smartgw.machine.supervisor.dns_addresses import dns_listen_ips
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.start import check_servers
 from smartgw.settings.values import split_host_port
@@ -157,14 +158,31 @@ def _check_ports(plan: MachinePlan) -> None:
     for name, candidates in addresses.items():
         for address in candidates:
             check_port(address, f"--port {name}=N")
+    check_dns_port(plan)
 
 
-def check_port(address: str, option: str) -> None:
+def check_dns_port(machine: Machine | MachinePlan) -> None:
+    """Raise CommandError if a machine has a DNS port on which it cannot listen."""
+    if machine.ports.dns is None:
+        return
+    if not (ips := dns_listen_ips(machine)):
+        raise CommandError(
+            "cannot detect an address for the DNS server, because this machine has no default "
+            "route; pass one from `ip address` as --public-address"
+        )
+    for ip in ips:
+        check_port(format_authority(ip, machine.ports.dns), "--port dns=N", with_udp=True)
+
+
+def check_port(address: str, option: str, *, with_udp: bool = False) -> None:
     """Raise CommandError, with a suggested fix, if `address` cannot be bound."""
     host, port = split_host_port(address)
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         socket.create_server((host, port), family=family).close()
+        if with_udp:
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.bind((host, port))
     except PermissionError:
         raise CommandError(
             f"port {port} requires root; use sudo, choose another port with {option}, or allow "
@@ -173,7 +191,7 @@ def check_port(address: str, option: str) -> None:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise CommandError(
-                f"port {port} is already in use; find the program with `sudo ss -ltnp` and "
+                f"port {port} is already in use; find the program with `sudo ss -ltunp` and "
                 f"stop it, or choose another port with {option}"
                 + (_SHARING_PORT_80 if port == 80 else "")
             ) from None

@@ -6,6 +6,7 @@ import pwd
 import stat
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -94,7 +95,13 @@ def _check_paths(directory: MachineDirectory) -> None:
                 )
     folders = (directory.managed, directory.keys, directory.data, directory.run, directory.logs)
     own = {*folders, directory.config, directory.backup_key, directory.root / "lost+found"}
-    if others := set(directory.root.iterdir()) - own:
+    own |= {directory.former_config, directory.rejoin_options}
+    others = set(directory.root.iterdir()) - own
+    # A file that the user has left behind must not make a machine that joins again run as root.
+    with suppress(KeyError):
+        uid = pwd.getpwnam(USER).pw_uid
+        others = {path for path in others if path.lstat().st_uid != uid}
+    if others:
         raise CommandError(f"the user {USER} would also become the owner of {min(others)}")
 
 

@@ -41,6 +41,8 @@ class LocalMachine:
         record: This machine's record in `membership`.
         api: The local gateway's API with operator credentials. The gateway may not be running.
         address_lost: Whether no interface has the address in `record`.
+        unstored_removals: The IDs of the machines that `membership` shows as removed, although
+            they are still active in the shared state.
         keep_awake: Requests a round every second for the next few seconds.
     """
 
@@ -50,6 +52,7 @@ class LocalMachine:
     services: SupervisedServices
     api: ApiEndpoint
     address_lost: bool = False
+    unstored_removals: frozenset[str] = frozenset()
     keep_awake: Callable[[], None] = lambda: None
 
     @property

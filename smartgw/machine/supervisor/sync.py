@@ -233,6 +233,7 @@ class MembershipSync:
             "public_ipv6": in_use.public_ipv6,
             "http_port": in_use.ports.http,
             "https_port": in_use.ports.https,
+            "dns_port": in_use.ports.dns,
         }
         if self.live and with_report(self.record, progress, version, **addresses) != self.record:
             body = {"progress": progress, "version": version, **addresses}

@@ -99,7 +99,14 @@ def isolated_gateway() -> Iterator[IsolatedTempGateway]:
         cluster.stop()
 
 
-STATE_FILES = {"snapshot", "generation", "desired", "desired.generation", "desired.changes"}
+STATE_FILES = {
+    "snapshot",
+    "generation",
+    "desired",
+    "desired.generation",
+    "desired.changes",
+    "dns-gateways.json",
+}
 """Permanent files that are written shortly after startup."""
 
 
@@ -109,7 +116,8 @@ def test_repeated_kills_do_not_accumulate_files(isolated_gateway: IsolatedTempGa
     files, folders = isolated_gateway.files(), len(list(isolated_gateway.temporary.iterdir()))
 
     def added_files() -> set[str]:
-        return {name.partition("-")[0] for name in isolated_gateway.files() - files}
+        added = isolated_gateway.files() - files
+        return {name if name in STATE_FILES else name.partition("-")[0] for name in added}
 
     for _ in range(2):
         isolated_gateway.signal(signal.SIGKILL)

@@ -1,7 +1,6 @@
 """Follows docs/guides/second-cluster.md, with one gateway in each of two regions, 100 ms apart."""
 
 import os
-import secrets
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -11,23 +10,25 @@ import pytest
 from tests.support.gateway import wait_until
 from tests.support.guide_packages import without_systemd
 from tests.support.guide_shell import fill, run_failing
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides import MARKS, Command, Operator, follow
 from tests.support.postgres.machines import (
+    PEERS,
     allow_ssh,
     create_table,
     for_installed_version,
     query,
     run_postgres,
+    set_up_replica,
     start_app,
 )
 from tests.support.postgres.writers import Writer
+from tests.support.production_guide import retry
 
 pytestmark = [*MARKS, pytest.mark.alone, pytest.mark.needs("pg_ctlcluster", "sshd", "openssl")]
 
 SHOP = "shop.apps.example.com"
 GATEWAYS = ("gw-1", "west-1")
 REGIONS = (("gw-1", "shop-1", "laptop"), ("west-1", "shop-2"))
-PEERS = {"shop-1": "shop-2", "shop-2": "shop-1"}
 
 
 def test_an_app_fails_over_and_moves_with_its_database(operator: Operator) -> None:
@@ -79,34 +80,22 @@ def test_an_app_fails_over_and_moves_with_its_database(operator: Operator) -> No
             check_lagging_replica_is_not_promoted(operator, recovery)
             check_moves_fail_no_write(operator, move)
 
-    # Reads also survive the loss of the owner's region, which leaves NATS without a majority.
+        operator.run(guide.next("invite gateway"))
+        operator.run(guide.next("--cluster north"))
+        status = guide.next("smartgw status")
+        retry(operator[status.machine], status.line, "survive the loss of any one cluster")
+
+    # With the third machine, the loss of the owner's region leaves a quorum for a forced move.
     operator.run(move_to_west)
     operator.wait_until_served({SHOP: "shop-2"}, GATEWAYS)
     operator["west-1"].power_off()
     operator.wait_until_served({SHOP: "shop-1"}, ("gw-1",))
     assert "POST" not in primary.output
-
-
-def set_up_replica(operator: Operator, guide: Guide) -> None:
-    password = secrets.token_hex(32)
-
-    def filled(text: str, server: str) -> str:
-        peer = operator[PEERS[server]].address
-        return for_installed_version(text).replace("PEER", peer).replace("PASSWORD", password)
-
-    def run(command: Command, stdin: str = "") -> None:
-        operator.run(replace(command, line=filled(command.line, command.machine)), stdin)
-
-    path = "/etc/postgresql/15/main/conf.d/replication.conf"
-    on_both = [guide.next("pg_hba.conf"), guide.next(".pgpass")]
-    for server in PEERS:
-        operator.save(server, for_installed_version(path), filled(guide.file(path), server))
-        for command in on_both:
-            run(replace(command, machine=server))
-    run(guide.next("restart"))
-    run(guide.next("createuser"), stdin=f"{password}\n{password}\n")
-    for fragment in ("stop", "mv", "pg_basebackup", "standby.signal", "start"):
-        run(guide.next(fragment))
+    forced_move = "smartgw apps move shop --to east --force"
+    retry(operator["gw-1"], "smartgw status", forced_move)
+    operator.type("gw-1", forced_move)
+    route = f"--resolve {SHOP}:443:{operator['gw-1'].address}"
+    assert "shop-1" in operator.type(write.machine, f"{write.line} {route}")
 
 
 def check_lagging_replica_is_not_promoted(operator: Operator, recovery: Command) -> None:

@@ -178,6 +178,6 @@ def test_the_first_release_can_be_retired(main: Cluster, west: Cluster) -> None:
     for index in reversed(range(REPLICAS)):
         main.node.kubectl(f"scale statefulset gw --replicas {index}")
         main.node.kubectl(f"wait --for delete pod/gw-{index} --timeout {TIMEOUT}s")
-        west.smartgw(f"gateways remove gw-{index} --force --rebalance")
+        west.smartgw(f"gateways remove gw-{index} --force --yes")
     west.wait_for_machines(REPLICAS)
     west.expect("POST", APP, '"pod": "west-')

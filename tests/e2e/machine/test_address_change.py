@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -251,3 +252,51 @@ def test_init_ignores_a_cdn_and_join_recognizes_nat(internet: Internet) -> None:
     first.run(f"ip route add {second.address} via 10.18.0.50")
     internet.add_record(f"*.{DOMAIN}", "A", "10.18.0.50")
     second.start(f"smartgw join {invitation(first, 'gateway')}").wait_for("A  10.18.0.50")
+
+
+STUB_RESOLVER = """
+import signal, socket
+sockets = []
+for address in ("127.0.0.53", 53), ("127.0.0.54", 53):
+    sockets += socket.create_server(address), socket.socket(type=socket.SOCK_DGRAM)
+    sockets[-1].bind(address)
+print("listening")
+signal.pause()
+"""
+"""Occupies the same addresses as systemd-resolved."""
+
+
+def test_the_dns_port_works_behind_nat_and_next_to_a_local_resolver(internet: Internet) -> None:
+    client = internet.add_machine("client")
+    gateway = internet.add_machine("gw-1", behind_nat=True)
+    public = "10.18.0.50"
+    gateway.forward_from(public)
+    gateway.start("python -", STUB_RESOLVER).wait_for("listening")
+    init = f"{INIT} --public-address {public} --public-ipv6 fd00::53 --port dns=53"
+    assert "also over UDP" in gateway.start(init).wait_for("smartgw invite gateway")
+    gateway.run("smartgw zones wildcard 192.0.2.7")
+
+    def wait_for_answers(source: LinuxMachine, server: str) -> None:
+        for transport in ("+notcp", "+tcp"):
+            eventually(source, f"dig +short {transport} @{server} shop.{DOMAIN}", "192.0.2.7")
+
+    wait_for_answers(client, public)
+    gateway.run("ip address add fd00::53/64 dev eth0 nodad")
+    wait_for_answers(gateway, "fd00::53")
+
+    assert "The DNS port is 54." in gateway.run(f"{SET_ADDRESS} --port dns=54")
+    wait_for_answers(client, f"{public} -p 54")
+    for _ in range(2):
+        gateway.run(f"{SET_ADDRESS} --port dns=off")
+    assert not re.search(rf"{gateway.address}:5[34]\b", gateway.run("ss -Hltun"))
+    assert f"{SET_ADDRESS} --port dns=53" in attempt(gateway, init)
+    gateway.run(f"{SET_ADDRESS} --port dns=53")
+    wait_for_answers(client, public)
+
+    gateway.power_off()
+    with gateway.network.inside():
+        subprocess.run(["ip", "address", "del", "fd00::53/64", "dev", "eth0"], check=True)
+    gateway.power_on()
+    gateway.start("smartgw run")
+    wait_for_answers(client, public)
+    gateway.start("python -", STUB_RESOLVER).wait_for("listening")

@@ -14,7 +14,7 @@ from smartgw.client.errors import CommandError
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.join_api import MAX_FAILURES
 from smartgw.features.gateways.records import MACHINE_CODEC
-from smartgw.machine.supervisor.pinned import PinnedGateway
+from smartgw.machine.supervisor.pinned import PinnedGateway, UnknownToken
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol.addresses import parse_address
@@ -89,6 +89,13 @@ def test_token_is_listed_stored_as_a_hash_and_revocable(
     file = first.directory.root.parent / "token.txt"
     file.write_text(output)
     assert "has been revoked" in refusal(second, f"--token-file={file}")
+
+
+def test_an_unknown_token_is_told_apart_from_other_refusals(
+    first: InstalledMachine, token: str
+) -> None:
+    with pytest.raises(UnknownToken):
+        check(token, first, token="gateway-0.unknown")
 
 
 def test_expired_token(first: InstalledMachine, second: InstalledMachine) -> None:

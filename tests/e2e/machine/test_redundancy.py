@@ -85,6 +85,9 @@ def test_machines_lose_power_one_after_another(machines: list[InstalledMachine])
         load.send_to(third)
         second.stop(signal.SIGKILL)
         wait_for_status(third, "no response from gw-2", "Changes are rejected")
+        takeover = "run on gw-3: smartgw gateways remove gw-2"
+        wait_for_status(third, takeover)
+        assert takeover in " ".join(third.run("apps", "create", "blog")[2].split())
         assert third.run("gateways", "remove", "gw-2", "--force")[0] == 0
         wait_for_status(third, "1 of 1 up")
         wait_for_change(load)

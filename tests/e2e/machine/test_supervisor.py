@@ -184,14 +184,14 @@ def test_a_failed_upgrade_quotes_the_bind_error(machine: InstalledMachine) -> No
     original = config.read_text()
     port = free_port()
     with socket.create_server(("127.0.0.53", port)):
-        config.write_text(original.replace("\n[dns]", f'\n[dns]\nlisten = ["0.0.0.0:{port}"]'))
+        config.write_text(original.replace('"]\nhttps =', f'", "0.0.0.0:{port}"]\nhttps ='))
         try:
             code, _, errors = machine.run("upgrade")
         finally:
             config.write_text(original)
     assert code == 1
-    assert f"cannot serve DNS on 0.0.0.0:{port}: Address already in use" in errors
-    assert "specific addresses" in errors
+    assert f"cannot listen on 0.0.0.0:{port}: Address already in use" in errors
+    assert "change listen.http" in errors
 
 
 def test_a_failing_task_is_reported_and_stops_nothing(machine: InstalledMachine) -> None:

@@ -37,6 +37,7 @@ from smartgw.control.settings import restart_only_settings
 from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.changes.cli.config import parse_value
 from smartgw.features.changes.cli.files import read_references
+from smartgw.features.gateways.clusters.feature import ClustersFeature
 from smartgw.features.hosts import cache as host_cache
 from smartgw.features.hosts import dialed
 from smartgw.features.hosts.registry import pool
@@ -570,6 +571,7 @@ def test_readiness_components_are_documented() -> None:
         host_cache.HostSnapshotWriter.missing,
         cache.StateFileWriter.missing_reason,
         service.SharedState.missing,
+        ClustersFeature.missing,
     ]
     for source in sources:
         reported |= {

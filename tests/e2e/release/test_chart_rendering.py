@@ -14,7 +14,7 @@ import yaml
 
 from infra.generate.chart_schema import FOLDER
 from smartgw.cli.config import load_config
-from smartgw.features.dns.failover import PROPAGATION_SECONDS, WITHDRAW_SECONDS
+from smartgw.features.dns.failover import WITHDRAW_SECONDS
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
@@ -170,7 +170,7 @@ def test_objects_match_the_gateway_configuration(
     assert len(public_ports(objects, pod, settings)) == (5 if extra_values is ALL else 1)
     assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
     times = settings.processes
-    dns_seconds = WITHDRAW_SECONDS + PROPAGATION_SECONDS + 20  # the default TTL
+    dns_seconds = WITHDRAW_SECONDS + 20  # the default TTL
     shutdown_seconds = max(times.shutdown_delay, dns_seconds) + times.drain_timeout
     assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
     assert pod["enableServiceLinks"] is False

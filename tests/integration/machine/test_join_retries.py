@@ -1,4 +1,4 @@
-"""`smartgw join` while the installation is rotating its keys."""
+"""`smartgw join` while the installation is rotating its keys, or a gateway lags behind."""
 
 import time
 
@@ -7,8 +7,9 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.invitation import Invitation
+from smartgw.features.gateways.join_api import MAX_FAILURES
 from smartgw.machine.cli import join
-from smartgw.machine.supervisor.pinned import KeysSwitching
+from smartgw.machine.supervisor.pinned import KeysSwitching, PinnedGateway, UnknownToken
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.identity import Identity
 
@@ -39,3 +40,24 @@ def test_warnings_are_not_repeated_while_waiting_for_a_rotation(
     errors = capsys.readouterr().err
     assert "the last answer" in errors
     assert errors.count("the clock is wrong") == 1
+
+
+def test_a_gateway_gets_time_to_receive_a_new_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusals_left = 3
+
+    def post(*_: object) -> str:
+        nonlocal refusals_left
+        if refusals_left:
+            refusals_left -= 1
+            raise UnknownToken("invalid")
+        return "admitted"
+
+    monkeypatch.setattr(PinnedGateway, "post", post)
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    gateway = PinnedGateway(address="127.0.0.1", port=1, pins=())
+    assert join._request_admission(gateway, {}) == "admitted"
+
+    refusals_left = MAX_FAILURES
+    with pytest.raises(UnknownToken):
+        join._request_admission(gateway, {})
+    assert refusals_left, "the gateway would have blocked this address"

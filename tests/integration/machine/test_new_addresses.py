@@ -20,7 +20,7 @@ from smartgw.machine.cli.set_address import check_conflicts, with_new_addresses
 from smartgw.machine.cli.setup import reject_changes
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.ports import check_listen_ports
-from smartgw.machine.supervisor import address_change, config, nat
+from smartgw.machine.supervisor import address_change, config, dns_addresses, nat
 from smartgw.machine.supervisor.address_change import GRACE_SECONDS, AddressFollower
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.steps import LocalMachine, SupervisedServices
@@ -51,6 +51,10 @@ class Rig:
 
     def set_ports(self, http: int, https: int) -> None:
         changed = replace(self.record, ports=replace(self.record.ports, http=http, https=https))
+        MembershipOverrides(self.directory).set_addresses(changed, recorded=OLD)
+
+    def set_dns_port(self, port: int | None, **addresses: Any) -> None:
+        changed = replace(self.record, ports=replace(self.record.ports, dns=port), **addresses)
         MembershipOverrides(self.directory).set_addresses(changed, recorded=OLD)
 
     def edit_config(self, old: str, new: str) -> None:
@@ -84,7 +88,7 @@ class Rig:
 @pytest.fixture
 def rig(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Rig:
     rig = Rig(tmp_path_factory.mktemp("m"))
-    for module in (address_change, nat, set_address):
+    for module in (address_change, dns_addresses, nat, set_address):
         monkeypatch.setattr(module, "has_address", rig.interfaces.__contains__)
     monkeypatch.setattr(address_change, "is_address_current", lambda _: rig.nats_has_moved)
     return rig
@@ -145,6 +149,68 @@ def test_a_port_that_was_edited_in_the_file_is_rejected_until_the_fix_is_run(rig
         assert f"set-address --port https={port}" in " ".join((output + errors).split())
     rig.run_command(port=[("https", port)])
     check_listen_ports(rig.directory)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "expected"),
+    [
+        pytest.param({}, [OLD], id="one address"),
+        pytest.param({"public_address": NEW}, [NEW, OLD], id="two interfaces"),
+        pytest.param({"public_ipv6": "fd00::6"}, [OLD, "[fd00::6]"], id="IPv6"),
+        pytest.param({"public_ipv6": "fd00::7"}, [OLD], id="missing IPv6"),
+        pytest.param({"public_address": "203.0.113.7"}, [OLD, NEW], id="NAT and VPN"),
+        pytest.param({"address": "gateway", "public_address": "gateway"}, [NEW], id="container"),
+        pytest.param({"public_address": "127.0.0.1"}, ["127.0.0.1"], id="trial"),
+    ],
+)
+async def test_dns_listens_where_queries_arrive(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, addresses: dict[str, str], expected: list[str]
+) -> None:
+    monkeypatch.setattr(dns_addresses, "default_address", lambda: NEW)
+    rig.interfaces.add("fd00::6")
+    rig.set_dns_port(53, **addresses)
+    assert (await rig.run_round())["dns"]["listen"] == [f"{ip}:53" for ip in expected]
+
+
+async def test_the_dns_port_is_enabled_changed_and_disabled_by_handovers(rig: Rig) -> None:
+    before = await rig.run_round()
+    assert "listen" not in before["dns"]
+    for _ in range(2):
+        rig.set_dns_port(53)
+        assert await rig.run_round() == await rig.run_round()
+        rig.edit_config(':53"', f':53", "{NEW}:53"')
+        rig.set_dns_port(54)
+        assert (await rig.run_round())["dns"]["listen"] == [f"{OLD}:54", f"{NEW}:54"]
+        rig.set_dns_port(None)
+        assert await rig.run_round() == before
+    assert [call[0] for call in rig.services.method_calls] == ["replace_gateway"] * 6
+
+
+async def test_a_missing_dns_address_is_bound_when_it_returns(rig: Rig) -> None:
+    rig.set_dns_port(53)
+    before = await rig.run_round()
+    rig.interfaces.remove(OLD)
+    assert (await rig.run_round())["dns"]["listen"] == []
+    assert not rig.services.method_calls
+    rig.interfaces.add(OLD)
+    assert await rig.run_round() == before
+    rig.services.replace_gateway.assert_awaited_once()
+
+
+def test_a_dns_server_that_was_enabled_in_the_file_names_the_option(rig: Rig) -> None:
+    rig.edit_config("[dns]", f'[dns]\nlisten = ["{OLD}:53"]')
+    with pytest.raises(CommandError, match="set-address --port dns=53"):
+        check_listen_ports(rig.directory)
+    rig.set_dns_port(53)
+    check_listen_ports(rig.directory)
+
+
+def test_a_dns_port_that_is_taken_only_for_udp_is_refused(rig: Rig) -> None:
+    rig.set_address("127.0.0.1")
+    with socket.socket(type=socket.SOCK_DGRAM) as other_program:
+        other_program.bind(("127.0.0.1", 0))
+        with pytest.raises(CommandError, match="already in use"):
+            rig.run_command(port=[("dns", other_program.getsockname()[1])])
 
 
 def test_the_peer_port_cannot_be_edited_or_reused(rig: Rig) -> None:

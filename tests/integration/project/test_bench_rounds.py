@@ -1,4 +1,4 @@
-"""Tests what the overload, growth and network benchmarks publish from their rounds."""
+"""Tests what the failover, overload, growth and network benchmarks publish from their rounds."""
 
 import json
 import math
@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.bench import publish, rounds
+from tests.bench.failover_impact import Impact
 from tests.bench.load import Result
 from tests.bench.network_stage import Figures
-from tests.bench.scenarios import growth, network, overload
+from tests.bench.scenarios import failover, growth, network, overload
 from tests.support.paths import REPO
 
 
@@ -30,6 +31,14 @@ def test_every_round_measures_every_proxy() -> None:
     clock = count()
     results = rounds.repeat(3, lambda: ((proxy, next(clock)) for proxy in ("ours", "nginx")))
     assert results == {"ours": [0, 2, 4], "nginx": [1, 3, 5]}
+
+
+def test_failover_is_the_first_table_and_shows_rounds_without_a_recovery(root: Path) -> None:
+    good = Impact(recovery=4, failed_reads=0, failed_writes=math.inf, slowest=4.12)
+    runs = [good, replace(good, recovery=math.inf, failed_reads=7), replace(good, recovery=5)]
+    failover.write_results(root, {"A region is lost": runs}, "The method.")
+    rows = [line for line in (root / publish.PAGE).read_text().splitlines() if line.startswith("|")]
+    assert rows[2] == "| A region is lost | 5.0 (4.0 to > 110) | 0 (0 to 7) | all | 4.1 |"
 
 
 def test_overload_shows_medians_ranges_and_rounds_without_responses(root: Path) -> None:

@@ -231,6 +231,16 @@ def test_another_version_leaves_a_running_gateway_alone(root: Path) -> None:
         assert (current(root), kept(root)) == ("1", ["1"])
 
 
+@pytest.mark.slow
+def test_a_removed_machine_joins_in_the_offered_version(root: Path, tmp_path: Path) -> None:
+    with start(release(root, "1"), "run", "--dir", str(tmp_path), "--wait") as gateway:
+        assert gateway.stdout is not None
+        assert gateway.stdout.readline() == "1\n"
+        (tmp_path / "left").touch()
+        assert run(release(root, "2"), "join").startswith("2\n")
+        assert current(root) == "2"
+
+
 @pytest.mark.extended
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing the user requires root")
 @pytest.mark.parametrize(("user", "found"), [("root", 1), ("nobody", 0)])

@@ -25,6 +25,7 @@ from smartgw.state.config_state import ConfigState
 from smartgw.state.disk.folder import BundleFolder, check_format
 from smartgw.state.interface import ChangeRefused, StateUnavailable
 from smartgw.state.kinds import encode, kind_at
+from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.state_stores import BUCKET, StoreGroup, until
 
@@ -59,6 +60,17 @@ async def test_an_unmarked_bucket_is_neither_read_nor_written(gateways: StoreGro
 
     info = await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET))
     assert info["state"]["last_seq"] == revision
+
+
+async def test_an_old_server_is_named_and_works_once_it_is_upgraded(gateways: StoreGroup) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NatsClient, "server_version", "2.9.10")
+        store = (await gateways.add(wait=False)).store
+        await until(lambda: "nats-server 2.9.10 is too old" in store.fault)
+        info = await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET))
+        assert info["error"]["err_code"] == jetstream.NOT_FOUND
+    await until(lambda: store.live)
+    assert store.requests.server_version.startswith("2.")
 
 
 async def test_a_gateway_does_not_start_on_an_unmarked_state_directory(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
 from smartgw.state.lease import LeaderLease
+from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
 
@@ -140,10 +141,22 @@ async def test_without_a_majority_nothing_is_written(gateways: StoreGroup) -> No
         await gateway.store.write(register(app_id="shop", limit=5), first.revision)
     assert get_app(gateway.store.state, "shop") is not None
     assert list(gateway.store.findings())
+
+    async def check_until(expected: LostQuorum | None) -> None:
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while gateway.store.lost_quorum != expected:
+                await gateway.store.check_writes()
+                await asyncio.sleep(0.1)
+
+    await gateway.store.check_writes()
+    assert gateway.store.lost_quorum is None, "so far, it could be an election"
+    await check_until(TOO_FEW_SERVERS)
+    assert [finding.facts for finding in gateway.store.findings()] == [TOO_FEW_SERVERS.facts()]
     for server in cluster.all[1:]:
         await server.start_async()
     await until(lambda: all(member.store.live for member in gateways.all))
     await gateways.wait_converged()
+    await check_until(None)
     stored = gateway.store.state.stored(app_key("shop"))
     assert stored is not None
     # The rejected write may have been stored late, in which case a retry gets a conflict.

@@ -214,6 +214,9 @@ class FakeGateway:
     def state(self) -> ConfigState:
         return ConfigState() if self.store is None else self.store.state
 
+    def lost_quorum(self) -> None:
+        return None
+
     def feature(self, cls: type[F]) -> F:
         return find_feature(self.features, cls)
 

@@ -6,7 +6,7 @@ pdns-server and pdns-backend-bind.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import dns.exception
@@ -76,26 +76,41 @@ controls {{ }};
         return [find_daemon("named"), "-g", "-n", "1", "-c", conf]
 
 
-class CachingResolver(Server):
-    """BIND as a resolver that knows only `zone`, whose server is on the local port `upstream`."""
+class Unbound(Server):
+    """Unbound as a caching resolver for one zone, with its default timeouts and cache settings.
 
-    def __init__(self, upstream: int, zone: str) -> None:
+    Args:
+        servers: The zone's name servers, as `ADDRESS` or `ADDRESS@PORT`.
+        source: The address from which it sends queries.
+    """
+
+    def __init__(self, zone: str, servers: Sequence[str], source: str = "127.0.0.1") -> None:
         super().__init__()
-        (self.folder / "named.conf").write_text(
-            f"""options {{ directory "{self.folder}"; pid-file none; session-keyfile none;
-port {upstream}; listen-on port {self.port} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }};
-blackhole {{ !127.0.0.1; any; }}; dnssec-validation no; qname-minimization off;
-empty-zones-enable no; }};
-controls {{ }};
-zone "{zone}" {{ type static-stub; server-addresses {{ 127.0.0.1; }}; }};
-"""
+        stubs = "".join(f"  stub-addr: {server}\n" for server in servers)
+        (self.folder / "unbound.conf").write_text(
+            f"""server:
+  interface: 127.0.0.1@{self.port}
+  outgoing-interface: {source}
+  do-ip6: no
+  do-not-query-localhost: no
+  username: ""
+  chroot: ""
+  pidfile: ""
+  directory: "{self.folder}"
+  use-syslog: no
+  module-config: "iterator"
+  local-zone: "." refuse
+  local-zone: "{zone}" transparent
+stub-zone:
+  name: "{zone}"
+{stubs}"""
         )
 
     def command(self) -> list[str]:
-        return [find_daemon("named"), "-4", "-g", "-n", "1", "-c", str(self.folder / "named.conf")]
+        return [find_daemon("unbound"), "-d", "-c", str(self.folder / "unbound.conf")]
 
     def ready(self) -> bool:
-        return " running\n" in self.log()
+        return "start of service" in self.log()
 
 
 class Nsd(Authoritative):

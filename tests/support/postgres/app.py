@@ -70,6 +70,7 @@ def main() -> None:
 
     app = web.Application()
     app.router.add_route("*", "/", index)
+    app.router.add_get("/healthz", index)
     app.router.add_post("/rows/{name:[a-z0-9-]+}", insert)
     web.run_app(app, host="127.0.0.1", port=3000, access_log=None)
 

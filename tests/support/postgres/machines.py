@@ -1,14 +1,19 @@
 """Gives simulated machines Debian's PostgreSQL, an app that uses it, and SSH access."""
 
 import re
+import secrets
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
-from tests.support.guides import Operator
+from tests.support.guides import Command, Guide, Operator
 from tests.support.internet import Job, LinuxMachine
 from tests.support.servers import find_binary
+
+PEERS = {"shop-1": "shop-2", "shop-2": "shop-1"}
+"""The guides' database servers, each with the server that `PEER` stands for there."""
 
 # Machines share everything except /var/lib, so each one covers the package's other directories.
 _INSTALL = """\
@@ -45,6 +50,36 @@ def run_postgres(machine: LinuxMachine) -> Iterator[None]:
         machine.start(
             for_installed_version("pg_ctlcluster 15 main stop -m immediate")
         ).process.wait()
+
+
+def for_server(operator: Operator, command: Command) -> Command:
+    """Fill in the version and the peer's address in a guide's command."""
+    return replace(command, line=_filled(operator, command.line, command.machine))
+
+
+def _filled(operator: Operator, text: str, server: str) -> str:
+    return for_installed_version(text).replace("PEER", operator[PEERS[server]].address)
+
+
+def set_up_replica(operator: Operator, guide: Guide) -> None:
+    """Follow the section "Set up the replica" of the second-cluster guide."""
+    password = secrets.token_hex(32)
+
+    def run(command: Command, stdin: str = "") -> None:
+        command = replace(command, line=command.line.replace("PASSWORD", password))
+        operator.run(for_server(operator, command), stdin)
+
+    path = "/etc/postgresql/15/main/conf.d/replication.conf"
+    on_both = [guide.next("pg_hba.conf"), guide.next(".pgpass")]
+    for server in PEERS:
+        settings = _filled(operator, guide.file(path), server)
+        operator.save(server, for_installed_version(path), settings)
+        for command in on_both:
+            run(replace(command, machine=server))
+    run(guide.next("restart"))
+    run(guide.next("createuser"), stdin=f"{password}\n{password}\n")
+    for fragment in ("stop", "mv", "pg_basebackup", "standby.signal", "start"):
+        run(guide.next(fragment))
 
 
 def create_table(machine: LinuxMachine) -> None:

@@ -90,7 +90,7 @@ def test_examples_can_be_copied() -> None:
         ("gateways remote", "cluster-keys, listeners"),  # and not "did you mean remove?"
         ("backup", "missing command; choose from create, verify, restore"),
         ("host dokcer", "unknown command dokcer; did you mean docker?"),
-        ("init --port web=80", "http, https, peers, nats, nats_routes, redis, internal"),
+        ("init --port web=80", "http, https, peers, nats, nats_routes, redis, internal, dns"),
         ("expose 3000", "unknown command expose; to publish an app, run: smartgw host PORT"),
         ("xyz", "unknown command xyz; see smartgw --help"),
         ("help statsu", "unknown command statsu; did you mean status?"),

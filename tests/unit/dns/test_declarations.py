@@ -4,12 +4,12 @@ import dns.zone
 import pytest
 
 from smartgw_dns.zones import master
-from smartgw_dns.zones.catalog import AAAA, A
-from smartgw_dns.zones.declarations import addresses_of, implied_changes, with_address_deletions
+from smartgw_dns.zones.catalog import AAAA, NOERROR, SERVFAIL, A, ZoneCatalog
+from smartgw_dns.zones.declarations import implied_changes, with_addresses
 from smartgw_dns.zones.edits import Change, EditRefused, ZoneRule, apply, difference, edit
 from smartgw_dns.zones.lint import lint
 from smartgw_dns.zones.records import read_rrset
-from smartgw_dns.zones.zone import GATEWAYS, Zone
+from smartgw_dns.zones.zone import GATEWAYS, RRset, Zone
 from tests.support.dns.zones import NS, SOA, wire
 
 WWW = wire("www.z.")
@@ -21,9 +21,8 @@ def parse(records: str) -> Zone:
 
 
 def write(before: Zone, *changes: Change) -> Zone:
-    written = with_address_deletions(before, changes)
-    after = edit(before, written)
-    return apply(after, implied_changes(before, after, written, lambda *_: READY))
+    after = edit(before, changes)
+    return apply(after, implied_changes(before, after, changes, has_gateways=True))
 
 
 def declared() -> Zone:
@@ -31,12 +30,33 @@ def declared() -> Zone:
     return write(static, read_rrset("WWW.z.", "gateways", 20, ["all"]))
 
 
-def test_a_declaration_replaces_static_addresses_and_takes_its_own_along() -> None:
+def test_addresses_are_served_without_changing_the_serial() -> None:
+    stored = parse("@ 20 GATEWAYS all")
+    served = with_addresses(stored, lambda *_: READY)
+    assert served.apex.get(A) == RRset(A, 20, READY[A])
+    assert served.apex.get(AAAA) is None
+    assert served.serial == stored.serial
+    assert with_addresses(served, lambda *_: READY) is served
+    assert with_addresses(served, lambda *_: {AAAA: (bytes(16),)}).apex.get(A) is None
+
+
+def test_a_name_server_that_knows_no_gateway_fails_instead_of_denying_the_name() -> None:
+    assert ZoneCatalog.of([declared()]).lookup_wire(WWW, A).rcode == SERVFAIL
+    only_ipv4 = with_addresses(declared(), lambda *_: READY)
+    assert ZoneCatalog.of([only_ipv4]).lookup_wire(WWW, AAAA).rcode == NOERROR
+
+
+def test_a_new_declaration_needs_a_gateway_with_a_public_address() -> None:
+    with pytest.raises(EditRefused) as refused:
+        implied_changes(None, declared(), None, has_gateways=False)
+    assert refused.value.rule is ZoneRule.NO_PUBLIC_ADDRESSES
+
+
+def test_a_declaration_replaces_static_addresses() -> None:
     zone = declared()
     entry = zone.entries.get(WWW)
     assert entry is not None
-    assert addresses_of(entry) == READY
-    assert {rrset.ttl for rrset in entry.rrsets} == {20}
+    assert [rrset.rdtype for rrset in entry.rrsets] == [GATEWAYS]
     deleted = write(zone, Change(WWW, GATEWAYS, None))
     assert deleted.entries.get(WWW) is None
     assert not deleted.declared
@@ -59,10 +79,10 @@ def test_an_export_round_trips_and_other_software_can_load_it() -> None:
     assert dns.zone.from_text(text).get_rrset("www", f"TYPE{GATEWAYS}")
 
 
-def test_an_import_keeps_the_current_addresses() -> None:
+def test_an_import_stores_no_addresses_at_a_declared_name() -> None:
     current = declared()
     imported = parse("www 20 GATEWAYS all ; comment\nwww 20 A 203.0.113.9")
-    changes = implied_changes(current, imported, None, lambda *_: pytest.fail("not new"))
+    changes = implied_changes(current, imported, None, has_gateways=False)
     assert apply(imported, changes).entries.get(WWW) == current.entries.get(WWW)
 
 
@@ -83,7 +103,7 @@ def test_a_declared_name_counts_as_having_an_address() -> None:
 )
 def test_invalid_declarations(records: str, rule: ZoneRule) -> None:
     with pytest.raises(EditRefused) as refused:
-        implied_changes(None, parse(records), None, lambda *_: READY)
+        implied_changes(None, parse(records), None, has_gateways=True)
     assert refused.value.rule is rule
 
 

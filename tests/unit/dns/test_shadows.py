@@ -13,6 +13,7 @@ from tests.support.dns.zones import wire, zone
         # RFC 4592 2.2.2: a name below is enough.
         ("* A 192.0.2.1\n_acme.shop TXT x\n", [("shop", ())]),
         ("* A 192.0.2.1\nshop A 192.0.2.2\nblog CNAME shop\nshop TXT x\n", []),
+        ("* 20 GATEWAYS all\nblog 20 GATEWAYS owner\nshop TXT x\n", [("shop", ("TXT",))]),
         # Without a wildcard nothing is hidden.
         ("shop TXT x\n", []),
     ],

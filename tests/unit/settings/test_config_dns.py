@@ -56,5 +56,5 @@ def test_a_dns_listener_needs_no_other_settings(tmp_path: Path) -> None:
 def test_secondaries_are_refused_with_the_line_and_the_alternative(tmp_path: Path) -> None:
     path = tmp_path / "smartgw.toml"
     path.write_text(f'{BASE}[[dns.secondary]]\naddresses = ["198.51.100.53:53"]\n')
-    with pytest.raises(ConfigError, match=r"(?s):4\b.*dns\.secondary.*dns\.listen on several"):
+    with pytest.raises(ConfigError, match=r"(?s):4\b.*dns\.secondary.*DNS server on several"):
         load_config(path, {})

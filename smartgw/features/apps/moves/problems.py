@@ -12,4 +12,5 @@ MOVE_UNFINISHED = ProblemType(
         "smartgw apps move {quoted} --abort"
     ),
     tenant_text=TenantText(),
+    needs_quorum=True,
 )

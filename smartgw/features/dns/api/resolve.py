@@ -223,7 +223,7 @@ class Resolve(Endpoints, tag="dns"):
         response = None
         is_standard = not query.error and query.qname and query.qclass == IN
         if forwarder and is_standard and _is_forwardable(dns, query.qname, query.qtype):
-            forwarded = await forwarder.resolve(dns.zones.catalog, query.qname, query.qtype)
+            forwarded = await forwarder.resolve(dns.catalog, query.qname, query.qtype)
             response = reply(packet, forwarded)
         if response is None:
             response = dns.responder.answer(query, call.request[CLIENT])
@@ -242,7 +242,7 @@ class Resolve(Endpoints, tag="dns"):
         """
         dns, caller = self._dns(), call.caller
         assert caller is not None, "the caller must be authenticated"
-        if not dns.known:
+        if not dns.answering:
             message = "DNS zones are still loading; try again shortly"
             raise ApiError(503, "zones_unavailable", message, headers={"Retry-After": "1"})
         await self._metering.charge(call.request, caller, queries)
@@ -254,15 +254,15 @@ async def _answer(
     dns: Nameserver, forwarder: Forwarder | None, qname: bytes, rdtype: int
 ) -> dict[str, Any]:
     if forwarder is not None and _is_forwardable(dns, qname, rdtype):
-        forwarded = await forwarder.resolve(dns.zones.catalog, qname, rdtype)
+        forwarded = await forwarder.resolve(dns.catalog, qname, rdtype)
         return message_json(qname, rdtype, forwarded)
-    answer = dns.zones.catalog.lookup_wire(qname, rdtype)
+    answer = dns.catalog.lookup_wire(qname, rdtype)
     return answer_json(qname, rdtype, answer, recursion=forwarder is not None)
 
 
 def _is_forwardable(dns: Nameserver, qname: bytes, rdtype: int) -> bool:
     """Return whether a query may be forwarded. Queries for hosted zones never are."""
-    return rdtype not in META_TYPES and dns.zones.catalog.find(qname.lower(), rdtype) is None
+    return rdtype not in META_TYPES and dns.catalog.find(qname.lower(), rdtype) is None
 
 
 def _parse_question(

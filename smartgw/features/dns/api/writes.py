@@ -33,7 +33,7 @@ from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_dns.doh_json import difference_size, differences_json
 from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
-from smartgw_dns.zones.declarations import implied_changes, with_address_deletions
+from smartgw_dns.zones.declarations import implied_changes, with_addresses
 from smartgw_dns.zones.edits import Change, EditRefused, apply, difference, edit
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.zone import Zone, text_of
@@ -176,15 +176,19 @@ class ZoneWrites:
         except ApiError as error:
             raise self.with_hint(error, change.origin) from None
         large = change.large or _is_large(before, plan.zone)
-        plan = await self._work(large, self.with_addresses, before, plan)
+        plan = await self._work(large, self.apply_declarations, before, plan)
         return _Attempt(change=change, dns=dns, before=before, over=over, plan=plan, large=large)
 
-    def with_addresses(self, before: Version | None, plan: Plan) -> Plan:
-        """Add the addresses that the plan's GATEWAYS records stand for. Raises EditRefused."""
-        if plan.zone is None:
+    def apply_declarations(self, before: Version | None, plan: Plan) -> Plan:
+        """Check the plan's GATEWAYS records, and delete fixed addresses at their names.
+
+        Raises EditRefused.
+        """
+        if plan.zone is None or not plan.zone.declared:
             return plan
         old = None if before is None else before.zone
-        implied = implied_changes(old, plan.zone, plan.changes, self._failover.initial_addresses)
+        has_gateways = any(self._failover.known_addresses().values())
+        implied = implied_changes(old, plan.zone, plan.changes, has_gateways=has_gateways)
         if not implied:
             return plan
         changes = None if plan.changes is None else [*plan.changes, *implied]
@@ -192,7 +196,7 @@ class ZoneWrites:
 
     async def _find_effects(self, attempt: _Attempt) -> None:
         attempt.effects = await self._work(
-            attempt.large, _changed_answers, attempt.dns.zones.catalog, attempt
+            attempt.large, _changed_answers, attempt.dns.catalog, attempt
         )
         attempt.large = attempt.large or _has_large_effects(attempt.effects)
 
@@ -292,7 +296,6 @@ def _as_api_errors() -> Iterator[None]:
 
 def plan_edit(before: Version, changes: Sequence[Change]) -> Plan:
     """Return the plan for these changes. Raises EditRefused."""
-    changes = with_address_deletions(before.zone, changes)
     return Plan(edit(before.zone, changes), changes)
 
 
@@ -356,10 +359,13 @@ def _changed_answers(catalog: ZoneCatalog, attempt: _Attempt) -> Differences:
     if before is None and plan.zone is None:
         # The deleted zone was unreadable, so its previous answers are unknown.
         return Differences((), (), complete=False)
-    if before is None or plan.zone is None:
-        return compare_zone_presence(catalog, None if before is None else before.zone, plan.zone)
-    changes = difference(before.zone, plan.zone) if plan.changes is None else plan.changes
-    return compare(before.zone, plan.zone, changes, catalog)
+    source = attempt.dns.address_source
+    old = None if before is None else with_addresses(before.zone, source)
+    new = None if plan.zone is None else with_addresses(plan.zone, source)
+    if old is None or new is None:
+        return compare_zone_presence(catalog, old, new)
+    changes = difference(old, new) if plan.changes is None else plan.changes
+    return compare(old, new, changes, catalog)
 
 
 def _reply(attempt: _Attempt, current: Version | None, status: int = 200) -> Reply:

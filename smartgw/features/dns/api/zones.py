@@ -412,8 +412,8 @@ class ZonesApi(Endpoints, tag="zones"):
         def make(before: Version | None) -> Plan:
             zone, advice = parse()
             if before is not None:
-                # Compare with the addresses in place, so that an unchanged file changes nothing.
-                zone = self._writes.with_addresses(before, Plan(zone, None)).zone or zone
+                # Compare what would be stored, so that an unchanged file changes nothing.
+                zone = self._writes.apply_declarations(before, Plan(zone, None)).zone or zone
                 zone = next_version(before.zone, zone)
             return Plan(zone, changes=None, advice=advice)
 
@@ -446,6 +446,9 @@ class ZonesApi(Endpoints, tag="zones"):
         with errors:
             nameservers = None if body.nameservers is None else parse_nameservers(body.nameservers)
         errors.raise_if_any()
+        if addresses is None:
+            # The name server's addresses are fixed, so a gateway that is left out would stay out.
+            await self._failover.wait_for_discovery()
         written: list[dict[str, Any]] = []
         for base in self._base_domains():
             try:

@@ -59,7 +59,8 @@ MASTER = "text/dns"
 PROGRESS_SECONDS = 1.0
 _DELEGATION_STEP: Final = """
 Next step: delegate {zone} to the gateways, unless you only query it through the API.
-First enable their DNS server with dns.listen (docs/features/dns.md#enable-the-dns-server).
+If their DNS server is off, run this on each of them (in a manual setup, set dns.listen):
+  smartgw gateways set-address --port dns=53
 Then add these records at the DNS provider of the parent zone:
 """
 

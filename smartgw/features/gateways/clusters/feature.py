@@ -16,7 +16,7 @@ from smartgw.features.gateways.clusters.problems import (
     unreachable_findings,
 )
 from smartgw.proxy.worker import topics
-from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
@@ -54,9 +54,21 @@ class ClustersFeature(Feature):
     def started(self) -> None:
         context = self.context
         reach = PeerReachability(
-            context.data_plane.local.links, lambda: self.view, context.heartbeat.unreachable
+            context.data_plane.local.links, self._view_to_probe, context.heartbeat.unreachable
         )
         self._probing = asyncio.create_task(reach.run(), name="peer probes")
+
+    def _view_to_probe(self) -> ClusterView:
+        # Healthy peers reject a cluster that is out of the directory, and would seem to be down.
+        view = self.view
+        return view if view.lists(view.own_id) else ClusterView(Mode.NONE, view.own_id)
+
+    def missing(self) -> Sequence[str]:
+        # A cluster without an entry may be new, and has to be ready before it is listed.
+        view = self.view
+        if view.own_cluster is None or view.lists(view.own_id):
+            return ()
+        return ("directory: this cluster is listed as gone",)
 
     def configure(self) -> None:
         self.directory.configure(self.context.settings.peers)
@@ -87,7 +99,9 @@ class ClustersFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         heartbeat = self.context.heartbeat
-        return list(unreachable_findings(heartbeat.unreachable, heartbeat.reports))
+        # The probes take several seconds to forget a cluster that has been removed.
+        listed = {name: why for name, why in heartbeat.unreachable.items() if self.view.lists(name)}
+        return list(unreachable_findings(listed, heartbeat.reports))
 
     async def status(self) -> Mapping[str, Any]:
         return {"peers": self.directory.status()}

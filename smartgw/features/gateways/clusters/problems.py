@@ -14,7 +14,7 @@ CLUSTER_UNREACHABLE = ProblemType(
     severity=Severity.CRITICAL,
     message="Cluster {cluster} is unreachable: requests to {gateways} are failing ({why}).",
     effect="Writes to its apps get 502 or 504. Reads go to other clusters' hosts.",
-    next="On its machines ({addresses}): smartgw status",
+    next="Check that its machines ({addresses}) are running, and the network path to them.",
 )
 DIRECTORY_ERROR = ProblemType(
     id="directory_error",
@@ -74,7 +74,7 @@ def directory_findings(
     if own_entry is None:
         mismatch = f"it does not list {view.own_id}"
     elif own_entry.state is ClusterState.GONE:
-        mismatch = f"it lists {view.own_id} as gone"
+        mismatch = f"it lists {view.own_id} as gone, so that cluster's gateways should be stopped"
     elif own_key is not None and own_key not in own_entry.keys:
         mismatch = f"it does not list our key, {own_key.text}, for {view.own_id}"
     else:

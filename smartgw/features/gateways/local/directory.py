@@ -55,9 +55,23 @@ class MachineDirectory:
         return self.logs / f"{name}.log"
 
     @property
+    def nats_stores(self) -> Path:
+        return self.data / "nats"
+
+    @property
     def left(self) -> Path:
         """A marker that the machine must not start again. It contains a `Departure`."""
         return self.root / "left"
+
+    @property
+    def rejoin_options(self) -> Path:
+        """The options of a removed machine, from when its state is deleted until it has joined."""
+        return self.root / "rejoin.json"
+
+    @property
+    def former_config(self) -> Path:
+        """The `config` from before the machine joined again, which may have been edited."""
+        return self.root / "smartgw.toml.old"
 
     @property
     def removal_notices(self) -> Path:

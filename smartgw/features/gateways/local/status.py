@@ -116,7 +116,8 @@ def explain_departure(directory: MachineDirectory) -> str:
     if machine is None or reason not in (Departure.OUTDATED, Departure.COPY):
         return (
             "this machine has left its installation or was removed from it. Take it out of DNS. "
-            f"Its data is kept until you run `{leave}`, after which it can join again"
+            "To bring it back, run here the line that `smartgw invite gateway` prints on another "
+            f"gateway. To delete its data instead, run `{leave}`"
         )
     join = f"smartgw join TOKEN --cluster {machine.cluster} --dir {directory.root}"
     if reason is Departure.COPY:

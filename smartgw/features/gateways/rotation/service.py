@@ -10,13 +10,14 @@ from typing import Any, Final
 from smartgw.control.context import Context
 from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.certificates.feature import CertificatesFeature
+from smartgw.features.gateways.locked_out import with_locked_out
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import INSTALLATION_KEY, ROTATIONS, Rotation
+from smartgw.features.gateways.records import CLUSTERS, INSTALLATION_KEY, ROTATIONS, Rotation
 from smartgw.features.gateways.rotation import plan
 from smartgw.features.gateways.rotation.reencryption import Reencryption
 from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.cache import HostsFolder
-from smartgw.features.hosts.tunnels.keys import KeyTracker, PinState
+from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
@@ -67,11 +68,6 @@ class RotationService(BackgroundService):
     async def keys_in_use(self) -> dict[str, Any]:
         """Return the keys that this gateway has loaded, and what still depends on older keys."""
         own_key = self._host_keys.own_key
-        behind = (
-            host.host_id
-            for host in self._host_keys.host_pins()
-            if host.state in (PinState.MISSING_KEY, PinState.UNKNOWN)
-        )
         clusters = self._context.view.clusters
         return {
             "cluster_key": None if own_key is None else own_key.text,
@@ -80,7 +76,7 @@ class RotationService(BackgroundService):
                 for cluster in (() if clusters is None else clusters.clusters)
             },
             "drain_timeout": self._context.settings.processes.drain_timeout,
-            "hosts_behind": list(islice(behind, _MAX_HOSTS)),
+            "hosts_behind": list(islice(self._host_keys.hosts_behind(), _MAX_HOSTS)),
             "encryption_keys": list(self.reencryption.key_ids),
             "reencrypted": self.reencryption.is_complete,
             # This comes last, so that it covers the state that the other fields describe.
@@ -122,4 +118,16 @@ class RotationService(BackgroundService):
 
     def _plan(self, state: ConfigState) -> StateChange:
         membership = membership_of(state)
-        return {} if membership is None else plan.advance(membership, time.time())
+        if membership is None:
+            return {}
+        change = plan.advance(membership, time.time())
+        for record in change.values():
+            if not isinstance(record, Rotation) or record.phase != "switch":
+                continue
+            if record.cluster and (cluster := membership.cluster(record.cluster)):
+                # Only a cluster's own gateways know which hosts the switch leaves behind.
+                if cluster.id != self._context.settings.cluster:
+                    return {}
+                behind = set(self._host_keys.hosts_behind())
+                return {CLUSTERS.key(cluster): with_locked_out(state, cluster, behind), **change}
+        return change

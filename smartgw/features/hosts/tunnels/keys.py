@@ -126,11 +126,15 @@ class KeyTracker:
             for host_id in sorted(found)
         ]
 
+    def hosts_behind(self) -> list[str]:
+        """Return the IDs of the hosts that have not confirmed all of the cluster's keys."""
+        behind = (PinState.MISSING_KEY, PinState.UNKNOWN)
+        return [host.host_id for host in self.host_pins() if host.state in behind]
+
     def findings(self) -> Iterator[Finding]:
         """Yield a finding if the key rotation in progress could lock out some hosts."""
         if len(self.cluster_keys) > 1:
-            at_risk = (PinState.MISSING_KEY, PinState.UNKNOWN)
-            hosts = [host.host_id for host in self.host_pins() if host.state in at_risk]
+            hosts = self.hosts_behind()
             if hosts:
                 facts = {
                     "title": "cluster key",

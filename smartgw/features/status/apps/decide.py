@@ -15,6 +15,7 @@ from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.health.heartbeat import UpstreamGroup
 from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status
 from smartgw.features.apps.expansion import MissingPolicy
+from smartgw.features.apps.placement import move_command
 from smartgw.features.apps.queries import (
     bypasses_policy,
     create_policy_command,
@@ -30,6 +31,7 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.policy import AppState
 from smartgw.routing.rules.document import StatusUpstream, glob_matches
 from smartgw.state.config_state import ConfigState
+from smartgw.state.quorum import FIX_MUST_WAIT, FOR_TENANTS
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, RequestGroup, path_digest
 from smartgw.telemetry.status_reasons import AppReason
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -132,11 +134,11 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     ),
     "owner_unreachable": (
         'Cluster {cluster}, which owns "{app}", is unreachable.',
-        "Restore the cluster, or run: smartgw apps move {quoted} --to CLUSTER --force",
+        "Restore the cluster, or {move}",
     ),
     "owner_unlisted": (
         'App "{app}" is pinned to cluster {cluster}, which is not in the directory.',
-        "Run: smartgw apps move {quoted} --to CLUSTER --force",
+        "To restore its writes, {move}",
     ),
     "hosts_unknown": (
         "Cluster {cluster} is reachable, but has not reported its hosts.",
@@ -165,6 +167,26 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     ),
 }
 """The message and the next step for each reason."""
+_STEPS_WITHOUT_QUORUM: Final[Mapping[str | None, str]] = {
+    "owner_unreachable": f"The app cannot move while changes are blocked. {FOR_TENANTS.next}",
+    **dict.fromkeys(
+        ("no_hosts", "no_hosts_in_owner"),
+        "Start its host. New hosts cannot join while changes are blocked.",
+    ),
+    **dict.fromkeys(
+        (
+            "app_retired",
+            "app_suspended",
+            "hosts_drained",
+            "owner_unlisted",
+            "policy_bypassed",
+            "policy_missing",
+            "policy_unusable",
+        ),
+        FIX_MUST_WAIT,
+    ),
+}
+"""Replaces the next steps that change the shared state."""
 
 
 def _live(message: str) -> Status:
@@ -192,6 +214,7 @@ class Facts:
         reported: The clusters whose hosts are known.
         groups: Returns the clusters and groups that list an app ID or URL key of a tenant.
         enrolled: The apps for which a host has enrolled, and has had time to connect.
+        has_quorum: Whether the shared state can be changed.
     """
 
     state: ConfigState
@@ -200,6 +223,7 @@ class Facts:
     reported: Collection[str]
     groups: Callable[[str, str], Iterable[tuple[str, UpstreamGroup]]]
     enrolled: Collection[str]
+    has_quorum: bool = True
 
 
 def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts: Facts) -> Status:
@@ -207,6 +231,15 @@ def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts:
 
     It is down if its default route fails or no upstream works, and degraded if another route fails.
     """
+    status = _all_destinations(app, destinations, facts)
+    if not facts.has_quorum and (step := _STEPS_WITHOUT_QUORUM.get(status.reason)):
+        return replace(status, next_step=step)
+    return status
+
+
+def _all_destinations(
+    app: App, destinations: Sequence[RouteOrModel] | None, facts: Facts
+) -> Status:
     if inactive := _inactive(app, facts):
         return inactive
     if destinations is None:
@@ -229,14 +262,30 @@ def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts:
     return replace(failed[0], state=LiveState.DEGRADED)
 
 
+def standbys(app: App, facts: Facts) -> list[str]:
+    """Return the clusters that would serve an app's reads if the owner's hosts were unhealthy."""
+    view = facts.view
+    if not view.failover or app.owner == ANY_CLUSTER:
+        return []
+    owner = owner_elsewhere(view, app.app_id, app.owner) or view.own_id
+    groups = facts.groups(app.app_id, app.effective_tenant)
+    healthy = {cluster for cluster, group in groups if group.condition == HEALTHY}
+    return sorted(filter(view.lists, healthy - {owner, *facts.unreachable}))
+
+
 def with_outcomes(
-    app_id: str, serving: Status, outcomes: Outcomes, routable_seconds: float
+    app_id: str,
+    serving: Status,
+    outcomes: Outcomes,
+    routable_seconds: float,
+    standbys: Sequence[str] = (),
 ) -> Status | None:
     """Return the status of an app whose requests are failing, or None if `serving` stands.
 
     Args:
         serving: The result of `serving_status`, which explains the failures if it is not live.
         routable_seconds: How long `serving` has been live. Earlier failures had another cause.
+        standbys: The clusters other than the owner in which the app has a healthy host.
     """
     served = outcomes.served
     by_reason = dict(outcomes.failed)
@@ -260,7 +309,14 @@ def with_outcomes(
     total = failed.count + served.count
     detail = f": {failed.count:,} of {total:,} in the last minute, mostly because {why}"
     example = _printable(by_reason[reason].request_id)
-    return fault(cause, app_id, state, detail=detail, example=example)
+    status = fault(cause, app_id, state, detail=detail, example=example)
+    if standbys and reason == APP_ERROR and cause == REQUESTS_FAILING:
+        hint = (
+            f"Reads fail over to {', '.join(standbys)} only when the app fails a health check. Run "
+            "its hosts with --upstream-check and a path that tests its database, such as /healthz."
+        )
+        return replace(status, next_step=f"{hint} {status.next_step}")
+    return status
 
 
 def _verdict(
@@ -385,19 +441,40 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
     # Without affinity, the cluster that receives a write serves it.
     owner = owner_elsewhere(view, app.app_id, app.owner) or view.own_id
     if app.owner is not None and not view.lists(app.owner):
-        status = fault("owner_unlisted", app.app_id, cluster=app.owner)
+        status = fault(
+            "owner_unlisted", app.app_id, cluster=app.owner, move=_move(app, serving, view)
+        )
     elif owner in facts.unreachable:
-        status = fault("owner_unreachable", app.app_id, cluster=owner)
+        status = fault(
+            "owner_unreachable", app.app_id, cluster=owner, move=_move(app, serving, view)
+        )
     else:
         status = _in_clusters(app, {owner}, conditions, facts)
     if not status.live and view.failover and (others := serving & listed):
         reads = f"Writes fail, and reads fail over to {', '.join(sorted(others))}."
         reason = "no_hosts_in_owner" if status.reason == "no_hosts" else status.reason
         message = f"{status.message} {reads}"
+        if reason == "no_hosts_in_owner":
+            move = f"Move the app to {min(others)} if its data is up to date there."
+            stay = f"Otherwise, it needs a host in {owner}. {status.next_step}"
+            status = replace(status, next_step=f"{move} {stay}")
         return replace(
             status, state=LiveState.DOWN, reason=reason, message=message, reads_fail_over=True
         )
     return status
+
+
+def _move(app: App, serving: Collection[str], view: ClusterView) -> str:
+    """Say how to move an app away from a lost owner. A move needs a healthy host in its target."""
+    candidates = sorted(filter(view.lists, serving))
+    if not candidates:
+        return (
+            "add a host to which the app can move: "
+            f"smartgw invite host --app {shlex.quote(app.app_id)} --cluster {view.own_id}"
+        )
+    target = view.own_id if view.own_id in candidates else candidates[0]
+    command = move_command(app.app_id, target)
+    return f"promote the app's database in {target} and then run: {command} --force"
 
 
 def _in_clusters(

@@ -10,6 +10,7 @@ from smartgw.control.health.events import summarize_names
 from smartgw.control.live_status import HOST_FAULTS, Status
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS, URL_FAILING
+from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.problem import (
     Finding,
     ProblemType,
@@ -65,6 +66,7 @@ async def app_findings(
     down: Mapping[str, Status],
     failing: Mapping[str, Status],
     now: float,
+    lost_quorum: LostQuorum | None = None,
 ) -> list[Finding]:
     """Return the findings about apps. `now` is in Unix seconds.
 
@@ -72,6 +74,7 @@ async def app_findings(
         down: The apps to which the router cannot send requests.
         failing: The apps whose requests have been failing for a while. `since` is when `live`
             last changed.
+        lost_quorum: The operator's choices, which a status omits because tenants read it.
     """
     statuses = {**down, **failing}
     findings = []
@@ -122,6 +125,11 @@ async def app_findings(
         facts = {"why": statuses[first].message, "next": statuses[first].next_step}
         if reason.startswith(("no_hosts", *HOST_FAULTS)) and (advice := _host_advice(hosts, apps)):
             facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
+        is_owner_lost = reason == "owner_unreachable"
+        if is_owner_lost:
+            # An app that has a standby can be restored at once.
+            movable = statuses[(read_only or unserved)[0]]
+            facts["next"] = lost_quorum.next if lost_quorum else movable.next_step
         effect = " ".join(
             f"{requests} to {summarize_names(names)} fail."
             for requests, names in (("Requests", unserved), ("Writes", read_only))
@@ -133,7 +141,8 @@ async def app_findings(
             facts["why"] = f"{len(apps):,} apps are down for the same reason. {facts['why']}"
             subject = Subject("cause", f"{reason} in {context.settings.cluster}")
         else:
-            effect += f" If that is intended: smartgw apps retire {shlex.quote(first)}"
+            if not (is_owner_lost or lost_quorum):
+                effect += f" If that is intended: smartgw apps retire {shlex.quote(first)}"
             subject = Subject(SubjectKind.APP, first)
         findings.append(Finding(APP_DOWN, facts | {"effect": effect}, subject, tenant_apps=apps))
     return findings

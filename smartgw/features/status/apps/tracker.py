@@ -99,6 +99,7 @@ class AppStatuses(BackgroundService):
         self._stale: set[str] = set()
         self._failing: dict[str, Status] = {}
         self._clusters: object = None
+        self._has_quorum = True
         self._counts: Counter[LiveState] = Counter()
 
     def start(self) -> None:
@@ -131,7 +132,7 @@ class AppStatuses(BackgroundService):
         if (app := get_app(self._context.state, app_id)) is None:
             return None
         status = self._evaluate(app)
-        status = self._with_outcomes(app_id, status) or status
+        status = self._with_outcomes(app, status) or status
         return _dated(_for_hostnames(app_id, status), self._serving.get(app_id))
 
     def status(self, app_id: str) -> Status:
@@ -142,6 +143,20 @@ class AppStatuses(BackgroundService):
             return self._statuses[app_id]
         status = decide.fault("not_registered", app_id, LiveState.PENDING)
         return replace(status, since=self._context.started_at)
+
+    def has_standby(self, app_id: str, cluster: str) -> bool:
+        """Return whether a cluster has a healthy host for an app, or the app needs no hosts."""
+        if (app := get_app(self._context.state, app_id)) is None:
+            return False
+        routing = self._routing.get(app_id)
+        found = (routing.destinations if routing else None) or destinations(app, None) or ()
+        targets = (target for destination in found for target in destination.targets)
+        hosted = {target.app_id for target in targets if isinstance(target, Hosts)}
+        return not hosted or any(
+            where == cluster and group.condition == decide.HEALTHY
+            for name in ({app_id} & hosted or hosted)
+            for where, group in self._upstreams.groups(name, app.effective_tenant)
+        )
 
     def deployment(self, app_id: str, deployment: Deployment) -> Status:
         """Return the status that a catalog would have with only this deployment."""
@@ -158,9 +173,14 @@ class AppStatuses(BackgroundService):
     async def _refresh(self) -> None:
         context = self._context
         await self._upstreams.refresh(has_urls=bool(self._dependents))
-        if context.readiness.complete:
+        # A gateway that starts without a quorum serves its saved state for as long as that lasts.
+        has_started = context.readiness.discovery_complete and context.shared.known
+        if has_started:
             await self._enrolled.refresh(time.monotonic())
-        clusters = context.view, set(context.heartbeat.unreachable), self._upstreams.reported
+        lost_quorum = context.lost_quorum()
+        self._has_quorum = lost_quorum is None
+        unreachable = set(context.heartbeat.unreachable)
+        clusters = context.view, unreachable, self._upstreams.reported, self._has_quorum
         if clusters != self._clusters:
             self._clusters = clusters
             self._stale.update(self._statuses)
@@ -179,9 +199,9 @@ class AppStatuses(BackgroundService):
                     continue  # the app has changed again
             self._stale.discard(app_id)
             self._update(app_id)
-        if context.readiness.complete:
+        if has_started:
             self.findings = await app_findings(
-                context, self._hosts, self._down, self._failing, time.time()
+                context, self._hosts, self._down, self._failing, time.time(), lost_quorum
             )
 
     def _update(self, app_id: str) -> None:
@@ -202,7 +222,7 @@ class AppStatuses(BackgroundService):
             self._routable[app_id] = routable
             if status.state is LiveState.DOWN:
                 self._down[app_id] = routable
-            failing = self._with_outcomes(app_id, status)
+            failing = self._with_outcomes(app, status)
             status = failing or status
             after = _dated(decide.with_hostnames(status, self.reachability(app_id)), before)
             self._statuses[app_id] = after
@@ -240,14 +260,17 @@ class AppStatuses(BackgroundService):
             reported=self._upstreams.reported,
             groups=self._upstreams.groups,
             enrolled=self._enrolled.expected,
+            has_quorum=self._has_quorum,
         )
 
-    def _with_outcomes(self, app_id: str, serving: Status) -> Status | None:
+    def _with_outcomes(self, app: App, serving: Status) -> Status | None:
+        app_id = app.app_id
         if (outcomes := self._outcomes.failing.get(app_id)) is None:
             return None
         routable = self._routable.get(app_id)
         seconds = time.time() - routable.since if routable and routable.live else 0.0
-        return decide.with_outcomes(app_id, serving, outcomes, seconds)
+        standbys = decide.standbys(app, self._facts())
+        return decide.with_outcomes(app_id, serving, outcomes, seconds, standbys)
 
     def _load_routing(self, app: App) -> bool:
         """Bring an app's destinations up to date. Return False if that needs a thread."""

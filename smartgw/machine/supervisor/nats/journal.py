@@ -41,6 +41,11 @@ class Journal:
     def store(self, layout: Layout) -> Path:
         return self.root / f"store-{layout.generation}"
 
+    def has_stream(self, name: str) -> bool:
+        """Return whether the current store holds a replica of a stream."""
+        replicas = self.store(self.layout).glob(f"jetstream/*/streams/{name}")
+        return self.layout.committed and any(replicas)
+
     @property
     def scratch(self) -> Path:
         """The directory for the temporary files of a move."""

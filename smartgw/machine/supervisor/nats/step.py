@@ -87,7 +87,7 @@ class _MembershipFollower:
         self.progress = dict(machine.record.progress).get(nats_plan.STEP_NAME)
         self.failure = ""
         self._journal = Journal(
-            machine.directory.data / "nats",
+            machine.directory.nats_stores,
             nats_plan.server_name(machine.record),
             alone=len(machine.membership.machines) == 1,
         )

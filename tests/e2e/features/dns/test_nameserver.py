@@ -1,5 +1,6 @@
 """Real gateways serving zones from the shared state (smartgw/features/dns/service.py)."""
 
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -185,3 +186,12 @@ def test_address_in_use_is_reported(cluster: Cluster) -> None:
     """A gateway that cannot bind its DNS address fails to start and names the address."""
     with pytest.raises(RuntimeError, match=r"cannot serve DNS on 203\.0\.113\.1:53"):
         cluster.gateway({"state": {"bucket": "smartgw"}, "dns": {"listen": ["203.0.113.1:53"]}})
+
+
+def test_a_wildcard_next_to_a_local_resolver_is_explained(cluster: Cluster) -> None:
+    port = free_port()
+    with (
+        socket.create_server(("127.0.0.53", port)),
+        pytest.raises(RuntimeError, match="specific addresses"),
+    ):
+        cluster.gateway({"state": {"bucket": "smartgw"}, "dns": {"listen": [f"0.0.0.0:{port}"]}})

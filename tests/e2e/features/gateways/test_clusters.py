@@ -3,15 +3,18 @@
 import json
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from smartgw.transport.upstream.peer_addresses import PEER_CHECK_INTERVAL
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.cluster_lists import cluster_list_entry, config
 from tests.support.directory_server import list_text
+from tests.support.federation import Federation
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
 from tests.support.servers import Nats
 
@@ -116,6 +119,32 @@ def test_unlisted_gateway_reports_the_problem(clusters: list[Cluster], tmp_path:
     assert f"does not list our key, {identity_of('c1').public_key.text}" in line
     path.write_bytes(list_text(cluster_list_entry("c2", 2)))
     wait_until(lambda: "does not list c1" in degraded(gateway)[0])
+    assert gateway.ready(), "a new cluster starts before it is listed"
+
+
+@pytest.mark.extended
+def test_a_gone_cluster_is_unready_and_raises_no_false_alarms(tmp_path: Path) -> None:
+    with Federation(tmp_path, ("east", "west")) as federation:
+        east, west = federation.gateways.values()
+        federation.host("east", federation.app("east"))
+        federation.update_directory(changed={"west": {"state": "draining"}})
+        assert west.ready()
+
+        federation.update_directory(changed={"west": {"state": "gone"}})
+        status, readiness = get_json(west, "/readyz")
+        assert status == 503
+        assert readiness["missing"] == ["directory: this cluster is listed as gone"]
+        time.sleep(6 * PEER_CHECK_INTERVAL)
+        assert east.ready()
+        for gateway in (east, west):
+            problems = get_json(gateway, "/api/v3/problems")[1]["problems"]
+            assert "directory_error" in {problem["id"] for problem in problems}
+            assert [problem for problem in problems if problem["severity"] == "critical"] == []
+
+        federation.update_directory()
+        assert west.ready()
+        east.stop()
+        wait_until(lambda: "cluster_unreachable" in west.problems())
 
 
 def test_reload_picks_up_the_directory(clusters: list[Cluster], tmp_path: Path) -> None:

@@ -96,7 +96,8 @@ class Gateway:
         self.state = MemoryStore()
         self.files: list[Certificate] = []
         self.pending: dict[str, PendingOrder | None] = {}
-        no_zones = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=ZoneCatalog())))
+        stored = SimpleNamespace(catalog=ZoneCatalog())
+        no_zones = cast(Nameserver, SimpleNamespace(zones=stored, catalog=stored.catalog))
         self.service = CertificateService(
             settings=lambda: self.settings,
             encryptor=encryptor,

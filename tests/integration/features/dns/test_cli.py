@@ -243,7 +243,7 @@ async def test_a_new_wildcard_zone_names_its_delegation_as_the_next_step(run: Ru
     assert "Next step" not in out
     _, out, _ = await run("zones", "wildcard", "192.0.2.10")
     step = out.partition("Next step: delegate smart-app.test. ")[2]
-    assert "dns.listen" in step
+    assert "set-address --port dns=53" in step
     assert step.endswith(
         "  smart-app.test. 3600 NS ns.smart-app.test.\n  ns.smart-app.test. 300 A 192.0.2.10\n"
     )

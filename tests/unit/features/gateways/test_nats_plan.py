@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.control.health.history import root_causes
+from smartgw.features.apps.moves.problems import MOVE_UNFINISHED
 from smartgw.features.gateways import redundancy
 from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.membership import Membership
@@ -266,8 +267,9 @@ def test_redundancy(machines: str, down: str, expected: str) -> None:
     membership = members(machines)
     health = NatsHealth(servers=len(membership.machines), down=tuple(down))
     assert redundancy.summary(membership, health) == expected
-    problems = [finding.facts for finding in redundancy.findings(membership, health)]
-    assert problems == [{"machine": machine, "redundancy": expected} for machine in down]
+    problems = [finding.facts for finding in redundancy.findings(membership, health, "a")]
+    assert [facts["machine"] for facts in problems] == list(down)
+    assert all(facts["redundancy"] == expected for facts in problems)
 
 
 @pytest.mark.parametrize(
@@ -295,7 +297,9 @@ def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, exp
     seen = replace(running("abcdefg", down=down), streams=None)
     known = (tuple("abcde"),)
     health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen, known)
-    assert {finding.type.id for finding in redundancy.findings(membership, health)} == {expected}
+    assert {finding.type.id for finding in redundancy.findings(membership, health, "a")} == {
+        expected
+    }
 
 
 @pytest.mark.parametrize(
@@ -311,7 +315,7 @@ def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, exp
 def test_problems_without_a_leader(machines: str, seen: Observation, expected: list[str]) -> None:
     membership = members(machines)
     health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen)
-    assert [finding.type.id for finding in redundancy.findings(membership, health)] == expected
+    assert [finding.type.id for finding in redundancy.findings(membership, health, "a")] == expected
 
 
 def test_the_summary_admits_that_a_bucket_has_lost_its_majority() -> None:
@@ -323,11 +327,44 @@ def test_a_lost_quorum_explains_why_the_state_is_unavailable() -> None:
     membership = members("a b")
     local = membership.machines[0]
     health = NatsHealth.observed(membership, local, CLUSTERED, leaderless(2, 3.0))
-    findings = [STATE, *redundancy.findings(membership, health)]
+    findings = [STATE, *redundancy.findings(membership, health, "a")]
     problems = root_causes(findings, Subject(SubjectKind.GATEWAY, f"{local.cluster}/a"))
     assert [problem.message for problem in problems] == [
         "Changes are blocked: too few machines are connected (no response from b)."
     ]
+
+
+@pytest.mark.parametrize(
+    ("machines", "down", "quorum", "reporting", "arguments"),
+    [
+        pytest.param("a B", "B", False, "", "B", id="two sites"),
+        pytest.param("a B C D", "BCD", False, "", "B C D", id="the larger site"),
+        pytest.param("a b C D E", "CDE", False, "", "C D E", id="several survivors"),
+        pytest.param("a B C D 1", "BCD", False, "", "B C D --to east", id="two clusters remain"),
+        pytest.param("a B", "B", False, "B", "", id="perhaps a restart"),
+        pytest.param("a b C", "C", False, "", "", id="a slow election"),
+        pytest.param("a B", "", False, "", "", id="blocked routes"),
+        pytest.param("a b c d E F G", "EFG", False, "", "", id="most replicas, but few machines"),
+        pytest.param("a b C D 1", "CD", True, "", "C D --to east", id="a region, with a quorum"),
+        pytest.param("a b C D 1", "C", True, "", "C", id="one machine of a region"),
+    ],
+)
+def test_the_suggested_removal(
+    machines: str, down: str, quorum: bool, reporting: str, arguments: str
+) -> None:
+    membership = members(machines)
+    health = NatsHealth(servers=len(membership.machines), down=tuple(down), quorum=quorum)
+    findings = redundancy.findings(membership, health, "a", set(reporting))
+    problems = root_causes(findings, Subject(SubjectKind.GATEWAY, "east/a"))
+    assert {item.next.partition("smartgw gateways remove ")[2] for item in problems} == {arguments}
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_a_change_is_suggested_only_with_a_quorum(has_quorum: bool) -> None:
+    finding = Finding(MOVE_UNFINISHED, {"app": "shop", "target": "west", "finish": ""})
+    gateway = Subject(SubjectKind.GATEWAY, "east/a")
+    (problem,) = root_causes([finding], gateway, has_quorum=has_quorum)
+    assert ("smartgw apps move" in problem.next) == has_quorum
 
 
 def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
@@ -340,6 +377,6 @@ def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
         (NatsHealth(moving=True), "changes_blocked"),
         (NatsHealth(), "nats_down"),
     ):
-        findings = [refused, *redundancy.findings(members("a b+"), health)]
+        findings = [refused, *redundancy.findings(members("a b+"), health, "a")]
         problems = root_causes(findings, Subject(SubjectKind.GATEWAY, "east/a"))
         assert [problem.id for problem in problems] == [expected]

@@ -17,6 +17,7 @@ from smartgw.features.status.apps.findings import app_findings
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.proxy.log_line import RequestSampler, count
 from smartgw.state.config_state import ConfigState
+from smartgw.state.quorum import TOO_FEW_SERVERS
 from smartgw.telemetry.problem import MAX_PROBLEMS
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.access_log import entry
@@ -279,3 +280,29 @@ async def test_a_single_failing_url_pages_nobody(paths: str, severity: str) -> N
     failing = {"shop": gateway.status()}
     (finding,) = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=END)
     assert (finding.severity or finding.type.severity) == severity
+
+
+@pytest.mark.parametrize(
+    ("traffic", "standbys", "is_suggested"),
+    [
+        (ERRORS, ["west"], True),
+        (ERRORS, [], False),
+        (Traffic(502, "upstream_reset"), ["west"], False),
+    ],
+)
+async def test_a_health_check_is_suggested_if_a_standby_could_serve(
+    traffic: Traffic, standbys: list[str], is_suggested: bool
+) -> None:
+    (gateway, _), _ = await simulate(traffic)
+    status = with_outcomes("shop", SERVED, gateway.outcomes.failing["shop"], 3600, standbys)
+    assert status is not None
+    assert ("--upstream-check" in str(status.next_step)) == is_suggested
+
+
+async def test_a_lost_owner_has_the_same_advice_as_the_lost_quorum() -> None:
+    apps = SimpleNamespace(owner=lambda _: "east", is_catalog_only=lambda _: False)
+    context: Any = SimpleNamespace(apps=apps, view=SimpleNamespace(peers=["east"]))
+    down = {"shop": fault("owner_unreachable", "shop", cluster="east", move="")}
+    (finding,) = await app_findings(context, cast(Any, None), down, down, END, TOO_FEW_SERVERS)
+    assert finding.facts["next"] == TOO_FEW_SERVERS.next
+    assert finding.facts["effect"] == "Requests to shop fail."

@@ -10,7 +10,7 @@ import pytest
 from smartgw.control.health.heartbeat import UpstreamGroup
 from smartgw.features.apps.access_policy import read_access_policy
 from smartgw.features.apps.records import REGISTERED_BY, App, app_key
-from smartgw.features.status.apps.decide import HEALTHY, Facts, serving_status
+from smartgw.features.status.apps.decide import HEALTHY, Facts, serving_status, standbys
 from smartgw.features.status.apps.routes import destinations, url_key
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.policy import AppState
@@ -180,10 +180,9 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_status(case: Case) -> None:
+def facts_of(case: Case) -> Facts:
     records = {app_key(app.app_id): app for app in (case.app, case.backend)}
-    facts = Facts(
+    return Facts(
         enrolled=case.enrolled,
         state=ConfigState().with_change(records)[0],
         view=ClusterView(Mode.FRESH, "east", case.clusters),
@@ -191,9 +190,49 @@ def test_status(case: Case) -> None:
         reported=case.reported,
         groups=case.groups,
     )
+
+
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+def test_status(case: Case) -> None:
+    facts = facts_of(case)
     document = json.dumps(case.rules).encode() if case.rules else None
     status = serving_status(case.app, destinations(case.app, document), facts)
     assert f"{status.state} {status.reason or ''}".strip() == case.expected
     assert case.says in status.message
     if case.app.tenant != case.backend.tenant:
         assert case.backend.app_id not in f"{status.message} {status.next_step}"
+    blocked = replace(facts, has_quorum=False)
+    step = serving_status(case.app, destinations(case.app, document), blocked).next_step or ""
+    for command in step.split("smartgw ")[1:]:
+        assert command == "hosts" or command.startswith(("explain", "apps rules show"))
+
+
+@pytest.mark.parametrize("owner", ["west", "north"])
+@pytest.mark.parametrize(
+    ("hosts", "command"),
+    [
+        ([EAST, WEST], "apps move shop --to east --force"),
+        ([WEST, host("edge")], "invite host --app shop --cluster east"),
+    ],
+)
+def test_a_move_is_suggested_only_to_a_standby(
+    owner: str, hosts: list[Report], command: str
+) -> None:
+    app = App("shop", owner=owner)
+    facts = facts_of(Case("down", hosts, app, unreachable=["west"]))
+    status = serving_status(app, destinations(app, None), facts)
+    assert str(status.next_step).endswith(f": smartgw {command}")
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        Case("east", [EAST, WEST]),
+        Case("", [WEST, host("east", "app_unhealthy"), host("edge")]),
+        Case("", [EAST, WEST], ANYWHERE),
+        Case("", [EAST, WEST], clusters=NO_FAILOVER),
+        Case("", [EAST, WEST], App("shop", owner="east"), unreachable=["west"]),
+    ],
+)
+def test_standbys(case: Case) -> None:
+    assert standbys(case.app, facts_of(case)) == case.expected.split()
