@@ -95,12 +95,13 @@ def lost_quorum(
         step = (
             f"Either wait for {down} to return, or take over. Take over only from machines that "
             "are really down, and read docs/guides/region-down.md first. To take over, run on "
-            f"{local_id}: {_remove_command(membership, health.down, local_id)}"
+            f"{local_id}: {remove_command(membership, health.down, local_id)}"
         )
     return LostQuorum(why=f"too few machines are connected ({cause})", next=step)
 
 
-def _remove_command(membership: Membership, lost: Collection[str], local_id: str) -> str:
+def remove_command(membership: Membership, lost: Collection[str], local_id: str) -> str:
+    """Return the command with which the machine `local_id` removes the `lost` machines."""
     command = f"smartgw gateways remove {' '.join(lost)}"
     clusters = {machine.cluster for machine in membership.active}
     remaining = {machine.cluster for machine in membership.active if machine.id not in lost}
@@ -160,7 +161,7 @@ def _machine_down(
         "machine": machine.id,
         "redundancy": summary(membership, health),
         "lost": f"all of cluster {machine.cluster}" if len(lost) > 1 else "it",
-        "command": _remove_command(membership, lost, local_id),
+        "command": remove_command(membership, lost, local_id),
     }
     return Finding(MACHINE_DOWN, facts, Subject("machine", machine.id), affects=_subjects(machine))
 

@@ -301,11 +301,16 @@ def _join(
 
 def _request_admission(gateway: PinnedGateway, body: dict[str, object]) -> Any:
     """Join with a token that its issuer has just accepted, but this gateway may not have yet."""
+
+    def attempt() -> Any:
+        # The gateway compares this time with its own clock.
+        return gateway.post("/api/v3/join", {**body, "time": time.time()})
+
     for delay in _TOKEN_RETRY_DELAYS:
         with suppress(UnknownToken):
-            return gateway.post("/api/v3/join", body)
+            return attempt()
         time.sleep(delay)
-    return gateway.post("/api/v3/join", body)
+    return attempt()
 
 
 def _check(

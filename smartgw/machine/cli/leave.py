@@ -46,9 +46,10 @@ def run(args: argparse.Namespace) -> int:
     try:
         saved = directory.load()
         if saved is None:
-            if directory.rejoin_options.exists():  # left by an interrupted `join`
-                _delete_files(directory)
             text = f"This machine is not part of an installation (looked in {directory.root})."
+            if directory.rejoin_options.exists():
+                _delete_files(directory)
+                text += " The files of an unfinished `smartgw join` were deleted."
             return print_result(args, {"left": None}, [text])
         machine_id, membership = saved
         machine = membership.machine(machine_id)

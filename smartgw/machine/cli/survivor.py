@@ -12,6 +12,7 @@ from smartgw.features.gateways.local.status import explain_departure
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.nats_plan import server_name
 from smartgw.features.gateways.records import Machine
+from smartgw.features.gateways.redundancy import remove_command
 from smartgw.machine.cli.options import existing_directory_from
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import STATE_BUCKET
@@ -70,12 +71,18 @@ class Survivor:
     def check_all_named(self, dead: Sequence[str]) -> None:
         """Raise CommandError if there is no quorum, and further machines are known to be down."""
         health = NatsHealth.load(self.directory)
-        unnamed = [name for name in health.down if name not in dead]
-        if unnamed and not health.quorum and 2 * len(health.down) >= health.servers:
+        if health.quorum or 2 * len(health.down) < health.servers:
+            return
+        # The report is about NATS. A machine whose gateway still responds is a survivor.
+        suspects = set(health.down).difference(dead)
+        probed = [other for other in self._others if other.id in suspects]
+        if unnamed := [other.id for other, is_up in self._probe(probed) if not is_up]:
+            command = remove_command(self.membership, sorted({*dead, *unnamed}), self.machine.id)
             raise CommandError(
-                f"there is no quorum, and no response from {', '.join(unnamed)} either. Start the "
-                "machines that can still run, or name every machine that is down: "
-                f"smartgw gateways remove {' '.join(sorted({*dead, *unnamed}))}"
+                f"there is no quorum, and no response from {', '.join(unnamed)} either. If they "
+                "are running and only this machine is cut off, removing them splits the "
+                "installation in two, so read docs/guides/region-down.md first. If they are "
+                f"really down, start them, or name them all: {command}"
             )
 
     def check(self, dead: Sequence[str], *, force: bool) -> list[str]:
@@ -91,9 +98,7 @@ class Survivor:
         rejoining = [other.id for other in self._others if other.id not in dead]
         skipped = dropped.union(dead) if force else dropped
         probed = [other for other in self._others if other.id not in skipped]
-        with ThreadPoolExecutor(max_workers=len(probed) or 1) as pool:
-            answers = list(pool.map(self._is_up, probed))
-        for other, is_up in zip(probed, answers, strict=True):
+        for other, is_up in self._probe(probed):
             if is_up and other.id in dead:
                 raise CommandError(
                     f'"{other.id}" still responds, so continuing without it would split the '
@@ -106,6 +111,11 @@ class Survivor:
                 )
         self._check_replicas(rejoining)
         return rejoining
+
+    def _probe(self, machines: Sequence[Machine]) -> list[tuple[Machine, bool]]:
+        """Return each machine, and whether its gateway responds."""
+        with ThreadPoolExecutor(max_workers=len(machines) or 1) as pool:
+            return list(zip(machines, pool.map(self._is_up, machines), strict=True))
 
     def _is_up(self, other: Machine) -> bool:
         return PinnedGateway.of(self.membership, other, self.machine.cluster).is_up()

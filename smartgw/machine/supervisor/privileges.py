@@ -32,6 +32,10 @@ _CAP_NET_BIND_SERVICE: Final = 10
 _CAPABILITY_VERSION_3: Final = 0x20080522
 
 
+class _UnexpectedFile(CommandError):
+    """The machine's directory has a file that the service user must not get."""
+
+
 def drop_privileges(directory: MachineDirectory, *, take_ownership: bool) -> None:
     """Continue as the service user if this process is root, or else print a warning.
 
@@ -62,6 +66,9 @@ def drop_privileges(directory: MachineDirectory, *, take_ownership: bool) -> Non
             _check_user_can_run()
             systemd.hand_over(directory)
         except CommandError as error:
+            if isinstance(error, _UnexpectedFile) and directory.rejoin_options.exists():
+                # A machine that joins again must not gain privileges because of a stray file.
+                raise CommandError(f"{error}; move that file, and repeat `smartgw join`") from None
             print_error(
                 "smartgw",
                 f"warning: RUNNING AS ROOT, because {error}. A vulnerability in the gateway, NATS "
@@ -102,7 +109,7 @@ def _check_paths(directory: MachineDirectory) -> None:
         uid = pwd.getpwnam(USER).pw_uid
         others = {path for path in others if path.lstat().st_uid != uid}
     if others:
-        raise CommandError(f"the user {USER} would also become the owner of {min(others)}")
+        raise _UnexpectedFile(f"the user {USER} would also become the owner of {min(others)}")
 
 
 def _check_user_can_run() -> None:

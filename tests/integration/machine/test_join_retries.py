@@ -1,6 +1,7 @@
 """`smartgw join` while the installation is rotating its keys, or a gateway lags behind."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -44,16 +45,19 @@ def test_warnings_are_not_repeated_while_waiting_for_a_rotation(
 
 def test_a_gateway_gets_time_to_receive_a_new_token(monkeypatch: pytest.MonkeyPatch) -> None:
     refusals_left = 3
+    pauses: list[float] = []
 
-    def post(*_: object) -> str:
+    def post(_gateway: PinnedGateway, _path: str, body: dict[str, object]) -> str:
         nonlocal refusals_left
+        assert body["time"] == sum(pauses)
         if refusals_left:
             refusals_left -= 1
             raise UnknownToken("invalid")
         return "admitted"
 
     monkeypatch.setattr(PinnedGateway, "post", post)
-    monkeypatch.setattr(time, "sleep", lambda _: None)
+    clock = SimpleNamespace(sleep=pauses.append, time=lambda: sum(pauses))
+    monkeypatch.setattr(join, "time", clock)
     gateway = PinnedGateway(address="127.0.0.1", port=1, pins=())
     assert join._request_admission(gateway, {}) == "admitted"
 
