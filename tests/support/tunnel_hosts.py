@@ -143,10 +143,20 @@ class TunneledHost:
             identity=identity_of(self.host_id),
             **{"apps": [self.app], **self._options},
         )
+        self._agent = agent
         self.windows = agent.windows
         async with agent:
             self._started.set()
             await self._stop_requested.wait()
+
+    def has_stopped_dialing(self) -> bool:
+        """Return whether the host knows its gateways, and has no dial in progress or scheduled."""
+
+        async def check() -> bool:
+            agent = self._agent
+            return bool(agent._listed_tunnels) and not agent._dials and agent._plan.pause(0) is None
+
+        return asyncio.run_coroutine_threadsafe(check(), self._loop).result(WAIT_TIMEOUT)
 
     @contextmanager
     def frozen(self) -> Iterator[None]:

@@ -19,7 +19,7 @@ from tests.support.upstreams import per_request
 WAITS = "smartgw_restart_waits_total"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
     instance = cluster.gateway({"upstream": {"probe_after": 0.2, "challenge_timeout": 0.3}})
     yield instance
@@ -112,7 +112,9 @@ def test_a_host_logs_failed_dials_only_if_an_outage_lasts(
     monkeypatch.setattr(agent, "BRIEF_OUTAGE_SECONDS", 600.0 if is_brief else 0.0)
     caplog.set_level(logging.INFO, agent.__name__)
     gateway = cluster.gateway()
-    with tunneled_host(cluster, gateway):
+    with tunneled_host(cluster, gateway) as host:
+        # A dial in progress could fail before the host has noticed the outage.
+        wait_until(host.has_stopped_dialing)
         caplog.clear()
         gateway.kill()
         if not is_brief:
