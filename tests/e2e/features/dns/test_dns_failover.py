@@ -25,7 +25,7 @@ from tests.support.dns.servers import Unbound
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
 from tests.support.guides import new_operator
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.servers import free_port
 
 ZONE = f"{BASE_DOMAIN}."
 ANY_APP = f"anything.{ZONE}"
@@ -36,8 +36,15 @@ FAILOVER_SECONDS = 40.0
 """The limit in section 8.8 of the contract."""
 
 
-def query_server(port: int, name: str, rdtype: str) -> dns.message.Message:
-    return dns.query.udp(dns.message.make_query(name, rdtype), "127.0.0.1", WAIT_TIMEOUT, port)
+def query_server(port: int, name: str, rdtype: str, attempts: int = 10) -> dns.message.Message:
+    query = dns.message.make_query(name, rdtype)
+    try:
+        return dns.query.udp(query, "127.0.0.1", 2.0, port)
+    except dns.exception.Timeout:
+        # Unbound drops a reply that took over 1.9 s, because it expects the client to ask again.
+        if attempts == 1:
+            raise
+        return query_server(port, name, rdtype, attempts - 1)
 
 
 def serial_at(port: int, zone: str) -> int:
