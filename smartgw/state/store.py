@@ -55,7 +55,7 @@ from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
-from smartgw.state.writer import CONFLICT_RETRY_DELAY, RESPONSE_TIMEOUT, BucketWriter, WriteProgress
+from smartgw.state.writer import CONFLICT_RETRY_DELAY, BucketWriter, WriteProgress
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.tasks import wait_at_most
@@ -299,8 +299,11 @@ class JetStreamStore:
         try:
             async with asyncio.timeout(CHANGE_TIMEOUT):
                 await self._writer.sync()
-                # Received entries are applied after a short delay.
-                await self._view.wait_until_applied(self._follower.seen, RESPONSE_TIMEOUT)
+                self._require_synced()
+                # `seen` also counts writes that expired or were purged, which never arrive.
+                revision = min(self._follower.seen, self._view.received_revision)
+                # Received entries are held back for as long as their change may be incomplete.
+                await self._view.wait_until_applied(revision)
         except (TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
             raise StateUnavailable(str(error) or f"timed out after {CHANGE_TIMEOUT:g} s") from None
 

@@ -116,6 +116,11 @@ class StateCache:
         """The revision of the active pause request, or 0 if there is none."""
         return self._pause_revision if time.monotonic() < self._pause_deadline else 0
 
+    @property
+    def received_revision(self) -> int:
+        """The revision that the state will have once the received entries are applied."""
+        return self._revision
+
     def entry_at(self, key: str) -> Stored | Skipped | None:
         """Return the latest entry for a key, or None."""
         return (self.state.records.get if self._draft is None else self._draft.stored)(key)
@@ -124,8 +129,11 @@ class StateCache:
         """Return the keys of the records that claim a name, starting with the holder."""
         return (self.state if self._draft is None else self._draft).claimants(name)
 
-    async def wait_until_applied(self, revision: int, timeout: float) -> None:
-        """Wait up to `timeout` seconds until the write at `revision` is applied locally."""
+    async def wait_until_applied(self, revision: int, timeout: float | None = None) -> None:
+        """Wait until the write at `revision` is applied locally, or `timeout` seconds have passed.
+
+        A timeout raises no error, so omit it if the write has to be in the state afterward.
+        """
         if self.state.revision >= revision:
             return
         waiter = asyncio.get_running_loop().create_future()

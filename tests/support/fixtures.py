@@ -48,7 +48,6 @@ def long_nats_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend in-process store timeouts, so that a slow machine is not treated as a failure."""
     for name in (
         "store.CHANGE_TIMEOUT",
-        "store.RESPONSE_TIMEOUT",
         "watcher.RESPONSE_TIMEOUT",
         "watcher.HEARTBEAT_TIMEOUT",
     ):

@@ -16,7 +16,8 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metadata, parse_response
-from smartgw.state.watcher import BucketConsumer, WatchInterrupted
+from smartgw.state.watcher import BucketConsumer, BucketFollower, WatchInterrupted
+from smartgw.state.writer import RESPONSE_TIMEOUT
 from smartgw_hosts.nats_client.queue import Delivery
 from tests.support.jetstream_api import back_up, restore_bucket
 from tests.support.reported_errors import problem_lines
@@ -155,6 +156,39 @@ def test_an_established_consumer_without_responders_has_failed() -> None:
     consumer.handle_status(b"NATS/1.0 100 Idle Heartbeat\r\n\r\n")
     with pytest.raises(WatchInterrupted, match="status 503"):
         consumer.handle_status(b"NATS/1.0 503\r\n\r\n")
+
+
+async def test_a_sync_fails_while_a_received_change_is_held_back(
+    gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A gateway would otherwise release its waiting writes before it has applied a move."""
+    writer, reader = await gateways.add(), await gateways.add()
+    with monkeypatch.context() as patch:
+        # The reader has skipped a superseded write, and more writes are always pending.
+        patch.setattr(reader.store._view, "_partial", True)
+        patch.setattr(reader.store._view, "_behind", lambda: True)
+        await writer.store.write(register(app_id="shop"))
+        patch.setattr("smartgw.state.store.CHANGE_TIMEOUT", RESPONSE_TIMEOUT + 0.5)
+        with pytest.raises(StateUnavailable, match="timed out"):
+            await reader.store.sync_with_quorum()
+    await reader.store.sync_with_quorum()
+    assert reader.store.state.stored(app_key("shop")) is not None
+
+
+async def test_a_sync_does_not_wait_for_a_purged_write(
+    gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A full read would bring the state to the bucket's last revision.
+    monkeypatch.setattr(BucketFollower, "_resync_delay", lambda _: 300.0)
+    writer = await gateways.add()
+    await writer.store.write(register(app_id="shop"))
+    saved = writer.store.state
+    purged = await writer.store.write(register(app_id="blog"))
+    only_blog = {"filter": jetstream.subject(BUCKET, app_key("blog"))}
+    await gateways.jetstream_request(f"$JS.API.STREAM.PURGE.{STREAM}", only_blog)
+    restarted = await gateways.add(restored=(saved, 0.0))
+    await restarted.store.sync_with_quorum()
+    assert restarted.store.state.revision < purged.revision
 
 
 async def test_the_bucket_is_emptied(gateways: StoreGroup) -> None:
