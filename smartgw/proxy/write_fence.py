@@ -9,14 +9,13 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
-from smartgw.routing.clusters.placement import is_behind
+from smartgw.routing.clusters.placement import STEPS_PER_MOVE, is_behind
 from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
 from smartgw.transport.upgrade import UpgradeRelay
 
 _KEEP_SECONDS: Final = 3600.0
 """How long after a move a request that began before its end is still routed again."""
-_STEPS_PER_MOVE: Final = 2
 _MAX_ABANDONED: Final = 10_000
 _MIN_ABANDONED_SECONDS: Final = 2.0
 """The least time that a host gets to notice that a write was canceled."""
@@ -95,7 +94,7 @@ class WriteFence:
         if exchange.target is None or not is_write(exchange):
             return False
         steps = self._missed.epoch_of(exchange.app_id) - exchange.target.policy.owner_epoch
-        return steps >= _STEPS_PER_MOVE
+        return steps >= STEPS_PER_MOVE
 
     def is_paused(self, app_id: str) -> bool:
         """Return whether an app's writes are paused."""
@@ -143,6 +142,26 @@ class WriteFence:
                 self._fail(exchange)
         if moved:
             self._abandoned.pop(app_id, None)
+
+    def pin(self, owners: Mapping[str, str], own_id: str, exchanges: Iterable[Exchange]) -> None:
+        """Route the unsent writes of newly pinned apps again. Those at the owner may finish.
+
+        Args:
+            owners: The cluster that each app is pinned to.
+            own_id: This gateway's cluster.
+            exchanges: All requests in progress.
+        """
+        now = self._clock()
+        for app_id in owners:
+            self._cutoffs[app_id] = now
+        self._update_active()
+        writes = [item for item in exchanges if item.app_id in owners and is_write(item)]
+        self._hold_queued(writes)
+        for exchange in filter(_is_in_flight, writes):
+            # A directory that was applied before the pin may have sent the write elsewhere.
+            pool = exchange.pool
+            if pool is None or (pool.cluster_id or own_id) != owners[exchange.app_id]:
+                self._fail(exchange)
 
     def expire(self) -> None:
         """Forget old moves, so that requests no longer need to be checked."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 from smartgw.features.apps.records import App
 from smartgw.features.gateways.membership import Membership
+from smartgw.routing.clusters.placement import STEPS_PER_MOVE
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.ownership.clusters import owner
 
@@ -82,5 +83,8 @@ class TakeoverPlan:
         """Return the app's record after the removal. Raises ChangeRefused like `next_owner`."""
         if not self.changes(app):
             return app
-        pinned = replace(app, owner=self.next_owner(app), owner_epoch=app.owner_epoch + 1)
+        # Gateways tell a new owner from a pin in place by the number of steps.
+        is_whole_move = app.moving_to is None and self.owner_of(app) in self.lost
+        steps = STEPS_PER_MOVE if is_whole_move else 1
+        pinned = replace(app, owner=self.next_owner(app), owner_epoch=app.owner_epoch + steps)
         return replace(pinned, moving_to=None, unpinning=False) if self.involves(app) else pinned

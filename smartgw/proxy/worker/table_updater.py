@@ -15,6 +15,7 @@ from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
+from smartgw.routing.clusters.placement import is_pinned_in_place
 from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.rules.document import UrlUpstream
@@ -132,6 +133,7 @@ class TableUpdater:
         self._server = server
         self._platform = proxy.filters.platform
         self._moves: dict[str, tuple[AppPolicy, AppPolicy]] = {}
+        self._pins: dict[str, str] = {}
         self._complete = False
         self._pending: _Generation | None = None
         self._staging: _Generation | None = None
@@ -272,7 +274,7 @@ class TableUpdater:
         self._apply_moves()
 
     def _stage_move(self, app_id: str, update: Update | None) -> None:
-        """Remember an app's old and new policy if the update is a step of a move."""
+        """Remember the update for `_apply_moves` if it is a pin, or a step of a move."""
         registered = self.table.registration(app_id)
         before = DEFAULT_POLICY if registered is None else registered.policy
         after = update.policy if isinstance(update, AppUpdate) else DEFAULT_POLICY
@@ -280,13 +282,19 @@ class TableUpdater:
             if (after.moving_to, after.owner_epoch) != (before.moving_to, before.owner_epoch):
                 self._moves[app_id] = before, after
         elif registered is not None and after.owner_epoch > before.owner_epoch:
-            # This gateway was cut off during a whole move, and must still end the old writes.
-            self._moves[app_id] = before, after
+            if after.owner is not None and is_pinned_in_place(before, after):
+                self._pins[app_id] = after.owner
+            else:
+                # The old writes must also end after a takeover, or a move that this gateway missed.
+                self._moves[app_id] = before, after
 
     def _apply_moves(self) -> None:
         """Pause and resume writes, in the same step in which the routing table changes."""
         fence = self._proxy.targets.fence
         fence.expire()
+        pins, self._pins = self._pins, {}
+        if pins:
+            fence.pin(pins, self._proxy.targets.view.own_id, self._server.exchanges())
         moves, self._moves = self._moves, {}
         pausing = {
             app_id: after.owner_epoch

@@ -10,6 +10,8 @@ from smartgw.routing.policy import AppPolicy
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 BEHIND_DETAIL: Final = "this gateway may not have the app's latest owner yet"
+STEPS_PER_MOVE: Final = 2
+"""How much a whole move or a takeover raises the ownership epoch. A pin raises it by one."""
 _OWNERSHIP_EPOCH: Final = re.compile(rb"; epoch=([0-9]{1,10})\Z")
 """The epoch of a cluster list does not match, because it has 16 digits."""
 
@@ -23,6 +25,18 @@ def guard_epoch(header_value: bytes) -> int:
 def is_behind(policy: AppPolicy, epoch: int | None) -> bool:
     """Return whether the sender of a forward with this ownership epoch knows a newer record."""
     return epoch is not None and (epoch > policy.owner_epoch or policy.placement is None)
+
+
+def is_pinned_in_place(before: AppPolicy, after: AppPolicy) -> bool:
+    """Return whether an app was pinned to the owner that it already had, and nothing else happened.
+
+    The directory cannot tell, because such a pin comes with a change of the directory, which a
+    process may apply first.
+    """
+    if before.moving_to is not None or after.moving_to is not None:
+        return False
+    is_newly_pinned = before.owner is None and after.owner is not None
+    return is_newly_pinned and after.owner_epoch == before.owner_epoch + 1
 
 
 def write_refusal(

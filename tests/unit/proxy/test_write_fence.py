@@ -89,6 +89,33 @@ def test_a_write_in_flight_survives_a_missed_pause_but_not_a_missed_move(
     assert script.result == result
 
 
+@pytest.mark.parametrize(
+    ("scenario", "owner", "result"),
+    [
+        (LOCAL, "c1", None),
+        (REMOTE, "c2", None),
+        (LOCAL, "c2", Reason.APP_MOVING),
+        (REMOTE, "c1", Reason.APP_MOVING),
+    ],
+)
+def test_a_write_in_flight_survives_a_pin_only_at_the_owner(
+    scenario: Scenario, owner: str, result: Reason | None
+) -> None:
+    script = Script(scenario)
+    script.play("send")
+    script.targets.fence.pin({"shop": owner}, "c1", [script.exchange])
+    assert script.result == result
+
+
+def test_a_queued_write_follows_a_pin() -> None:
+    script = Script(LOCAL)
+    script.publish("c2", epoch=1)
+    script.targets.fence.pin({"shop": "c2"}, "c1", [script.exchange])
+    script.now += 0.001
+    script.play("poll send 200")
+    assert [attempt.name for attempt in script.attempts] == ["h0", "c2"]
+
+
 def test_a_former_owner_without_a_directory_refuses_the_writes_of_an_unpinned_app() -> None:
     script = Script(LOCAL, ClusterView(Mode.UNKNOWN, "c1"))
     script.play("pause resume_at_c2")

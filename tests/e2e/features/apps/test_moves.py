@@ -12,11 +12,13 @@ from http.client import HTTPConnection
 import pytest
 
 from smartgw.cli.main import main
+from smartgw.features.apps.records import App
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.moving_app import Shop
 from tests.support.raw_http import RawResponse
 from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
+from tests.support.state_stores import put
 
 Cli = Callable[..., tuple[int, str]]
 
@@ -49,6 +51,13 @@ def assert_paused(response: RawResponse) -> None:
     assert b"app_moving" in response.body
     assert response.header("retry-after") == "1"
     assert response.header("x-smartgw-request-sent") == "none"
+
+
+def websocket_handshake(shop: Shop) -> bytes:
+    return (
+        f"GET / HTTP/1.1\r\nHost: {shop.hostname}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    ).encode()
 
 
 def waiting_for(gateway: Gateway, reason: str) -> list[dict[str, str]]:
@@ -190,10 +199,7 @@ def test_write_whose_client_left_delays_the_move(federation: Federation) -> None
 
 def test_websockets_are_closed_and_cannot_reopen_during_the_pause(federation: Federation) -> None:
     shop = Shop(federation, "c2", "c1")
-    handshake = (
-        f"GET / HTTP/1.1\r\nHost: {shop.hostname}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-        "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
-    ).encode()
+    handshake = websocket_handshake(shop)
     clients = [gateway.downstream() for gateway in federation.gateways.values()]
     for client in clients:
         client.send(handshake)
@@ -206,6 +212,32 @@ def test_websockets_are_closed_and_cannot_reopen_during_the_pause(federation: Fe
             again.send(handshake)
             assert again.head().status == 503
     assert shop.move("c1")["phase"] == "moved"
+
+
+@pytest.mark.parametrize(
+    ("epoch", "status"), [(1, 200), (4, 503)], ids=["pinned-in-place", "moved-away-and-back"]
+)
+def test_a_pin_in_place_interrupts_nothing_unlike_a_missed_move(
+    federation: Federation, epoch: int, status: int
+) -> None:
+    """As in `gateways remove`, the directory changes too, and a gateway may apply that first."""
+    shop = Shop(federation, "c2")
+    gateway = federation.gateways["c2"]
+    with gateway.downstream() as websocket, shop.start_write("c2", "/slow") as write:
+        websocket.send(websocket_handshake(shop))
+        assert websocket.head().status == 101
+        wait_until(lambda: shop.received)
+        federation.update_directory(changed={"c2": {"state": "gone"}})
+        try:
+            put(federation.clusters["c2"], App(shop.id, owner="c2", owner_epoch=epoch))
+            wait_until(lambda: shop.api("GET", "", at="c2")[1]["owner_epoch"] == epoch)
+            gateway.wait_for_routing_table()
+            shop.release.set()
+            assert write.read_response("POST").status == status
+            is_closed = websocket.readable(0.5)
+            assert is_closed == (status == 503)
+        finally:
+            federation.update_directory()
 
 
 def test_concurrent_moves_to_different_targets_do_not_interleave(federation: Federation) -> None:

@@ -36,9 +36,10 @@ def test_only_the_lost_clusters_apps_change_owner(rejoining: set[str]) -> None:
         before = owner(app.app_id, ("east", "north", "west"))
         placed = plan.placed(app)
         if before == "east":
-            assert placed.owner == "west"
+            assert (placed.owner, placed.owner_epoch) == ("west", 2)
         else:
             assert (placed.owner or owner(app.app_id, plan.after)) == before
+            assert placed.owner_epoch == (0 if placed.owner is None else 1)
         assert not plan.changes(placed)
 
 
@@ -58,7 +59,8 @@ def test_pins_and_moves(before: tuple[str, str | None], after: tuple[str, str | 
     plan = TakeoverPlan.of(MEMBERSHIP, dead=EAST, rejoining=set(), to="west")
     placed = plan.placed(App("shop", owner=before[0], moving_to=before[1], owner_epoch=3))
     assert (placed.owner, placed.moving_to) == after
-    assert placed.owner_epoch == (3 if before == after else 4)
+    remaining_steps = 2 if before[1] is None else 1
+    assert placed.owner_epoch == (3 if before == after else 3 + remaining_steps)
 
 
 def test_a_target_is_needed_only_if_there_is_a_choice() -> None:
