@@ -69,10 +69,13 @@ def decode_missed_moves(data: bytes) -> MissedMoves | None:
 
 
 class MoveStep(NamedTuple):
-    """A change of an app's ownership epoch, which is stored at or before `generation`."""
+    """A change of an app's ownership epoch, which is stored at or before `generation`.
+
+    The app is identified by its `app_digest`.
+    """
 
     generation: int
-    app_id: str
+    digest: bytes
     epoch: int
 
 
@@ -87,9 +90,19 @@ class RecentMoves:
     steps: tuple[MoveStep, ...] = ()
     horizon: int = 0
 
+    @classmethod
+    def reported_in(cls, answer: MissedMoves) -> "RecentMoves":
+        """Return the steps in another gateway's answer, which all get the answer's generation."""
+        steps = (MoveStep(answer.generation, *entry) for entry in answer.epochs.items())
+        return cls(horizon=answer.generation if answer.is_incomplete else 0).with_steps(steps)
+
+    def merged_with(self, other: "RecentMoves") -> "RecentMoves":
+        """Return what the two say together."""
+        return RecentMoves(self.steps, max(self.horizon, other.horizon)).with_steps(other.steps)
+
     def with_steps(self, steps: Iterable[MoveStep]) -> "RecentMoves":
-        """Return a copy that includes these steps, which replace those of the same apps."""
-        by_app = {step.app_id: step for step in (*self.steps, *steps)}
+        """Return a copy that includes these steps, which replace earlier ones of the same apps."""
+        by_app = {step.digest: step for step in sorted((*self.steps, *steps))}
         newest = heapq.nlargest(MAX_RECENT_MOVES + 1, by_app.values())
         dropped = newest.pop().generation if len(newest) > MAX_RECENT_MOVES else 0
         return RecentMoves(tuple(newest), max(self.horizon, dropped))
@@ -98,7 +111,7 @@ class RecentMoves:
         """Return what a gateway with this generation of the shared state has missed."""
         missed = [step for step in self.steps if step.generation > generation]
         return MissedMoves(
-            epochs={app_digest(step.app_id): step.epoch for step in missed},
+            epochs={step.digest: step.epoch for step in missed},
             generation=max((step.generation for step in missed), default=0),
             is_incomplete=generation < self.horizon,
         )

@@ -12,7 +12,7 @@ from typing import Final
 from smartgw.control.context import Context
 from smartgw.features.apps.records import app_key
 from smartgw.proxy.worker.topics import MISSED_MOVES, RECENT_MOVES
-from smartgw.routing.clusters.recent_moves import MissedMoves, MoveStep, RecentMoves
+from smartgw.routing.clusters.recent_moves import MissedMoves, MoveStep, RecentMoves, app_digest
 from smartgw.routing.clusters.view import Mode
 from smartgw.state.config_state import StateDiff
 from smartgw.state.interface import StateUnavailable
@@ -50,7 +50,9 @@ class MoveWatcher:
     def __init__(self, context: Context) -> None:
         self.is_starting = False
         self._context = context
-        self._recent = RecentMoves()
+        self._applied = RecentMoves()
+        self._reported = RecentMoves()
+        """The latest moves in `_missed`, with the generations that other gateways ask by."""
         self._missed = MissedMoves()
         self._published = MissedMoves()
         self._is_confirmed = False
@@ -82,10 +84,15 @@ class MoveWatcher:
             stored = state.stored(app_key(app_id))
             if placement is not None and placement.epoch and stored is not None:
                 generation = stored.revision + state.generation_offset
-                steps.append(MoveStep(generation, app_id, placement.epoch))
+                steps.append(MoveStep(generation, app_digest(app_id), placement.epoch))
         if steps:
-            self._recent = self._recent.with_steps(steps)
-            self._context.data_plane.publish(RECENT_MOVES, self._recent)
+            self._applied = self._applied.with_steps(steps)
+            self._publish_recent()
+
+    def _publish_recent(self) -> None:
+        # A reported move keeps its generation as it is passed on, so it is never repeated to a
+        # gateway that has already applied it or been told about it.
+        self._context.data_plane.publish(RECENT_MOVES, self._applied.merged_with(self._reported))
 
     def _has_other_clusters(self) -> bool:
         view = self._context.view
@@ -125,6 +132,8 @@ class MoveWatcher:
             self.is_starting = False
             if self._missed == missed:
                 self._missed = MissedMoves()
+                self._reported = RecentMoves()
+                self._publish_recent()
             self._publish()
 
     async def _has_quorum(self) -> bool:
@@ -191,7 +200,9 @@ class MoveWatcher:
             return
         is_first_report = self._missed.is_empty
         self._missed = self._missed.merged_with(missed)
+        self._reported = self._reported.merged_with(RecentMoves.reported_in(missed))
         self._publish()
+        self._publish_recent()
         if is_first_report:
             _log.warning(
                 "%s reports that apps have moved; their writes wait until NATS delivers the change",

@@ -14,10 +14,13 @@ from typing import Any
 
 import pytest
 
+from smartgw.routing.clusters.peer_hello import HelloResult, hello
+from smartgw.routing.clusters.peer_hello import finish as finish_hello
 from tests.support.faulty_networks import FaultyRelay
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.moving_app import Shop
+from tests.support.raw_peer import HELLO_NONCE, Forwarder
 from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
 
 MAX_REQUESTS = 64
@@ -85,6 +88,16 @@ def call(federation: Federation, method: str, path: str, body: object = None) ->
     status, answer = federation.gateways["c1"].internal(f"/api/v3/{path}?wait=30", method, body)
     assert status < 300, answer
     return json.loads(answer or "null")
+
+
+def epoch_reported_by_c2(federation: Federation, shop: Shop) -> int:
+    """Ask the gateway of c2 which apps have moved, as a gateway without a quorum does."""
+    with Forwarder(("127.0.0.1", federation.peer_ports["c2"]), "c1", "c2") as peer:
+        response = peer.send_hello(hello(peer.ring, "c2", HELLO_NONCE, generation=0))
+        result = finish_hello(response.body, peer.ring, "c2", HELLO_NONCE)
+    assert isinstance(result, HelloResult)
+    assert result.missed_moves is not None
+    return result.missed_moves.epoch_of(shop.id)
 
 
 @pytest.mark.parametrize("owner", ["c2", "c1"], ids=["finished", "aborted"])
@@ -223,6 +236,8 @@ def test_a_running_gateway_without_nats_learns_of_a_move_from_its_peer(
     with cut(nats_relay):
         assert moved.move("c1", force=True)["phase"] == "moved"
         wait_until(lambda: gateway.log().count("apps have moved") > reports)
+        # It passes the move on, although it has not applied it.
+        wait_until(lambda: epoch_reported_by_c2(federation, moved) == 2)
         with waiting(federation, "c2"):
             client = moved.start_write("c2", "/write")
         assert staying.writers() == [b"c2", b"c2"]

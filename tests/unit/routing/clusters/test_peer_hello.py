@@ -150,7 +150,7 @@ def test_too_many_keys_are_malformed() -> None:
 
 @given(bit=_BITS)
 def test_a_query_for_moves_and_its_largest_answer_are_authenticated(bit: int) -> None:
-    steps = (MoveStep(10 + number, f"app-{number}", 2) for number in range(MAX_RECENT_MOVES))
+    steps = (MoveStep(10 + number, number.to_bytes(8), 2) for number in range(MAX_RECENT_MOVES))
     recent = RecentMoves().with_steps(steps)
     query = hello(_SENDER, "c2", _SENDER_NONCE, generation=0)
     assert query is not None
