@@ -10,6 +10,7 @@ import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -261,3 +262,17 @@ def test_an_owner_that_starts_in_isolation_serves_writes(
             assert shop.post("c2").body == b"c2"
     finally:
         other_site.thaw()
+
+
+def test_a_lone_cluster_lets_no_write_wait_after_a_start(tmp_path: Path) -> None:
+    """Without NATS, a gateway with other clusters would hold writes for several seconds."""
+    with Federation(tmp_path, ("c1",), settings={"upstream": {"restart_timeout": 60}}) as lone:
+        shop = Shop(lone, "c1")
+        gateway = lone.gateways["c1"]
+        shut_down(gateway)
+        lone.nats.kill()
+        gateway.start()
+        wait_until(lambda: gateway.request(shop.hostname).status == 200)
+        waits = lone.metric("c1", "smartgw_restart_waits_total")
+        assert shop.post("c1").body == b"c1"
+        assert lone.metric("c1", "smartgw_restart_waits_total") == waits
