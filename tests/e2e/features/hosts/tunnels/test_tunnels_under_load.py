@@ -50,7 +50,8 @@ def cluster() -> Iterator[Cluster]:
 class App:
     """An app that counts how often each request was executed and delays some responses."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, large_reads: bool = True) -> None:
+        self._large_reads = large_reads
         self.executed: Counter[bytes] = Counter()
         self._lock = threading.Lock()
 
@@ -60,7 +61,8 @@ class App:
             with self._lock:
                 self.executed[request.raw_target] += 1
             time.sleep(random.choice((0, 0, 0, 0.02)))
-            connection.reply(bytes(random.choice((10, 20_000))))
+            may_be_large = self._large_reads or request.method != "GET"
+            connection.reply(bytes(random.choice((10, 20_000)) if may_be_large else 10))
 
 
 class RequestTarget(Protocol):
@@ -140,7 +142,8 @@ def _ended(gateway: Gateway) -> int:
 
 def test_cut_tunnels_fail_no_read_and_repeat_no_write(cluster: Cluster) -> None:
     gateway = cluster.gateway()
-    app = App()
+    # A large response can be cut between its parts, and one that has begun is never retried.
+    app = App(large_reads=False)
     app_id = cluster.new_app()
     with Relay(gateway.port) as relay, contextlib.ExitStack() as stack:
         urls = [f"http://127.0.0.1:{relay.port}"]
