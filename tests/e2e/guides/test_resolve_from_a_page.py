@@ -96,6 +96,8 @@ def test_a_signed_in_page_resolves_names(operator: Operator) -> None:
 def test_an_undelegated_zone_causes_no_order_and_no_alarm(operator: Operator) -> None:
     operator.install()
     operator.connect_app("shop", "shop-1")
+    # The API's first certificate can come after the app's, and is reported while it is ordered.
+    operator.repeat(Command("curl -sS https://api.apps.example.com/healthz", "laptop"), '"alive"')
     gateway = operator["gw-1"]
     name_server = operator.internet.name_server
 
@@ -124,6 +126,8 @@ def test_an_undelegated_zone_causes_no_order_and_no_alarm(operator: Operator) ->
         for problem in report["problems"]
         if problem["resolved_at"] is None or datetime.fromisoformat(problem["since"]) >= created_at
     ]
-    assert "certificate_needed" not in json.dumps(status)
+    assert "certificate_needed" not in json.dumps(status), (
+        f"problems since {created_at}: {json.dumps(report['problems'], indent=2)}"
+    )
     # New apps still get certificates of their own.
     operator.connect_app("blog", "blog-1")
