@@ -66,11 +66,15 @@ class InstallationClusters:
                 # Don't fail, because a failover host is needed most when the owner is unreachable.
                 notes.append(f'App "{app}" was not pinned to {cluster}: {response.error}')
             elif response.body["pinned"]:
-                first = "" if owner == cluster else f"start a host in {owner}, and then "
+                unpin = f"smartgw apps move {shlex.quote(app)} --unpin"
+                undo = (
+                    f"The hash also chooses {owner}. To remove the pin, run: {unpin}"
+                    if owner == cluster
+                    else f"Removing the pin (`{unpin}`) would move its writes to {owner}, which "
+                    "the hash chooses."
+                )
                 notes.append(
-                    f'Pinned app "{app}" to cluster {cluster}, which receives its writes. To undo '
-                    f"this and return it to its default owner, {first}run: "
-                    f"smartgw apps move {shlex.quote(app)} --unpin"
+                    f'Pinned app "{app}" to cluster {cluster}, which receives its writes. {undo}'
                 )
         return notes
 

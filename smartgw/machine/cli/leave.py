@@ -17,7 +17,7 @@ from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.cli.options import DIR, PLACEMENT_OPTIONS, existing_directory_from
 from smartgw.machine.cli.rotate import REMOVAL_NOTICE
-from smartgw.machine.cli.setup import dns_records
+from smartgw.machine.cli.setup import dns_removal_lines
 from smartgw.machine.cli.waiting import wait_until
 from smartgw.machine.supervisor.pinned import PinnedGateway
 from smartgw.machine.supervisor.systemd import start_command
@@ -176,8 +176,7 @@ def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) 
         if any(other.id != machine_id for other in membership.machines):
             yield f"If the other machines list it, run there: smartgw gateways remove {machine_id}"
     if machine is not None:
-        for record in dns_records(membership.installation.domain, machine):
-            yield f"Delete this DNS record if it still exists: {' '.join(record)}"
+        yield from dns_removal_lines(membership.installation.domain, machine)
 
 
 COMMAND: Final = Command(

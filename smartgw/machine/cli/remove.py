@@ -13,7 +13,7 @@ from smartgw.client.parser import Command, argument, argument_type, check_cluste
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.ownership import MAX_LISTED_APPS
 from smartgw.machine.cli.rotate import REMOVAL_NOTICE
-from smartgw.machine.cli.setup import dns_records
+from smartgw.machine.cli.setup import dns_removal_lines
 from smartgw.machine.cli.survivor import Survivor
 from smartgw.machine.cli.waiting import fetch_membership, wait_for_machine, wait_until
 from smartgw_hosts.protocol.ids import check_id
@@ -47,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
     membership = fetch_membership(api)
     # No similar name is suggested: when the command is repeated, that would be a healthy machine.
     lines = [
-        f'"{name}" is not a machine of this installation. To list them: smartgw gateways'
+        f'"{name}" has already been removed, or never existed. To list machines: smartgw gateways'
         for name in args.machines
         if membership.machine(name) is None
     ]
@@ -60,14 +60,11 @@ def run(args: argparse.Namespace) -> int:
     for machine in removed:
         wait_for_machine(api, machine.id, "absent")
         lines.append(f'"{machine.id}" was removed, and its keys are no longer accepted.')
-        lines += (
-            f"Delete this DNS record if it still exists: {' '.join(record)}"
-            for record in dns_records(membership.installation.domain, machine)
-        )
+        lines += dns_removal_lines(membership.installation.domain, machine)
     if removal.rejoining:
         wait_until("the cluster's new key", lambda: _has_final_key(fetch_membership(api)))
     lines += [*REMOVAL_NOTICE, *_COMPROMISE_NOTICE] if removed else ["Nothing was changed."]
-    lines += removal.summary()
+    lines = [*removal.outcome(), *lines, *removal.next_steps()]
     result = {"removed": [machine.id for machine in removed], "apps": removal.effects["apps"]}
     return print_result(args, result, lines)
 
@@ -117,14 +114,21 @@ class _Removal:
         trusted = {machine.id for machine in fetch_membership(self._api).trusted}
         return trusted.isdisjoint((*self.dead, *self.rejoining))
 
-    def summary(self) -> Iterator[str]:
+    def outcome(self) -> Iterator[str]:
+        """Yield the result of a takeover, as a paragraph of its own."""
         apps = self.effects["apps"]
-        if not apps and not self.rejoining:
+        if not apps:
             return
         yield ""
         for owner in sorted({app["next_owner"] for app in apps}):
             names = [app["app_id"] for app in apps if app["next_owner"] == owner]
             yield f"Now owned by {owner}: {abbreviate(names, MAX_LISTED_APPS)}"
+        yield ""
+
+    def next_steps(self) -> Iterator[str]:
+        if not self.effects["apps"] and not self.rejoining:
+            return
+        yield ""
         if self.rejoining:
             yield f"These machines have stopped, and can join again: {', '.join(self.rejoining)}"
         yield "To bring a machine back, run on it the line from: smartgw invite gateway"

@@ -169,6 +169,13 @@ def dns_records(domain: str, machine: Machine) -> list[tuple[str, str, str]]:
     return [(f"*.{domain}", "AAAA" if ":" in ip else "A", ip) for ip in machine.public_addresses]
 
 
+def dns_removal_lines(domain: str, machine: Machine) -> Iterator[str]:
+    """Yield the instructions for the DNS records of a machine that is gone."""
+    # Having a GATEWAYS record does not prove that its zone is delegated, so the operator decides.
+    for record in dns_records(domain, machine):
+        yield f"Unless you use DNS failover, delete this DNS record: {' '.join(record)}"
+
+
 def firewall_rules(machine: Machine) -> dict[str, list[int]]:
     """Return the TCP ports to open, by who connects to them."""
     ports = machine.ports

@@ -55,4 +55,5 @@ def wait_for_machine(api: ApiClient, machine_id: str, state: str) -> Membership:
         machine = membership.machine(machine_id)
         return membership if state == ("absent" if machine is None else machine.state) else None
 
-    return wait_until(f'"{machine_id}" to be {state}', poll)
+    goal = "removed" if state == "absent" else state
+    return wait_until(f'"{machine_id}" to be {goal}', poll)

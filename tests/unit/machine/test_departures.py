@@ -28,6 +28,24 @@ def test_an_unknown_machine_means_success_only_if_all_are_gone(
         assert removal.store()
 
 
+def test_a_takeover_prints_its_result_first_and_can_be_repeated(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def take_over(_args: Namespace, _membership: object, removal: remove._Removal) -> None:
+        removal.effects = {"apps": [{"app_id": "shop", "next_owner": "west"}]}
+
+    memberships = [members(machine("a"), machine("b")), members(machine("a"))]
+    monkeypatch.setattr(remove, "fetch_membership", Mock(side_effect=memberships))
+    monkeypatch.setattr(remove, "connect", Mock())
+    monkeypatch.setattr(remove, "wait_for_machine", Mock())
+    monkeypatch.setattr(remove, "_remove", take_over)
+    args = Namespace(machines=["b"], json=False)
+    assert remove.run(args) == 0
+    assert capsys.readouterr().out.startswith('\nNow owned by west: shop\n\n"b" was removed')
+    assert remove.run(args) == 0
+    assert '"b" has already been removed' in capsys.readouterr().out
+
+
 def test_leaving_forgets_an_unfinished_return(tmp_path: Path) -> None:
     directory = MachineDirectory(tmp_path / "machine")
     directory.create()

@@ -94,6 +94,15 @@ def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
         yield f"If you are sure that they are stopped, run again with --force. {_FORCE_RISK}"
 
 
+def _pin_note(move: Mapping[str, Any]) -> str:
+    """Describe the pin without a command to paste, because removing it is not a cleanup step."""
+    default = move["default_owner"]
+    if default in (None, move["owner"]):
+        return "It is now pinned, so adding or removing other clusters does not move it."
+    target = "any cluster" if default == "any" else f"{default}, which the hash chooses"
+    return f"It is now pinned. Removing the pin (--unpin) would move its writes to {target}."
+
+
 def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]:
     owner = "any cluster" if move["owner"] == "any" else move["owner"] or "this cluster"
     command = f"smartgw apps move {shlex.quote(args.app)}"
@@ -123,7 +132,7 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
             yield f"{args.app} is no longer pinned, and is owned by {owner}; writes have resumed."
         case _:
             yield f"{args.app} is now owned by {owner}; writes have resumed."
-            yield f"It is pinned. To let the hash choose its owner again, run: {command} --unpin"
+            yield _pin_note(move)
     skipped = {row["gateway"] for row in move["unconfirmed"]}
     if late := [row["gateway"] for row in move["not_resumed"] if row["gateway"] not in skipped]:
         yield f"Not applied yet on {', '.join(late)}. For details, run: smartgw gateways"

@@ -114,6 +114,9 @@ class Move(Model):
         ),
     )
     owner: str | None = Field(examples=["us-1"], description="The current effective owner.")
+    default_owner: str | None = Field(
+        examples=["eu-1"], description="The owner that the app would have without a pin, if known."
+    )
     owner_epoch: int = Field(examples=[2])
     moving_to: str | None = Field(
         examples=["us-1"], description="The target of the move, or null if the move has ended."
@@ -429,6 +432,7 @@ class MovesApi(Endpoints, tag="apps"):
                 "app_id": app.app_id,
                 "phase": phase,
                 "owner": self._context.view.owner(app.app_id, app.owner),
+                "default_owner": self._context.view.owner(app.app_id),
                 "owner_epoch": app.owner_epoch,
                 "moving_to": app.moving_to,
                 "unconfirmed": self._rows(call, unconfirmed or {}),

@@ -76,6 +76,7 @@ def test_app_moves_from_its_formula_owner_back_and_to_any(federation: Federation
         code, output = cli(shop.id, "--to", target)
         assert code == 0
         assert f"is now owned by {target}" in output
+        assert ("would move its writes to c1" in output) == (target != "c1")
         assert shop.writers() == writers
     assert "already owned" in cli(shop.id, "--to", "any")[1]
     assert shop.api("GET", "")[1]["owner_epoch"] == 6

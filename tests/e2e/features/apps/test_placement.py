@@ -120,6 +120,7 @@ def test_the_first_post_works_with_a_join_token(
     _, token, notes = run("invite", "host", "--app", app, "--json", *options)
     assert json.loads(token)["cluster"] == (chosen or "west")
     assert (f'Pinned app "{app}" to cluster north' in notes) == bool(chosen)
+    assert ("would move its writes to west" in notes) == bool(chosen)
     assert ("repeat the command with --cluster east" in notes) == (not chosen)
     with joined(tmp_path, upstream, token):
         wait_for_writes(federation, app)
