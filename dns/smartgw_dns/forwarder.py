@@ -4,6 +4,7 @@ Concurrency and duration are limited, and answers are not cached.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -26,6 +27,9 @@ _PER_RESOLVER_TIMEOUT = 1.5
 _PAYLOAD = 1_232
 MAX_CONCURRENT_QUERIES: Final = 100
 
+Tenants = frozenset[str] | None
+"""The tenants that a query counts against, or None for the platform."""
+
 
 class Forwarder:
     """Queries `resolvers` (IP addresses and ports) in order. Create it on its event loop.
@@ -39,6 +43,7 @@ class Forwarder:
     ) -> None:
         self.counts = dict.fromkeys(("answered", "failed", "refused"), 0)
         self._free_slots = max_concurrent
+        self._in_progress = Counter[Tenants]()
         self._resolver = dns.asyncresolver.Resolver(configure=False)
         self._resolver.nameservers = [
             dns.nameserver.Do53Nameserver(host, port) for host, port in resolvers
@@ -47,34 +52,45 @@ class Forwarder:
         self._resolver.lifetime = FORWARD_TIMEOUT
         self._resolver.use_edns(0, 0, _PAYLOAD)
 
-    async def resolve(self, catalog: ZoneCatalog, qname: bytes, rdtype: int) -> dns.message.Message:
+    async def resolve(
+        self, catalog: ZoneCatalog, qname: bytes, rdtype: int, tenants: Tenants = None
+    ) -> dns.message.Message:
         """Resolve a name outside `catalog`. See `query` for the arguments.
 
         If an alias points into the gateway's zones, the rest of the chain is resolved locally.
         """
         resolution = Resolution(catalog, qname, rdtype)
         while resolution.name is not None:
-            resolution.feed(await self.query(resolution.name, rdtype))
+            resolution.feed(await self.query(resolution.name, rdtype, tenants))
         return resolution.message
 
-    async def query(self, qname: bytes, rdtype: int) -> dns.message.Message:
+    async def query(
+        self, qname: bytes, rdtype: int, tenants: Tenants = None
+    ) -> dns.message.Message:
         """Return the answer of the resolvers, or SERVFAIL.
 
         Args:
             qname: in wire format.
             rdtype: type code. ANY returns NOTIMP, because a resolver only returns what it has
                 cached.
+            tenants: they may hold no more slots than remain free, because a tenant can query
+                names whose servers never answer.
         """
         if dns.rdatatype.is_metatype(dns.rdatatype.RdataType.make(rdtype)):
             return _error_response(qname, rdtype, dns.rcode.NOTIMP)
-        if not self._free_slots:
+        held = 0 if tenants is None else self._in_progress[tenants]
+        if held >= self._free_slots:
             self.counts["refused"] += 1
             return _error_response(qname, rdtype)
         self._free_slots -= 1
+        self._in_progress[tenants] += 1
         try:
             found = await self._query(qname, rdtype)
         finally:
             self._free_slots += 1
+            self._in_progress[tenants] -= 1
+            if not self._in_progress[tenants]:
+                del self._in_progress[tenants]
         self.counts["failed" if found is None else "answered"] += 1
         return _error_response(qname, rdtype) if found is None else found
 

@@ -2,7 +2,8 @@
 
 The API has a fixed number of connections. Tenants may use half of them for requests that are being
 handled and a quarter for responses that are being read. Anonymous callers may use at most a tenth
-for each, so some always remain for the operator.
+for each, and another tenth for requests that wait for slow work. No tenant gets more than half of
+the tenants' requests, so some connections remain for the operator.
 """
 
 from collections.abc import Callable
@@ -15,11 +16,18 @@ T = TypeVar("T")
 PLATFORM_ACCOUNT: Final = "platform"
 """The account of callers that no allowance applies to."""
 _MAX_ANONYMOUS: Final = 32
+_MIN_WAITING: Final = 4
+_MAX_WAITING: Final = 48
 
 
 def anonymous_limit() -> int:
     """Return how many requests, and how many responses, anonymous callers may have in progress."""
     return max(1, min(_MAX_ANONYMOUS, descriptors.auxiliary_file_limit() // 10))
+
+
+def waiting_limit() -> int:
+    """Return how many anonymous requests may wait for slow work, such as a password hash."""
+    return max(_MIN_WAITING, min(_MAX_WAITING, descriptors.auxiliary_file_limit() // 10))
 
 
 class Allowance(Generic[T]):
@@ -28,6 +36,7 @@ class Allowance(Generic[T]):
     Rejecting the new item instead would let a few stalled clients lock everyone else out. Items
     that are waiting for us are kept, because clients that retry at once would otherwise evict each
     other forever. Only a holder with more than half of all items loses its newest to another.
+    An item must therefore leave before it waits for anything slow.
 
     Args:
         is_stalled: returns whether an item is waiting for its client.

@@ -69,7 +69,8 @@ _TEXTS: Final = {
     ),
     CapacityLimit.MEMORY: (
         "the gateway is low on memory",
-        "Give the gateway more memory (limits.memory_mib), or add gateways.",
+        "Give the machine or container more memory, raise limits.memory_mib if it is set, or add "
+        "gateways.",
     ),
     CapacityLimit.OPEN_FILES: (
         "the gateway cannot open more connections",
@@ -86,7 +87,7 @@ _TEXTS: Final = {
     ),
     CapacityLimit.TENANT_CONNECTIONS: (
         "this tenant has used up its share of the gateway's connections",
-        "Raise limits.connections and the open file limit, or add gateways.",
+        "Raise limits.connections, the open file limit and the memory limit, or add gateways.",
     ),
     CapacityLimit.TUNNEL_STREAMS: (
         "all tunnels of the app's hosts are busy with other requests",

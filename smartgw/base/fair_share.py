@@ -131,15 +131,19 @@ class MemoryPressure:
 
     __slots__ = ("critical", "high", "limit", "near_limit")
 
-    def __init__(self, limit: int | None) -> None:
-        """Set the process's memory limit in bytes, or None for no limit."""
+    def __init__(self, limit: int) -> None:
+        """Set the process's memory limit in bytes."""
         self.limit = limit
         self.high = self.critical = self.near_limit = False
 
-    def update(self, used: int) -> bool:
-        """Update the levels from the bytes in use, and return `high`."""
-        if self.limit is not None:
-            self.near_limit = used > self.limit * 0.5
-            self.high = used > self.limit * (0.80 if self.high else 0.90)
-            self.critical = used > self.limit * (0.90 if self.critical else 0.95)
+    def update(self, used: int, *, is_freeing: bool = False) -> bool:
+        """Update the levels from the bytes in use, and return `high`.
+
+        `is_freeing` means that connections are being closed, which comes before any refusal.
+        """
+        self.near_limit = used > self.limit * 0.5
+        is_high = used > self.limit * (0.80 if self.high else 0.90)
+        is_critical = used > self.limit * (0.90 if self.critical else 0.95)
+        self.high = is_high and not is_freeing
+        self.critical = is_critical and not is_freeing
         return self.high

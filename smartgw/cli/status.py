@@ -38,6 +38,12 @@ examples:
   smartgw status --apps
   until smartgw status; do sleep 5; done
 """
+_MEMORY_SOURCES = {
+    "setting": "limits.memory_mib",
+    "container": "the container's or unit's limit",
+    "address_space": "the address space limit (ulimit -v or -d)",
+    "machine": "the machine's memory",
+}
 WATCH_INTERVAL = 2.0
 
 
@@ -210,6 +216,8 @@ def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
         yield from _labeled_line(
             "listens", [*gateway.get("http", []), f"internal {gateway.get('internal')}"]
         )
+    if memory := status.get("memory_limit"):
+        yield from _labeled_line("memory", _memory_summary(memory))
     readiness = status.get("readiness", {})
     yield from _labeled_line(
         "ready", ["yes" if readiness.get("ready") else f"no: {_unready_reasons(readiness)}"]
@@ -252,6 +260,17 @@ def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
         if bucket["configured"] > 1:
             values += [f"{replica['server']} {replica['state']}" for replica in replicas]
         yield from _labeled_line("bucket", values)
+
+
+def _memory_summary(memory: Mapping[str, Any]) -> Iterable[str]:
+    """Yield the memory limit, where it comes from, and what each worker gets."""
+    source = _MEMORY_SOURCES.get(memory["source"], memory["source"])
+    yield f"limit {memory['total'] >> 20:,} MiB, from {source}"
+    connections = f"{memory['connections_per_process']:,} connections"
+    if memory["per_process"] == memory["total"]:
+        yield f"up to {connections}"
+    else:
+        yield f"{memory['per_process'] >> 20:,} MiB and up to {connections} per worker"
 
 
 def _state_summary(shared: Mapping[str, Any]) -> Iterable[str]:

@@ -18,7 +18,7 @@ from smartgw.control.health.history import ProblemHistory, root_causes
 from smartgw.control.health.problems import LOGS_DROPPED
 from smartgw.control.services import Services
 from smartgw.control.status import GatewayHealth
-from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES
+from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES, MEMORY_HOLDERS
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.recent_requests import FinishedRequest, RecentRequestLog
 from smartgw.telemetry.runtime import Runtime
@@ -92,10 +92,12 @@ class HealthMonitor(BackgroundService):
         # Concurrently, so that a slow or failing check does not hold up the other features.
         results = await asyncio.gather(*(feature.check(now) for feature in context.features))
         causes = await self._busy_host_causes(now)
+        holders = await self._memory_holders(now)
         # A replaced process may drain for minutes with keys that have since been rotated. Its
         # findings would be false alarms in the log that it shares with the serving process.
         if not context.is_replaced:
-            findings = [*self._health.findings(), *chain(*results), *self._findings(now, causes)]
+            own_findings = self._findings(now, causes, holders)
+            findings = [*self._health.findings(), *chain(*results), *own_findings]
             self._record(findings, wall_time)
         for event in self._events.flush(wall_time):
             if event.kind not in _LOGGED_ELSEWHERE:
@@ -123,11 +125,19 @@ class HealthMonitor(BackgroundService):
         answers = await plane.call_all(BUSY_HOST_CAUSES, None)
         return {address for answer in answers for address in answer or ()}
 
-    def _findings(self, now: float, causes: set[str]) -> Iterator[Finding]:
+    async def _memory_holders(self, now: float) -> set[str]:
+        """Ask the workers which client addresses held the most memory, if it ran low."""
+        plane = self._context.data_plane
+        if not self._capacity.was_low_on_memory(plane.counters().capacity_rejected, now):
+            return set()
+        answers = await plane.call_all(MEMORY_HOLDERS, None)
+        return {address for answer in answers for address in answer or ()}
+
+    def _findings(self, now: float, causes: set[str], holders: set[str]) -> Iterator[Finding]:
         plane = self._context.data_plane
         counters = plane.counters()
         yield from self._capacity.findings(
-            counters.capacity_delayed, counters.capacity_rejected, now, causes
+            counters.capacity_delayed, counters.capacity_rejected, now, causes, holders
         )
         if dropped := self._dropped.increase(plane.log_lines()[1], now):
             yield Finding(LOGS_DROPPED, {"count": dropped})

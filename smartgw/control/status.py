@@ -115,6 +115,8 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
     """Return the numeric sections of the status."""
     client = context.nats_client
     written, dropped = context.data_plane.log_lines()
+    memory = context.data_plane.local.listeners.server.memory_limit
+    max_connections, _ = memory.connections(context.settings.limits)
     sections: dict[str, Any] = {
         "nats_client": {
             "connected": client.connected,
@@ -139,6 +141,12 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
             "overflows": counters.rate_limit_overflows,
             "local_fallbacks": counters.rate_limit_local_fallbacks,
             "budget_check_failures": counters.budget_check_failures,
+        },
+        "memory_limit": {
+            "total": memory.total,
+            "per_process": memory.per_process,
+            "source": memory.source.value,
+            "connections_per_process": max_connections,
         },
         "access_log": {"written": written, "dropped": dropped},
     }

@@ -29,9 +29,8 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
-from smartgw.base.fair_share import FairShare, can_acquire_share, connection_limits
+from smartgw.base.fair_share import FairShare, can_acquire_share
 from smartgw.base.hostnames import MACHINE_API_HOSTNAME, hostname_of
-from smartgw.base.os import descriptors
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import edge
 from smartgw.proxy.auth.filter import Authenticator, Recheck, signs_in
@@ -58,6 +57,7 @@ from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.upstream.client_shares import AddressShares
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
@@ -145,9 +145,7 @@ class Filters:
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
         self._default_catalog = settings.proxy.default_catalog
         self._max_requests = settings.limits.requests
-        self._max_clients, _ = connection_limits(
-            descriptors.open_file_limit(), settings.limits.connections
-        )
+        self._max_clients, _ = memory_limit(settings).connections(settings.limits)
         self.limits.configure(settings)
         self.callers.configure(settings.auth)
         self.plugins.configure(settings.plugins)

@@ -1,5 +1,6 @@
 """Shares the memory for buffered bodies among tenants and clients."""
 
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from smartgw.base.fair_share import FairShare, can_acquire_share
@@ -67,12 +68,12 @@ class ClientMemory(BodyMemory):
         self._clients: dict[BufferOwner, str] = {}
         self._sizes: dict[str, dict[BufferOwner, int]] = {}
         self._evicting = False
+        self.on_evicted: Callable[[str], None] | None = None
+        """Called with the address that has lost a buffer."""
 
-    def follow(self, memory_limit: int | None) -> None:
-        """Derive the limit from the process's memory limit in bytes, if it has one."""
-        self.limit = _MAX_UNREAD_BYTES
-        if memory_limit is not None:
-            self.limit = min(_MAX_UNREAD_BYTES, memory_limit // 2)
+    def follow(self, memory_limit: int) -> None:
+        """Derive the limit from the process's memory limit in bytes."""
+        self.limit = min(_MAX_UNREAD_BYTES, memory_limit // 2)
 
     @property
     def used(self) -> int:
@@ -119,6 +120,8 @@ class ClientMemory(BodyMemory):
         try:
             while self.is_over_share(owner):
                 victim = self._victim(owner)
+                if self.on_evicted is not None:
+                    self.on_evicted(self._clients[victim])
                 self.forget(victim)
                 victim.evict()
                 self.forget(victim)  # what remains goes with its closing connection

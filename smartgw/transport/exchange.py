@@ -1018,6 +1018,11 @@ class Exchange:
             self.buffer_body(payload)
 
 
+def head_size(request: RequestHead) -> int:
+    """Return the bytes in a request's target and headers."""
+    return len(request.target) + sum(map(len, request.lines))
+
+
 def placeholder_request() -> RequestHead:
     """Return a placeholder for a request head that could not be parsed."""
     head = RequestHead()

@@ -29,12 +29,13 @@ _CLOSED: Final = cast("asyncio.Transport", _Closed())
 class RelayEnd(asyncio.Protocol):
     """One side of a relay. It writes the data that it receives to `other`."""
 
-    __slots__ = ("_on_lost", "ended", "lost", "other", "relay", "transport")
+    __slots__ = ("_on_lost", "blocked", "ended", "lost", "other", "relay", "transport")
 
     def __init__(self, relay: "UpgradeRelay", on_lost: Callable[[], None]) -> None:
         self.relay = relay
         self.transport: asyncio.Transport
         self.other: RelayEnd
+        self.blocked = False  # this side is not reading what is written to it
         self.ended = False
         self.lost = False
         self._on_lost: Callable[[], None] | None = on_lost
@@ -47,6 +48,8 @@ class RelayEnd(asyncio.Protocol):
         """Write to this side, unless it is closed."""
         if not self.transport.is_closing():
             self.transport.write(data)
+            if self.blocked:
+                self._report_backlog()  # a paused HTTP/2 stream still delivers its window
 
     def eof_received(self) -> bool:
         self.ended = True
@@ -59,6 +62,7 @@ class RelayEnd(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
+        self._set_blocked(False)
         # The ends form a reference cycle, which could retain an HTTP/2 connection's unsent data.
         on_lost = self._on_lost
         self._on_lost = None
@@ -69,10 +73,21 @@ class RelayEnd(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.other.set_paused(True)
+        self._set_blocked(True)
 
     def resume_writing(self) -> None:
         self.other.set_paused(False)
         self.relay.touch()
+        self._set_blocked(False)
+
+    def _set_blocked(self, blocked: bool) -> None:
+        self.blocked = blocked
+        self._report_backlog()
+
+    def _report_backlog(self) -> None:
+        on_backlog_changed = self.relay.on_backlog_changed
+        if on_backlog_changed is not None:
+            on_backlog_changed()
 
     def set_paused(self, paused: bool) -> None:
         """Pause or resume reading from this side."""
@@ -154,6 +169,7 @@ class UpgradeRelay(UpgradedConnection):
 
     Attributes:
         app_id: the app whose move closes the relay, or empty for a URL upstream.
+        on_backlog_changed: called when the result of `buffered` may have changed.
         on_released: called once when both connections have closed. That can be long after `close`
             if one side does not read its remaining data.
     """
@@ -166,6 +182,7 @@ class UpgradeRelay(UpgradedConnection):
         "app_id",
         "deadline",
         "down",
+        "on_backlog_changed",
         "on_released",
         "up",
     )
@@ -191,6 +208,7 @@ class UpgradeRelay(UpgradedConnection):
         self._idle = idle
         self.app_id = ""
         self._on_closed: Callable[[UpgradeRelay], None] | None = on_closed
+        self.on_backlog_changed: Callable[[], None] | None = None
         self.on_released: Callable[[], None] | None = None
         self.down = RelayEnd(self, on_lost[0])
         self.up = (
@@ -204,6 +222,16 @@ class UpgradeRelay(UpgradedConnection):
     def closed(self) -> bool:
         """Whether `close` was called."""
         return self._on_closed is None
+
+    @property
+    def backed_up(self) -> bool:
+        """Whether data is waiting because one side is not reading it."""
+        return self.down.blocked or self.up.blocked
+
+    def buffered(self) -> int:
+        """Return the bytes that wait for a side that is not reading."""
+        blocked_ends = [end for end in (self.down, self.up) if end.blocked and not end.lost]
+        return sum(end.transport.get_write_buffer_size() for end in blocked_ends)
 
     def join(self, down: asyncio.BaseTransport, up: asyncio.BaseTransport) -> None:
         """Start relaying between two transports."""
@@ -234,14 +262,19 @@ class UpgradeRelay(UpgradedConnection):
                 end.transport.close()
         if self.down.lost and self.up.lost:
             self._checker.discard(self)
+            self.on_backlog_changed = None
             on_released = self.on_released
             self.on_released = None
             if on_released is not None:
                 on_released()
 
     def expire(self, now: float) -> None:
-        """Abort both sides after the idle timeout. Unwritten data is lost."""
+        """Abort both sides after the idle timeout."""
         self.deadline = now + self._idle
+        self.abort()
+
+    def abort(self) -> None:
+        """Abort both sides. Unwritten data is lost."""
         self.close()
         for end in (self.down, self.up):
             if not end.lost:

@@ -8,7 +8,7 @@ from smartgw_hosts import keyfile
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.programs import SMARTGW, Program
 from tests.support.raw_http import Downstream
-from tests.support.upstreams import Upstream, serve
+from tests.support.upstreams import Script, Upstream, serve
 
 
 def serves_shop(machine: InstalledMachine) -> bool:
@@ -20,19 +20,28 @@ def serves_shop(machine: InstalledMachine) -> bool:
 
 @contextlib.contextmanager
 def tunnel_host(machine: InstalledMachine, key: Path) -> Iterator[None]:
-    """Run a host for the app `shop`, which pins the machine's cluster key."""
-    public_key = keyfile.generate(key).public_key.text
+    """Create the app `shop`, and run a host for it."""
     machine.api.put("/api/v3/apps/shop", {"label": "shop", "plain_http": True})
+    with app_host(machine, key, "shop", serve):
+        yield
+
+
+@contextlib.contextmanager
+def app_host(
+    machine: InstalledMachine, key: Path, app_id: str, script: Script
+) -> Iterator[Upstream]:
+    """Run a server for an existing app, and a tunneled host that pins the machine's cluster key."""
+    public_key = keyfile.generate(key).public_key.text
     cluster = machine.membership.clusters[0]
-    enrollment = {"key": public_key, "apps": ["shop"]}
-    machine.api.put(f"/api/v3/enrollments/{cluster.id}/shop-1", enrollment)
-    app = Upstream(serve)
-    options = ["--app", "shop", "--id", "shop-1", "--key", str(key)]
+    enrollment = {"key": public_key, "apps": [app_id]}
+    machine.api.put(f"/api/v3/enrollments/{cluster.id}/{app_id}-1", enrollment)
+    app = Upstream(script)
+    options = ["--app", app_id, "--id", f"{app_id}-1", "--key", str(key)]
     options += ["--tunnel", f"https://{machine.address}:{machine.ports.https}"]
     options += ["--pin", cluster.keys[0]]
     host = Program([*SMARTGW, "host", app.address, *options])
     try:
-        yield
+        yield app
     finally:
         host.kill()
         host.communicate()

@@ -169,10 +169,16 @@ class ForkedProcess:
             os.kill(self.pid, signum)
 
     def _wait(self, timeout: float | None) -> int | None:
-        if self.returncode is None and select.select([self._pidfd], [], [], timeout)[0]:
+        if self.returncode is None and self._exits_within(timeout):
             self.returncode = self._server.query({"ended": self.pid})
             os.close(self._pidfd)
         return self.returncode
+
+    def _exits_within(self, timeout: float | None) -> bool:
+        # select() rejects descriptors above 1023, which a test with many connections reaches.
+        poll = select.poll()
+        poll.register(self._pidfd, select.POLLIN)
+        return bool(poll.poll(None if timeout is None else timeout * 1000))
 
 
 def _save_coverage_on_signal() -> None:

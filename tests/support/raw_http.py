@@ -79,7 +79,7 @@ class Downstream:
         receive_buffer: int | None = None,
         source: str = "",
     ) -> None:
-        self.socket = socket.socket()
+        self.socket = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
         if source:
             self.socket.bind((source, 0))
         if receive_buffer is not None:

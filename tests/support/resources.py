@@ -108,6 +108,11 @@ def metrics(gateway: Gateway) -> dict[str, float]:
     """Return every sample from /metrics, keyed by its name and labels."""
     status, body = gateway.internal("/metrics")
     assert status == 200, body
+    return parse_metrics(body)
+
+
+def parse_metrics(body: bytes) -> dict[str, float]:
+    """Return every sample of a scrape, keyed by its name and labels."""
     lines = (line for line in body.decode().splitlines() if line and not line.startswith("#"))
     return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines)}
 

@@ -66,12 +66,14 @@ class TlsDownstream(Downstream):
         context: ssl.SSLContext | None = None,
         preamble: bytes = b"",
         source: str = "",
+        timeout: float = WAIT_TIMEOUT,
+        receive_buffer: int | None = None,
     ) -> None:
-        super().__init__(address, timeout=WAIT_TIMEOUT, source=source)
-        self.socket.sendall(preamble)
+        super().__init__(address, timeout=timeout, receive_buffer=receive_buffer, source=source)
         context = context or client_context()
         context.check_hostname = bool(name) and context.check_hostname
         try:
+            self.socket.sendall(preamble)
             self.socket = context.wrap_socket(
                 self.socket, server_hostname=name or None, suppress_ragged_eofs=False
             )

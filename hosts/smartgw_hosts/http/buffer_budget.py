@@ -4,11 +4,13 @@ A flow control window cannot be revoked, and a small connection window would let
 streams block all others. So windows are overcommitted, and only buffered bytes count.
 """
 
+import asyncio
 from typing import Final, Protocol
+
+from smartgw_hosts.http.reader import FULL_READ_BYTES, SizedReader, new_read_buffer
 
 TIGHT_STREAM_BYTES: Final = 16_384
 """While a budget is tight, the size of a read, and the backlog at which a sender is paused."""
-_READ_BYTES: Final = 262_144
 
 
 class BufferingStream(Protocol):
@@ -42,11 +44,14 @@ class BufferBudget:
         """Whether streams should buffer as little as they can, so that none has to be evicted."""
         return 4 * self.used > self.limit
 
-    def read_buffer(self) -> memoryview:
-        """Return the scratch buffer that this budget's `BudgetedReader` objects share."""
+    def reader(self, protocol: asyncio.Protocol) -> SizedReader:
+        """Wrap a socket's protocol, so that it gets small reads while the budget is tight."""
         if self._read_buffer is None:
-            self._read_buffer = memoryview(bytearray(_READ_BYTES))
-        return self._read_buffer
+            self._read_buffer = new_read_buffer()
+        return SizedReader(protocol, self._read_buffer, self._read_size)
+
+    def _read_size(self) -> int:
+        return TIGHT_STREAM_BYTES if self.tight else FULL_READ_BYTES
 
     def charge(self, stream: BufferingStream, size: int) -> None:
         """Record that a stream now buffers `size` bytes in total."""

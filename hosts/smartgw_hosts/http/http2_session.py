@@ -574,6 +574,10 @@ class StreamTransport:
     def is_closing(self) -> bool:
         return self._closed or not self._session.is_stream_open(self._stream)
 
+    def get_write_buffer_size(self) -> int:
+        is_open = self._session.is_stream_open(self._stream)
+        return self._session.queued_bytes(self._stream.number) if is_open else 0
+
     def pause_reading(self) -> None:
         self._stream.pause_reading()
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from smartgw_hosts import system
-from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget
+from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
@@ -32,6 +32,7 @@ from smartgw_hosts.http.heads import (
     ResponseHead,
     parse_response,
 )
+from smartgw_hosts.http.reader import SizedReader
 from smartgw_hosts.http.syntax import repair_headers
 from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import UNBUFFERED, unread
@@ -59,35 +60,6 @@ Dial = Callable[
     Awaitable[tuple[asyncio.Transport, asyncio.StreamReaderProtocol]],
 ]
 """Opens a connection to the app with a protocol, as `AppPool.dial` does."""
-
-
-class BudgetedReader(asyncio.BufferedProtocol):
-    """Passes a socket's events on to `protocol`, in small reads while the budget is tight."""
-
-    __slots__ = ("_budget", "_buffer", "protocol")
-
-    def __init__(self, protocol: asyncio.Protocol, budget: BufferBudget) -> None:
-        self.protocol = protocol
-        self._budget = budget
-        self._buffer = budget.read_buffer()
-
-    def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[:TIGHT_STREAM_BYTES] if self._budget.tight else self._buffer
-
-    def buffer_updated(self, nbytes: int) -> None:
-        self.protocol.data_received(self._buffer[:nbytes].tobytes())
-
-    def eof_received(self) -> bool | None:
-        return self.protocol.eof_received()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.protocol.connection_lost(exc)
-
-    def pause_writing(self) -> None:
-        self.protocol.pause_writing()
-
-    def resume_writing(self) -> None:
-        self.protocol.resume_writing()
 
 
 class _Response(NamedTuple):
@@ -384,15 +356,15 @@ class AppConnection(asyncio.Protocol):
         # uvloop notices a different kind of protocol only when it starts to read.
         transport.pause_reading()
         if isinstance(transport, TlsLayer):
-            transport.transport.set_protocol(BudgetedReader(transport, budget))
+            transport.transport.set_protocol(budget.reader(transport))
         else:
-            transport.set_protocol(BudgetedReader(self, budget))
+            transport.set_protocol(budget.reader(self))
         transport.resume_reading()
 
     def set_protocol(self, protocol: asyncio.Protocol) -> None:
         """Give the connection to another protocol, which keeps the limit on reads."""
         if self._budgeted and self._pool.tls is None:
-            cast("BudgetedReader", self.transport.get_protocol()).protocol = protocol
+            cast("SizedReader", self.transport.get_protocol()).protocol = protocol
         else:
             self.transport.set_protocol(protocol)
 

@@ -7,7 +7,7 @@ from smartgw_hosts.http.buffer_budget import BufferBudget
 INITIAL_WINDOW_BYTES: Final = 65_536
 MAX_WINDOW_BYTES: Final = 4_194_304
 GROWTH_BUDGET_BYTES: Final = 67_108_864
-"""Total growth budget in bytes, shared by all windows in one `WindowBudget`."""
+"""The largest growth budget in bytes, shared by all windows in one `WindowBudget`."""
 MAX_STREAMS: Final = 10_000
 """Maximum concurrent streams per tunnel, including WebSockets and event streams."""
 TUNNEL_WINDOW: Final = MAX_STREAMS * INITIAL_WINDOW_BYTES + GROWTH_BUDGET_BYTES
@@ -39,10 +39,15 @@ class WindowBudget:
 
     __slots__ = ("grown", "remaining", "unread", "unsent")
 
-    def __init__(self, unread: int = _HOST_UNREAD_BYTES, unsent: int = _HOST_UNSENT_BYTES) -> None:
+    def __init__(
+        self,
+        unread: int = _HOST_UNREAD_BYTES,
+        unsent: int = _HOST_UNSENT_BYTES,
+        growth: int = GROWTH_BUDGET_BYTES,
+    ) -> None:
         self.unread = BufferBudget(unread)
         self.unsent = BufferBudget(unsent)
-        self.remaining = GROWTH_BUDGET_BYTES
+        self.remaining = growth
         self.grown: dict[str, int] = {}
 
 

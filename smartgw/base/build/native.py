@@ -60,6 +60,7 @@ MODULES = (
     "smartgw.transport.http2_fields",
     "smartgw.transport.http2_frames",
     "smartgw_hosts.http.buffer_budget",
+    "smartgw_hosts.http.reader",
     "smartgw_hosts.http.http2_scheduler",
     "smartgw_hosts.http.http2_session",
     "smartgw.transport.upstream.http2_client",

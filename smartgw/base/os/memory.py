@@ -3,13 +3,15 @@
 import asyncio
 import contextlib
 import ctypes
+import functools
 import gc
+import os
 import resource
 import sys
 import time
 from collections.abc import Iterator
 
-from smartgw.base.os import descriptors, resources
+from smartgw.base.os import descriptors
 
 _STATM = "/proc/self/statm"
 
@@ -142,8 +144,13 @@ class MemoryReclaimer:
             gc.collect()
         if now >= self._trim_at:
             self._trim_at = now + _TRIM_SECONDS
-            with contextlib.suppress(OSError, AttributeError):
-                ctypes.CDLL(None).malloc_trim(0)
+            trim_heap()
+
+
+def trim_heap() -> None:
+    """Return freed memory to the operating system."""
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def resident() -> int:
@@ -151,10 +158,9 @@ def resident() -> int:
     return _pages()[1] * resource.getpagesize()
 
 
-def limit() -> int | None:
-    """Return the resident size at which the process would run out of memory, or None."""
-    limits = [max(1, resident() + left) for left in _mappable_bytes()]
-    return min(limits + resources.memory_limits(), default=None)
+def address_space_limit() -> int | None:
+    """Return the resident size at which the process would reach a resource limit, if it has one."""
+    return min((max(1, resident() + left) for left in _mappable_bytes()), default=None)
 
 
 def used(limit: int) -> int:
@@ -198,5 +204,10 @@ def _pages() -> list[int]:
     """Return the page counts in /proc/self/statm: size, resident, shared, text, lib,
     data, dirty.
     """
-    with open(_STATM, "rb") as file:
-        return [int(word) for word in file.read().split()]
+    return [int(word) for word in os.pread(_open_statm(os.getpid()), 256, 0).split()]
+
+
+@functools.cache
+def _open_statm(_pid: int) -> int:
+    """Open the file once in each process, so that it can be read while no descriptor is free."""
+    return os.open(_STATM, os.O_RDONLY)

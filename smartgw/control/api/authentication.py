@@ -409,23 +409,37 @@ class Credentials:
             return None
         return self.page.caller(headers[0], time.time())
 
-    async def service(self, headers: Sequence[str], *, internal: bool) -> Caller | None:
+    async def service(
+        self,
+        headers: Sequence[str],
+        *,
+        internal: bool,
+        before_reload: Callable[[], None] = lambda: None,
+    ) -> Caller | None:
         """Return the calling service, or None for any other caller.
 
         Args:
             headers: The request's Authorization header values.
             internal: Whether the request arrived on the internal listener.
+            before_reload: See `caller`.
         """
         if internal and self.operator.matches(headers):
             return self.operator.caller
-        caller = await self.caller(headers)
+        caller = await self.caller(headers, before_reload=before_reload)
         if caller is not None and caller.role is not Role.SERVICE:
             self._refuse(CredentialRefusal.NOT_A_SERVICE, caller.issuer)
             return None
         return caller
 
-    async def caller(self, headers: Sequence[str]) -> Caller | None:
-        """Return the calling service or session, or None."""
+    async def caller(
+        self, headers: Sequence[str], *, before_reload: Callable[[], None] = lambda: None
+    ) -> Caller | None:
+        """Return the calling service or session, or None.
+
+        Args:
+            before_reload: Called before waiting for an issuer's keys, which anyone can cause with
+                an unknown key id. It may raise an error to reject the request.
+        """
         verdict = self._api_token_verdict(headers)
         if isinstance(verdict, CredentialRefusal):
             self._refuse(verdict, API_TOKEN_ISSUER)
@@ -438,8 +452,10 @@ class Credentials:
         may_be_new = verdict is CredentialRefusal.UNKNOWN_KEY and not isinstance(
             token, CredentialRefusal
         )
-        if may_be_new and await self._renew(token):
-            verdict = self._verify(token)
+        if may_be_new:
+            before_reload()
+            if await self._renew(token):
+                verdict = self._verify(token)
         if isinstance(verdict, Caller):
             return verdict
         claims = token if isinstance(token, CredentialRefusal) else peek_claims(token)

@@ -21,7 +21,7 @@ from pydantic_core import ErrorDetails
 
 from smartgw.base.permissions import TENANT_HEADER, Permission, Permissions
 from smartgw.client.operator_proof import NONCE_HEADER
-from smartgw.control.api.anonymous import leave_anonymous_allowance
+from smartgw.control.api.anonymous import leave_anonymous_allowance, wait_outside_allowance
 from smartgw.control.api.authentication import READ_ONLY_ISSUER, Credentials, Operator
 from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.quotas import ServiceRates
@@ -432,6 +432,7 @@ class AccessGuard:
         started = loop.time()
         auth_headers = request.headers.getall("Authorization", ())
         caller = self._credentials.dashboard_caller(auth_headers) if self.internal else None
+        before_reload = partial(wait_outside_allowance, request, "issuer keys")
         if access is Access.GATEWAY:
             caller = self._authenticate_gateway(request)
         elif caller is not None:
@@ -441,11 +442,13 @@ class AccessGuard:
         elif self.internal and not auth_headers and NONCE_HEADER in request.headers:
             pass  # A local command is locating the operator token; this is not a failed login.
         elif access is Access.SERVICE:
-            caller = await self._credentials.service(auth_headers, internal=self.internal)
+            caller = await self._credentials.service(
+                auth_headers, internal=self.internal, before_reload=before_reload
+            )
         elif self.internal and self._credentials.operator.matches(auth_headers):
             caller = self._credentials.operator.caller
         else:
-            caller = await self._credentials.caller(auth_headers)
+            caller = await self._credentials.caller(auth_headers, before_reload=before_reload)
         leave_anonymous_allowance(request)
         if caller is None:
             # Delay every rejection equally, so that timing does not reveal which check failed.

@@ -21,6 +21,7 @@ _PER_ADDRESS_LIMITS: Final = (
     CapacityLimit.CLIENT_SHARE,
     CapacityLimit.CONNECTIONS_PER_ADDRESS,
 )
+_MEMORY_LIMITS: Final = (CapacityLimit.CLIENT_BUFFERS, CapacityLimit.MEMORY)
 _MAX_NAMED: Final = 5
 
 
@@ -35,16 +36,24 @@ class CapacityWatch:
         """Return whether a request has waited for a full host in the last minute."""
         return any(self._delayed[limit].increase(delays[limit], now) for limit in _HOST_LIMITS)
 
+    def was_low_on_memory(self, rejections: Mapping[CapacityLimit, int], now: float) -> bool:
+        """Return whether a request or connection was ended to free memory in the last minute."""
+        return any(
+            self._rejected[limit].increase(rejections[limit], now) for limit in _MEMORY_LIMITS
+        )
+
     def findings(
         self,
         delays: Mapping[CapacityLimit, int],
         rejections: Mapping[CapacityLimit, int],
         now: float,
         causes: Collection[str] = (),
+        memory_holders: Collection[str] = (),
     ) -> Iterator[Finding]:
         """Yield a single finding that lists all limits reached, given the cumulative totals.
 
         `causes` are the client addresses that have filled a host, as in `RecentCauses`.
+        `memory_holders` are those that have lost requests because they held the most memory.
         """
         reached: dict[CapacityLimit, str] = {}
         severity = Severity.INFO
@@ -59,9 +68,20 @@ class CapacityWatch:
         if reached:
             facts = {
                 "limits": ", ".join(reached.values()) + " in the last minute",
-                "next": " ".join(_fixes(reached, causes)),
+                "next": " ".join([*_memory_fixes(memory_holders), *_fixes(reached, causes)]),
             }
             yield Finding(LIMIT_REACHED, facts, severity=severity)
+
+
+def _memory_fixes(holders: Collection[str]) -> Iterator[str]:
+    """Yield the advice about memory. `ip_filter` is no help, because it closes no connections."""
+    if holders:
+        addresses = ", ".join(sorted(holders)[:_MAX_NAMED])
+        yield (
+            f"The gateway ended requests or connections of {addresses}, which held the most "
+            "memory. If that client is unwanted, block it in your firewall. "
+            "If it is your own proxy, add it to proxy.trusted_proxies."
+        )
 
 
 def _fixes(reached: Collection[CapacityLimit], causes: Collection[str]) -> Iterator[str]:

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from smartgw.base.os import memory
 from smartgw.proxy.worker.channel import (
     Ack,
     CallRequest,
@@ -227,13 +226,8 @@ class PoolState:
     stopped: bool = False
 
     def configuration(self, replica_id: str) -> Configure:
-        """Return a worker's settings. Each process gets an equal part of the memory limit."""
+        """Return a worker's settings."""
         values = self.settings.model_dump(mode="json")
-        mib = self.settings.limits.memory_mib
-        limit = memory.limit() if mib is None else mib << 20
-        if limit is not None:
-            part = limit // (self.settings.processes.workers + 1)
-            values["limits"]["memory_mib"] = max(1, part >> 20)
         return Configure(values, self.api, replace(self.process, replica_id=replica_id))
 
     def run_drain_step(self, step: DrainStep) -> None:

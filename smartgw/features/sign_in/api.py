@@ -21,6 +21,7 @@ from aiohttp import web
 
 from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.control.api.anonymous import wait_outside_allowance
 from smartgw.control.api.operations import read_limited
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError
@@ -143,6 +144,7 @@ class SignInPages:
         username = fields.get("username", "").strip()
         name, password = username.encode(), fields.get("password", "").encode()
         tenant, app_id, _ = ticket.audience
+        wait_outside_allowance(request, tenant)
         query = UserQuery(tenant, app_id, ticket.rule, ticket.route, name, request[CLIENT])
         user = next(filter(None, await self._context.data_plane.call_all(FIND_USER, query)), None)
         if user is None:
@@ -172,6 +174,7 @@ class SignInPages:
 
     async def _start(self, request: web.Request, provider: OidcProvider) -> web.Response:
         ticket = self._open(Purpose.REQUEST, request.query.get("request", ""))
+        wait_outside_allowance(request, ticket.audience[0])
         metadata = await provider.metadata()
         verifier = secrets.token_urlsafe(32)
         state = self._tickets.seal(Purpose.STATE, replace(ticket, api_cookie=digest(verifier)))
@@ -197,6 +200,7 @@ class SignInPages:
         if not request.query.get("code"):
             raise _rejected("the identity provider did not sign you in; open the app to try again")
         groups_claim = provider.config.groups_claim
+        wait_outside_allowance(request, ticket.audience[0])
         with self._limiter.attempt(request[CLIENT]):
             claims = await provider.redeem(
                 code=request.query["code"],

@@ -292,6 +292,7 @@ class LocalDataPlane:
         self.handlers.handle(topics.FAILING_URLS, self.routes.urls.failing)
         self.handlers.handle(topics.LOST_HOSTS, self._lost_hosts)
         self.handlers.handle(topics.BUSY_HOST_CAUSES, self._busy_host_causes)
+        self.handlers.handle(topics.MEMORY_HOLDERS, self._memory_holders)
         self.handlers.handle(topics.HOST_COUNT, self._host_count)
         for module in process.modules:
             importlib.import_module(module).install(self)
@@ -411,6 +412,9 @@ class LocalDataPlane:
 
     async def _busy_host_causes(self, _: None) -> list[str]:
         return self.pools.causes.addresses(self.pools.loop.time())
+
+    async def _memory_holders(self, _: None) -> list[str]:
+        return self.listeners.server.memory_holders.addresses(self.pools.loop.time())
 
     async def _lost_hosts(self, _: None) -> tuple[str, list[str]]:
         return self.process.replica_id, self.pools.lost_hosts()

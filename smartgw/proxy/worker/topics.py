@@ -218,6 +218,8 @@ LOST_HOSTS: Final = Rpc[None, tuple[str, list[str]]]("lost hosts")
 """Returns the replica ID, and the tunneled hosts that are silent or failed to reconnect."""
 BUSY_HOST_CAUSES: Final = Rpc[None, list[str]]("busy host causes")
 """Returns the client addresses that have recently filled a pool. See `RecentCauses`."""
+MEMORY_HOLDERS: Final = Rpc[None, list[str]]("memory holders")
+"""Returns the client addresses that have recently lost requests for holding the most memory."""
 HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
 

@@ -50,8 +50,8 @@ class LimitsConfig(Section):
         default=50_000,
         description=(
             "Maximum number of client connections, lowered automatically to fit the file "
-            "descriptor limit. Each connection needs two descriptors and may use "
-            "`limits.header_bytes` of memory. One address can use at most half of the capacity "
+            "descriptor limit and the memory limit. Each connection needs two descriptors and may "
+            "use `limits.header_bytes` of memory. One address can use at most half of the capacity "
             "that other clients leave unused."
         ),
     )
@@ -68,15 +68,18 @@ class LimitsConfig(Section):
         description=(
             "Maximum total size of the model request bodies that a process buffers before "
             "forwarding them; additional requests get a 503. One client can use at most half of "
-            "the space that other clients leave unused."
+            "the space that other clients leave unused. Lowered automatically to half of the "
+            "process's memory limit."
         ),
     )
     memory_mib: PerMachine[Count | None] = Field(
         default=None,
         description=(
-            "Memory limit in MiB. Above 90% of the limit, new connections get a 503 until usage "
-            "falls below 80%. Above 95%, all new requests get a 503. Defaults to the cgroup or "
-            "system limit, if any."
+            "Memory limit in MiB, divided between the gateway's processes. Above 80% of the limit, "
+            "the client with the most connections loses some. If that is not enough, new "
+            "connections get a 503 above 90%, and all new requests above 95%. "
+            "By default, it is derived from the container's limit or the machine's "
+            "memory. `smartgw status --gateways` shows the result."
         ),
     )
 

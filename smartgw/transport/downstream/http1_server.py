@@ -12,19 +12,29 @@ import asyncio
 from http import HTTPStatus
 from typing import Final, cast
 
+from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport import scheduling
-from smartgw.transport.downstream.listener import Listener, slows_connection
+from smartgw.transport.downstream.last_resort import (
+    PROXY_NETWORK,
+    Activity,
+    Holder,
+    connection_size,
+)
+from smartgw.transport.downstream.listener import Listener, serves_many_clients, slows_connection
+from smartgw.transport.downstream.tls_server import TlsTransport
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
     Exchange,
     UpstreamStream,
+    head_size,
     placeholder_request,
 )
 from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
 from smartgw.transport.sockets import has_hung_up, has_unread, reset_on_close, unsent
 from smartgw.transport.timeouts import TimedDownstream
+from smartgw.transport.upgrade import UpgradeRelay
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import (
     CHUNKED,
@@ -98,6 +108,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_listener",
         "_must_await_turn",
         "_parsing",
+        "_relay",
         "_response_chunked",
         "_response_has_length",
         "_transport_gone",
@@ -136,6 +147,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._parsing = False  # `_parse_requests` is running
         self._response_has_length = True
         self._transport_gone = False  # the transport has closed, or has another protocol
+        self._relay: UpgradeRelay | None = None  # set after an upgrade
         self._is_new = True  # no request has begun to arrive
         self._must_await_turn = False  # the next request has to wait for its turn
 
@@ -252,10 +264,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def pause_writing(self) -> None:
         """Stop reading the upstream's response, because the client is not keeping up."""
         self._write_paused = True
-        self.count_buffered()
-        if self._listener.unread.is_over_share(self):
-            # `make_room` may end this request, so it must not run inside the current write.
-            self._listener.loop.call_soon(self._listener.unread.make_room, self)
+        self._count_unread()
         exchange = self.exchange
         if exchange is None or exchange.upstream is None:
             return
@@ -264,6 +273,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         awaits_api_head = not exchange.status and not exchange.app_id
         if not awaits_api_head:
             exchange.pause_response()
+
+    def _count_unread(self) -> None:
+        """Update the charge during a write, and make room if the client is over its share."""
+        self.count_buffered()
+        if self._listener.unread.is_over_share(self):
+            # `make_room` may end this request, so it must not run inside the current write.
+            self._listener.loop.call_soon(self._listener.unread.make_room, self)
 
     def resume_writing(self) -> None:
         """Continue the response, or the next request, because the client has caught up."""
@@ -534,11 +550,59 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def own_buffered_bytes(self) -> int:
         """Return the bytes that the connection holds in memory, apart from the exchange's body."""
+        if self._relay is not None:
+            return self._relay.buffered()
         if self._transport_gone:
             return 0  # the transport has closed, or belongs to another protocol
         # Below its high-water mark, the write buffer is too small to be worth counting.
         unwritten = self.transport.get_write_buffer_size() if self._write_paused else 0
         return len(self._buffer) + len(self._deferred_chunks) + unwritten
+
+    def evict(self) -> None:
+        if self._relay is None:
+            super().evict()
+        else:
+            self._handler.counters.capacity_rejected[CapacityLimit.CLIENT_BUFFERS] += 1
+            self._relay.abort()
+
+    def holders(self) -> list[Holder]:
+        """Return this connection. A proxy's belongs to the client whose request it carries."""
+        relay, exchange = self._relay, self.exchange
+        if relay is not None:
+            is_backed_up = relay.backed_up
+            activity = Activity.STALLED if is_backed_up else Activity.BUSY
+        else:
+            is_backed_up = self._write_paused or self.paused
+            is_unfinished = bool(self._buffer) if exchange is None else not exchange.request_done
+            if is_backed_up or is_unfinished:
+                activity = Activity.STALLED
+            elif exchange is None and not self._closing:
+                activity = Activity.IDLE
+            else:
+                activity = Activity.BUSY  # a lingering client has yet to read its response
+        carries_request = exchange is not None or relay is not None or self._write_paused
+        is_proxys_own = not carries_request and serves_many_clients(self.client_address)
+        network = PROXY_NETWORK if is_proxys_own else self.charged_client()
+        # Parsing leaves a second copy of many header values.
+        head_bytes = 0 if exchange is None else 2 * head_size(exchange.request)
+        size = connection_size(self.charged + head_bytes, is_backed_up=is_backed_up)
+        return [Holder(network, activity, size, self._close_for_memory)]
+
+    def _close_for_memory(self) -> None:
+        """Close the connection. A request in progress is told how much of it has been sent."""
+        exchange = self.exchange
+        if exchange is not None and not exchange.ended:
+            exchange.request.keep_alive = False
+            self._handler.run(exchange, self._handler.evict, CapacityLimit.MEMORY)
+            if not self._write_paused:
+                return  # it lingers, so that the client can read the response
+        elif self._relay is not None:
+            self._listener.count_closed()
+            self._relay.abort()
+            return
+        elif not self._closing:
+            self._listener.count_closed()
+        self.abort()
 
     def is_write_blocked(self) -> bool:
         return self._write_paused
@@ -663,9 +727,13 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         upstream_transport, from_upstream = upstream.take_over(relay.up)
         relay.join(self.transport.release(relay.down), upstream_transport)
         from_client, self._buffer = self._buffer, b""
+        # This call caches the address to charge. Behind a proxy, only the exchange knows it.
+        self.charged_client()
         self.exchange = None
         self._closing = True
         self._stop_charging()
+        self._relay = relay
+        relay.on_backlog_changed = self._count_unread
         # Resume first, because writing the early data may pause reading again.
         self._resume()
         if self._write_paused:
@@ -698,7 +766,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._stop_charging()
         self._resume()  # the new protocol expects a transport that is reading
         self._listener.remove(self)
-        return self.transport.release(protocol)
+        transport = self.transport.release(protocol)
+        tls: object = transport
+        if isinstance(tls, TlsTransport):
+            tls.is_tunnel = True
+        return transport
 
     def _stop_charging(self) -> None:
         """End the memory charge for good, because the transport closed or changed protocol."""

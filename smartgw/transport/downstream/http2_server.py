@@ -14,23 +14,35 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
+from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress
-from smartgw.transport.downstream.listener import Listener, slows_connection
+from smartgw.transport.downstream.last_resort import (
+    PROXY_NETWORK,
+    STREAM_BYTES,
+    Activity,
+    Holder,
+    connection_size,
+)
+from smartgw.transport.downstream.listener import Listener, serves_many_clients, slows_connection
 from smartgw.transport.exchange import (
     Exchange,
     UpstreamStream,
+    head_size,
     placeholder_request,
 )
 from smartgw.transport.headers import add_hsts
 from smartgw.transport.http2_fields import plain_fields, read_request, response_fields
 from smartgw.transport.http2_frames import ReceivedFrames
+from smartgw.transport.memory_limit import CONNECTION_BYTES
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
+from smartgw.transport.upgrade import RelayEnd
+from smartgw.transport.upstream.client_shares import address_of
 from smartgw_hosts.http import http2_library
-from smartgw_hosts.http.heads import HTTP_2, MessageRefused, RequestHead, ResponseHead
+from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_session import (
     INTERNAL_ERROR,
     REFUSED_STREAM,
@@ -54,10 +66,6 @@ _FREE_HEAD_BYTES: Final = 4_096
 """The size up to which `limits.requests` alone bounds the memory that request heads take."""
 _STREAM_OVERHEAD_BYTES: Final = 4_096
 """The approximate memory of a stream and its exchange, apart from the head."""
-
-
-def _head_size(request: RequestHead) -> int:
-    return len(request.target) + sum(map(len, request.lines))
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
@@ -255,7 +263,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             # The request declares no body, but its stream is still open.
             stream.await_end(exchange)
             # The limit on concurrent requests does not cover it yet, so charge even a small head.
-            stream.charge_head(_head_size(request))
+            stream.charge_head(head_size(request))
             return
         stream.begin(exchange)
         if rejection is not None:
@@ -272,7 +280,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             handler.crashed(exchange, error)
         # Small heads are not charged, because the limit on concurrent requests bounds them.
         still_in_progress = stream.exchange is not None
-        if still_in_progress and (size := _head_size(request)) > _FREE_HEAD_BYTES:
+        if still_in_progress and (size := head_size(request)) > _FREE_HEAD_BYTES:
             stream.charge_head(size)
 
     def grow_window(self) -> None:
@@ -329,7 +337,39 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
     def evict(self) -> None:
         """Abort the connection, because its client's address holds too much memory."""
         self.count_flood()
+        self.handler.counters.capacity_rejected[CapacityLimit.CLIENT_BUFFERS] += 1
         self.transport.abort()
+
+    def holders(self) -> list[Holder]:
+        """Return this connection, or its streams if they belong to a proxy's clients."""
+        streams = [stream.as_holder() for stream in self._streams.values()]
+        is_proxy = serves_many_clients(self.client_address)
+        if streams and is_proxy:
+            return streams
+        is_backed_up = self._write_paused or bool(self._deferred_frames)
+        if is_backed_up or self._closing or self._head_deadline < NEVER:
+            activity = Activity.STALLED
+        else:
+            activity = max([stream.activity for stream in streams], default=Activity.IDLE)
+        counted = len(self._deferred_frames) + sum(stream.size for stream in streams)
+        size = connection_size(counted, is_backed_up=is_backed_up)
+        network = PROXY_NETWORK if is_proxy else address_of(self.client_address.peer)
+        return [Holder(network, activity, size, self._close_for_memory)]
+
+    def _close_for_memory(self) -> None:
+        """Close the connection. Requests in progress are told how much of them has been sent."""
+        if self._closing:
+            self.transport.abort()  # the client has not read the last frames
+            return
+        if not self._streams:
+            self.listener.count_closed()
+        for stream in list(self._streams.values()):
+            stream.close_for_memory()
+        self._flush()
+        if self._write_paused:
+            self.transport.abort()  # closing would wait for the client to read
+        elif not self._closing:
+            self._terminate()
 
     def apply_backpressure(self, stream: SessionStream) -> None:
         """Pause the stream's upstream if too much is unsent, and charge for the unsent data."""
@@ -466,7 +506,7 @@ class Http2Stream(TimedDownstream):
         self._largest_chunk = 0
         self._head_bytes = 0  # the memory charged for the request head
         self._on_closed: Callable[[], None] | None = None  # set by `when_flushed`
-        self._relay: asyncio.Protocol | None = None
+        self._relay: RelayEnd | None = None
         self._window: GrowingWindow | None = None
 
     def begin(self, exchange: Exchange) -> None:
@@ -503,6 +543,37 @@ class Http2Stream(TimedDownstream):
             # The request has not been accepted yet, so the client can safely send it again.
             self._bodyless_exchange = None
             self.refuse_unprocessed()
+
+    def as_holder(self) -> Holder:
+        """Describe the stream for the last resort under memory pressure."""
+        exchange = self.exchange
+        queued = self._connection.queued_bytes(self.number)
+        is_backed_up = self.paused or queued > 0
+        is_unfinished = self._bodyless_exchange is not None or (
+            exchange is not None and not exchange.request_done
+        )
+        activity = Activity.STALLED if is_backed_up or is_unfinished else Activity.BUSY
+        # The library retains a whole chunk until its last byte is sent.
+        unsent_bytes = max(queued, self._largest_chunk) if queued else 0
+        own_bytes = CONNECTION_BYTES if self.upgraded else STREAM_BYTES
+        size = own_bytes + self.charged + unsent_bytes
+        return Holder(self.charged_client(), activity, size, self.close_for_memory)
+
+    def close_for_memory(self) -> None:
+        """End the stream. A request in progress is told how much of it has been sent."""
+        connection, exchange = self._connection, self.exchange
+        if not connection.is_stream_open(self):
+            return  # an earlier victim has closed it
+        if exchange is not None and not exchange.ended:
+            connection.handler.run(exchange, connection.handler.evict, CapacityLimit.MEMORY)
+            return
+        connection.listener.count_closed()
+        if self._bodyless_exchange is not None:
+            self.evict()
+        elif self._relay is not None:
+            self._relay.relay.abort()
+        else:
+            self.reset()  # the response is complete, but has not been read
 
     # ---- what the client sends ----
 
@@ -740,6 +811,8 @@ class Http2Stream(TimedDownstream):
             # This response refused the request because of load. Delay the client's next frames,
             # so that immediate retries cannot keep the process busy.
             self._connection.throttled = True
+        if serves_many_clients(self.client_address):
+            self.charged_client()  # caches the address, which an unread response still belongs to
         # From now until `lost`, the library may still hold the largest chunk in full.
         self._connection.retained_bytes += self._largest_chunk
         self._connection.account_buffered()
@@ -789,6 +862,10 @@ class Http2Stream(TimedDownstream):
 
     def exchanges(self) -> list[Exchange]:
         """Return nothing: the connection lists the requests of its streams."""
+        return []
+
+    def holders(self) -> list[Holder]:
+        """Return nothing: the connection lists its streams."""
         return []
 
     def abort(self) -> None:

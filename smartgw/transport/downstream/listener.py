@@ -16,23 +16,21 @@ from typing import TYPE_CHECKING, Protocol
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
-from smartgw.base.fair_share import (
-    MemoryPressure,
-    can_acquire_share,
-    connection_key,
-    connection_limits,
-)
+from smartgw.base.fair_share import MemoryPressure, can_acquire_share, connection_key
 from smartgw.base.os import descriptors, memory
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.settings.cdn_networks import expand_cdns
 from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
+from smartgw.transport.downstream.last_resort import PROXY_NETWORK, Activity, Holder, LastResort
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.headers import bounds_for_peers
+from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit
 from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
 from smartgw.transport.upgrade import UpgradeRelay
+from smartgw.transport.upstream.client_shares import RecentCauses, address_of
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.ticks import until_tick
@@ -64,12 +62,13 @@ def slows_connection(exchange: Exchange) -> bool:
     """
     if exchange.reason is None or exchange.reason not in _LOAD_REASONS:
         return False
-    address = exchange.downstream.client_address
+    return not serves_many_clients(exchange.downstream.client_address)
+
+
+def serves_many_clients(address: ClientAddress) -> bool:
+    """Return whether a connection comes from a proxy, a CDN or another gateway."""
     # `edge` is set on the listener that only configured front proxies may connect to.
-    serves_many_clients = (
-        address.edge is not None or address.trusted or address.cdn or address.verified_peer
-    )
-    return not serves_many_clients
+    return address.edge is not None or address.trusted or address.cdn or address.verified_peer
 
 
 class ClientConnection(Protocol):
@@ -89,6 +88,9 @@ class ClientConnection(Protocol):
 
     def exchanges(self) -> list[Exchange]:
         """Return the requests in progress."""
+
+    def holders(self) -> list[Holder]:
+        """Return what can be closed under memory pressure."""
 
 
 class _NewConnection(ClientConnection, Protocol):
@@ -116,6 +118,9 @@ class Listener(Timing):
         token_verifier: authenticates peer connections and the requests that they forward.
         forwarded: reads and writes forwarding headers, and knows the trusted proxies and CDNs.
         relays: the upgraded connections, such as WebSockets, whose bytes are copied both ways.
+        pressure: how close the process is to its memory limit.
+        memory_holders: the client addresses that have recently lost requests or connections
+            because they held the most memory, for `smartgw status`.
     """
 
     def __init__(
@@ -147,12 +152,18 @@ class Listener(Timing):
         self._checks_slowed = False
         """Whether the timer is on its long interval, because there were no connections."""
         self._reclaimer = memory.MemoryReclaimer()
-        self.prefaces: set[asyncio.Transport | BufferedWriter] = set()
-        """Connections that have not finished their PROXY header or TLS handshake."""
-        self.peer_prefaces: set[asyncio.Transport | BufferedWriter] = set()
+        self._last_resort = LastResort(self._holders, self._record_memory_holder)
+        self.memory_holders = RecentCauses()
+        self.unread.on_evicted = self._record_memory_holder
+        self.prefaces: dict[asyncio.Transport | BufferedWriter, str] = {}
+        """Connections that have not finished their PROXY header or TLS handshake, and their IP
+        addresses.
+        """
+        self.peer_prefaces: dict[asyncio.Transport | BufferedWriter, str] = {}
         """Unfinished handshakes on the peer listener. They do not count toward the client limits.
         """
         self._count_by_client: dict[str, int] = {}  # admitted connections by `connection_key`
+        self._count_by_network: dict[str, int] = {}  # the same, by `address_of`
         self._open: set[ClientConnection] = set()
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
@@ -165,18 +176,12 @@ class Listener(Timing):
         self.timeouts = Timeouts(settings.timeouts)
         self.forwarded.trust(settings.proxy.trusted_proxies, expand_cdns(settings.proxy.cdns))
         self._max_per_address = settings.limits.connections_per_address
-        # The file descriptors are divided between client and upstream connections.
-        self._max_connections, _ = connection_limits(
-            descriptors.open_file_limit(), settings.limits.connections
-        )
-        self._total_limit = CapacityLimit.CONNECTIONS
-        if self._max_connections < settings.limits.connections:
-            # The open file limit allows fewer connections than the setting, so errors name that.
-            self._total_limit = CapacityLimit.OPEN_FILES
-        mib = settings.limits.memory_mib
-        memory_limit = mib << 20 if mib is not None else memory.limit()
-        self._pressure = MemoryPressure(memory_limit)
-        self.unread.follow(memory_limit)  # the buffer limit is derived from the memory limit
+        self.memory_limit = memory_limit(settings)
+        max_connections, total_limit = self.memory_limit.connections(settings.limits)
+        self._max_connections = max_connections
+        self._total_limit = total_limit
+        self.pressure = MemoryPressure(self.memory_limit.per_process)
+        self.unread.follow(self.memory_limit.per_process)
 
     async def listen(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
@@ -226,14 +231,14 @@ class Listener(Timing):
             self._check_timer.cancel()
             self._check_timer = self.loop.call_later(_MEMORY_NEAR_INTERVAL, self._check_resources)
         in_use = len(self._open) + len(self.prefaces)
-        return can_acquire_share(self._max_connections, in_use, count) and not self._pressure.high
+        return can_acquire_share(self._max_connections, in_use, count) and not self.pressure.high
 
     def exceeded_limit(self, address: ClientAddress | None = None) -> CapacityLimit:
         """Return the limit to report for a connection from `address` that was just rejected.
 
         Trusted proxies and CDNs are exempt from the limit for one address.
         """
-        if self._pressure.high:
+        if self.pressure.high or (address is not None and self.is_refused(address.peer)):
             return CapacityLimit.MEMORY
         if address is not None and not address.trusted and not address.cdn:
             count = self._count_by_client.get(connection_key(address.peer), 0)
@@ -246,10 +251,21 @@ class Listener(Timing):
         # A CDN carries many clients, so only its fair share applies. A trusted proxy is exempt
         # from both that and the limit for one address.
         within_address_limit = count < self._max_per_address or address.cdn
+        # The fair share is for a whole IPv6 /48, whose /64s could otherwise take every place.
+        in_network = self._count_by_network.get(address_of(address.peer), 0)
         within_share = within_address_limit and can_acquire_share(
-            self._max_connections, len(self._open), count
+            self._max_connections, len(self._open), in_network
         )
-        return self.has_capacity() and (within_share or address.trusted)
+        has_room = self.has_capacity() and (within_share or address.trusted)
+        return has_room and not self.is_refused(address.peer)
+
+    def is_refused(self, address: str) -> bool:
+        """Return whether an IP address's network has just lost connections for lack of memory."""
+        refused = self._last_resort.refused
+        return bool(refused) and address_of(address) in refused and not self._is_proxy(address)
+
+    def _is_proxy(self, address: str) -> bool:
+        return self.forwarded.trusts(address) or self.forwarded.is_cdn(address)
 
     def postpone(self, connection: _NewConnection) -> bool:
         """Queue a new connection that exceeds a limit, instead of rejecting it at once.
@@ -266,7 +282,8 @@ class Listener(Timing):
         if self._has_room(address, self._count_by_client.get(client_key, 0)):
             return False
         # A waiting connection takes memory and a descriptor, so refuse at once if either is short.
-        if self._pressure.high or len(self.postponed) >= self._max_postponed:
+        is_memory_short = self.pressure.high or self.is_refused(address.peer)
+        if is_memory_short or len(self.postponed) >= self._max_postponed:
             return False
         self.postponed.add(connection)
         self.throttled.add(client_key, connection)
@@ -284,6 +301,7 @@ class Listener(Timing):
             counters.capacity_rejected[self.exceeded_limit(connection.client_address)] += 1
             return False
         self._count_by_client[client_key] = count + 1
+        adjust_count(self._count_by_network, address_of(connection.client_address.peer), 1)
         self._open.add(connection)
         self.checker.add(connection)
         counters.connections += 1
@@ -363,12 +381,8 @@ class Listener(Timing):
         The connection has either closed or been verified as a peer connection, which serves many
         clients.
         """
-        client_key = connection_key(address)
-        count = self._count_by_client[client_key] - 1
-        if count:
-            self._count_by_client[client_key] = count
-        else:
-            del self._count_by_client[client_key]
+        adjust_count(self._count_by_client, connection_key(address), -1)
+        adjust_count(self._count_by_network, address_of(address), -1)
 
     @property
     def accepting(self) -> bool:
@@ -412,7 +426,7 @@ class Listener(Timing):
 
         Checks are frequent near the memory limit, and rare while there are no connections.
         """
-        pressure = self._pressure
+        pressure = self.pressure
         interval = _MEMORY_NEAR_INTERVAL if pressure.near_limit else _MEMORY_INTERVAL
         has_connections = bool(self._open or self.prefaces or self.peer_prefaces)
         self._checks_slowed = not has_connections and not pressure.near_limit
@@ -427,7 +441,7 @@ class Listener(Timing):
     def _accept_backlog(self) -> None:
         """Accept connections in batches if they are queuing in the kernel, and there is room."""
         free_connections = self._max_connections - len(self._open)
-        has_headroom = free_connections >= _BATCH_HEADROOM and not self._pressure.near_limit
+        has_headroom = free_connections >= _BATCH_HEADROOM and not self.pressure.near_limit
         # Handshakes are processed a few at a time, so accepting more would only lengthen each
         # iteration.
         handshakes = len(self.prefaces) + len(self.peer_prefaces)
@@ -437,16 +451,72 @@ class Listener(Timing):
     def _check_memory(self) -> None:
         """Measure memory usage, and start or stop shedding load.
 
-        While usage is `high`, new connections are rejected. While it is `critical`, so are new
-        requests on existing connections.
+        The networks with the most connections lose some first. If that is not enough, new
+        connections are rejected while usage is `high`. While it is `critical`, so are new requests
+        on existing connections.
         """
-        pressure = self._pressure
+        pressure = self.pressure
         was_high = pressure.high
-        high = pressure.limit is not None and pressure.update(memory.used(pressure.limit))
+        now = self.loop.time()
+        last_resort = self._last_resort
+        used = memory.used(pressure.limit)
+        if last_resort.excess(used, pressure.limit, now):
+            # Close nothing for memory that is already free, or that only garbage holds.
+            self._reclaimer.step(now)
+            memory.trim_heap()
+            now = self.loop.time()
+            used = memory.used(pressure.limit)
+        last_resort.step(max(used, self._claimed_by_connections()), pressure.limit, now)
+        high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
         if high:
-            self._reclaimer.step(self.loop.time())  # try to free unused memory
+            self._reclaimer.step(now)  # try to free unused memory
         self.handler.shedding = pressure.critical
         if high and not was_high:
             _log.warning("Memory usage is near the limit; rejecting new connections with 503")
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
+
+    def _claimed_by_connections(self) -> int:
+        """Return the part of the memory limit that the number of connections stands for.
+
+        If the memory limits that number, a few networks could otherwise take all of the places
+        with idle connections, and never cause any pressure.
+        """
+        if self._total_limit is not CapacityLimit.MEMORY:
+            return 0
+        in_use = len(self._open) + len(self.prefaces)
+        return self.pressure.limit * in_use // self._max_connections
+
+    def _holders(self) -> list[Holder]:
+        """Return the connections that can be closed under memory pressure.
+
+        Tunnels are not among them, because they have left the listener.
+        """
+        holders = [
+            Holder(
+                address_of(address),
+                Activity.STALLED,
+                CONNECTION_BYTES,
+                partial(self._abort_preface, transport),
+            )
+            for transport, address in self.prefaces.items()
+            if not self._is_proxy(address)
+        ]
+        for connection in self._open | self.postponed:
+            is_peer_connection = connection.client_address.peer_connection is not None
+            if not is_peer_connection:
+                holders += connection.holders()
+        return holders
+
+    def _abort_preface(self, transport: asyncio.Transport | BufferedWriter) -> None:
+        self.count_closed()
+        transport.abort()
+
+    def count_closed(self) -> None:
+        """Count a connection without a request that was closed under memory pressure."""
+        self.handler.counters.capacity_rejected[CapacityLimit.MEMORY] += 1
+
+    def _record_memory_holder(self, network: str) -> None:
+        # The status advises blocking these addresses, so it must not name a proxy.
+        if network != PROXY_NETWORK and not self._is_proxy(network.partition("/")[0]):
+            self.memory_holders.add(network, self.loop.time())

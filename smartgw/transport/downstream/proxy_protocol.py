@@ -155,7 +155,7 @@ class ProxyPreface(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
         peer = remote_address(transport)
         if self._listener.forwarded.trusts(peer) and self._listener.has_capacity():
-            self._listener.prefaces.add(self.transport)
+            self._listener.prefaces[self.transport] = peer
             self._listener.checker.add(self)
         elif self._host_protocol is not None:
             self._hand_over(self._host_protocol(self._listener), b"")
@@ -195,7 +195,7 @@ class ProxyPreface(asyncio.Protocol):
 
     def _unregister(self) -> None:
         self._listener.checker.discard(self)
-        self._listener.prefaces.discard(self.transport)
+        self._listener.prefaces.pop(self.transport, None)
 
     def expire(self, now: float) -> None:
         """Close the connection, because the header did not arrive in time."""

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final, cast
 
-from smartgw.base.fair_share import FairShare, can_acquire_share, connection_key
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.fair_share import FairShare, can_acquire_share
 from smartgw.base.os import descriptors
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
@@ -17,6 +18,8 @@ from smartgw.transport.downstream.certificates import ServerTls
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.sockets import has_unread
 from smartgw.transport.timeouts import NEVER
+from smartgw.transport.upstream.client_shares import address_of
+from smartgw_hosts.http.reader import FULL_READ_BYTES, SizedReader, new_read_buffer
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
 from smartgw_hosts.key_exchange import has_hello
 
@@ -34,6 +37,8 @@ _MAX_STEPS: Final = 8
 _MAX_HELLO_BYTES: Final = 20_480
 """The most that a client may send before our first response: a full record and some early data."""
 _MAX_BUFFERED_BYTES: Final = 65_536
+_SMALL_READ_BYTES: Final = 49_152
+"""The size of a read from a new connection, and from every client while memory is scarce."""
 _ANSWERED: Final = "+"
 """Suffix of the queue key for clients that have replied, which skip ahead of new handshakes."""
 
@@ -76,6 +81,7 @@ class Handshakes:
         self._counters = listener.handler.counters
         self.loop = listener.loop
         self.flush_queue = listener.handler.flush_queue
+        self.read_buffer = new_read_buffer()
         self._prefaces = listener.prefaces
         self._unfinished: _Group = {}
         self._by_client: dict[str, _Group] = {}
@@ -99,7 +105,7 @@ class Handshakes:
         self._unfinished[connection] = None
         self._by_client.setdefault(connection.client_key, {})[connection] = None
         self._silent[connection] = None
-        self._prefaces.add(connection.transport)
+        self._prefaces[connection.transport] = address
         self.wait_for_client(connection)
         self._listener.checker.add(connection)
         if self._is_full():
@@ -108,15 +114,21 @@ class Handshakes:
             self._listener.pause_port(port, 2 * _CHECK_SECONDS)
             self._check_soon()
 
+    def is_memory_scarce(self) -> bool:
+        """Return whether the process uses more than half of its memory limit."""
+        return self._listener.pressure.near_limit
+
     def _is_full(self) -> bool:
         return len(self._unfinished) - len(self._borrowers) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
 
     def _make_room(self, connection: "TlsTransport", address: str) -> bool:
         """Return whether a new connection fits, possibly after evicting another."""
         listener = self._listener
-        if not listener.has_capacity():
+        is_refused = listener.is_refused(address)
+        if is_refused or not listener.has_capacity():
+            limit = CapacityLimit.MEMORY if is_refused else listener.exceeded_limit()
             self._counters.connections_rejected += 1
-            self._counters.capacity_rejected[listener.exceeded_limit()] += 1
+            self._counters.capacity_rejected[limit] += 1
             return False
         own = self._by_client.get(connection.client_key)
         held = 0 if own is None or listener.forwarded.trusts(address) else len(own)
@@ -258,7 +270,7 @@ class Handshakes:
         _leave(self._by_client, connection)
         _leave(self._waiting, connection)
         self._listener.checker.discard(connection)
-        self._prefaces.discard(connection.transport)
+        self._prefaces.pop(connection.transport, None)
         self._listener.scheduler.discard(connection.client_key, connection)
         self._listener.scheduler.discard(connection.client_key + _ANSWERED, connection)
         if connection in self._started:
@@ -316,6 +328,7 @@ class TlsTransport(TlsLayer):
         "_steps",
         "client_key",
         "deadline",
+        "is_tunnel",
         "waiting_since",
     )
 
@@ -333,14 +346,25 @@ class TlsTransport(TlsLayer):
         self._hello = b""
         self.client_key = client or ""
         self.deadline = 0.0
+        self.is_tunnel = False
         self.waiting_since = 0.0
         self._steps = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        transport.set_protocol(SizedReader(self, self._handshakes.read_buffer, self._read_size))
         address = self.client_key or remote_address(transport)
-        self.client_key = connection_key(address)
+        self.client_key = address_of(address)
         self._handshakes.begin(self, address)
+
+    def _read_size(self) -> int:
+        """Return how much to read at once. A connection that pauses keeps its whole last read."""
+        if self.is_tunnel:
+            return FULL_READ_BYTES
+        # A new connection's reads are decrypted in steps, and it may pause after the first.
+        is_new = self._small_reads_left > 0
+        is_small = is_new or self._handshakes.is_memory_scarce()
+        return _SMALL_READ_BYTES if is_small else FULL_READ_BYTES
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._handshakes.remove(self)

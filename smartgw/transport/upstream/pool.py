@@ -21,10 +21,11 @@ from typing import TYPE_CHECKING, Protocol
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_limits
-from smartgw.base.os import descriptors, memory
+from smartgw.base.os import descriptors
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
 from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
+from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.client_shares import (
     PLACES_PER_SECOND,
@@ -52,7 +53,6 @@ from smartgw_hosts.tunnel.windows import WindowBudget
 if TYPE_CHECKING:
     from smartgw.settings.gateway import Settings
 
-_MAX_BUFFER_BYTES = 1 << 29
 # Seconds for which a verification checks that the host keeps the connection open.
 _KEEPALIVE_CHECK_SECONDS = 0.05
 _SUSPECT_SECONDS = 10.0
@@ -824,14 +824,6 @@ class HostPool(ExchangePool):
                 stream.abort_all()
 
 
-def _buffer_limit(memory_mib: int | None) -> int:
-    """Return how many bytes the HTTP/2 streams to hosts may buffer in each direction."""
-    memory_limit = memory.limit() if memory_mib is None else memory_mib << 20
-    if memory_limit is None:
-        return _MAX_BUFFER_BYTES
-    return min(_MAX_BUFFER_BYTES, memory_limit // 4)
-
-
 class Pools:
     """The pools of all hosts, and the total limit on this process's upstream connections.
 
@@ -890,8 +882,12 @@ class Pools:
         """Loop time until which requests wait for a host's first tunnel, because this process has
         just taken over from another and the hosts are still reconnecting.
         """
-        buffer_limit = _buffer_limit(settings.limits.memory_mib)
-        self.windows = WindowBudget(unread=buffer_limit, unsent=buffer_limit)
+        memory = memory_limit(settings)
+        self.windows = WindowBudget(
+            unread=memory.stream_buffer_bytes,
+            unsent=memory.stream_buffer_bytes,
+            growth=memory.window_growth_bytes,
+        )
         """Limits the flow control windows and buffers of tunnels and hosts that speak HTTP/2."""
         self.check_budget = TokenBucket(CHECK_RATE, CHECK_BURST)
         self.blocked_pools: dict[ExchangePool, None] = {}

@@ -171,6 +171,20 @@ def _machines(machine: InstalledMachine) -> list[str]:
 
 
 @pytest.mark.slow
+def test_a_default_installation_takes_its_memory_limit_from_the_machine(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "from smartgw.base.os import resources\nresources.memory = lambda: 512 << 20\n"
+    )
+    with InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as machine:
+        process = machine.spawn("init", "--domain", DOMAIN, *machine.options, "--json")
+        assert process.stdout.readline(), process.errors
+        limit = machine.api.get("/api/v3/status")["memory_limit"]
+        assert (limit["per_process"], limit["source"]) == (352 << 20, "machine")
+        _, output, _ = machine.run("status", "--gateways")
+        assert "limit 352 MiB, from the machine's memory" in output
+
+
+@pytest.mark.slow
 def test_workers_follow_a_resized_machine(tmp_path: Path) -> None:
     def set_cores(count: int) -> None:
         # A patch in the process of `init` would be lost when it executes the supervisor.

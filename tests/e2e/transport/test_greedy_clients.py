@@ -18,14 +18,14 @@ import pytest
 
 from tests.support.federation import Federation
 from tests.support.gateway import Config, Gateway, wait_until
-from tests.support.greedy_client import GreedyClient, Source
+from tests.support.greedy_client import GreedyClient, Source, answer, begin_upload, finish_upload
 from tests.support.http2_hosts import Http2HostConnection, http2_script
 from tests.support.raw_http import Downstream
 from tests.support.resources import metrics, raise_file_limit
 from tests.support.searches import Search
 from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Connection, Upstream
+from tests.support.upstreams import Upstream
 
 PLACES = 32
 CONNECTIONS = 800
@@ -73,21 +73,6 @@ CELLS = [
     pytest.param(*cell, marks=() if cell in REPRESENTATIVE else pytest.mark.slow)
     for cell in itertools.product(ATTACKS, ("http1", "http2"), KINDS)
 ]
-
-
-def answer(connection: Connection) -> None:
-    """Serve an endless download, a silent event stream, or the length of the request's body."""
-    connection.socket.settimeout(None)
-    while True:
-        request = connection.request()
-        if request.raw_target == b"/endless":
-            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 100000000000\r\n\r\n")
-            while True:
-                connection.send(bytes(65_536))
-        elif request.raw_target == b"/events":
-            connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n:\n\n")
-        else:
-            connection.reply(b"%d" % len(request.body))
 
 
 @dataclass
@@ -163,10 +148,7 @@ class Site:
 
     def begin_upload(self, address: str, hostname: str) -> Downstream:
         """Send the head and the first byte of a chunked upload."""
-        client = Source(self.entry, address).downstream()
-        head = f"POST /{address} HTTP/1.1\r\nHost: {hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
-        client.send(head.encode(), b"1\r\na\r\n")
-        return client
+        return begin_upload(Source(self.entry, address).downstream(), hostname, f"/{address}")
 
     def assert_served(self, hostname: str) -> None:
         """Check that a visitor can read and write."""
@@ -176,12 +158,6 @@ class Site:
             assert (response.status, response.body) == (200, b"0")
         with self.begin_upload(VISITOR, hostname) as client:
             assert finish_upload(client, bytes(200_000)) == (200, b"200001")
-
-
-def finish_upload(client: Downstream, rest: bytes = b"a") -> tuple[int, bytes]:
-    client.send(b"%x\r\n" % len(rest), rest, b"\r\n0\r\n\r\n")
-    response = client.read_response()
-    return response.status, response.body
 
 
 @pytest.fixture(scope="module")

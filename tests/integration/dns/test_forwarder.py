@@ -12,6 +12,7 @@ import pytest
 from smartgw_dns import forwarder
 from smartgw_dns.doh_json import cache_seconds, message_json
 from smartgw_dns.forwarder import Forwarder, reply
+from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.dns.resolvers import Resolver, respond_nxdomain, respond_with_address
 from tests.support.dns.zones import wire
 
@@ -67,6 +68,24 @@ async def test_an_unanswered_query_times_out(
     answers = await asyncio.gather(*(dns_forwarder.query(wire("x.test."), 1) for _ in range(5)))
     assert [answer.rcode() for answer in answers] == [dns.rcode.SERVFAIL] * 5
     assert dns_forwarder.counts == {"answered": 0, "failed": 2, "refused": 3}
+
+
+def answer_unless_slow(query: dns.message.Message) -> dns.message.Message | None:
+    return None if str(query.question[0].name) == "slow.test." else respond_with_address(query)
+
+
+@pytest.mark.parametrize("resolver", [answer_unless_slow], indirect=True)
+async def test_a_tenant_holds_at_most_half_of_the_slots(resolver: Resolver) -> None:
+    dns_forwarder = Forwarder([resolver.address], max_concurrent=4)
+    acme = frozenset({"acme"})
+    slow = [asyncio.create_task(dns_forwarder.query(wire("slow.test."), 1, acme)) for _ in range(4)]
+    await asyncio.sleep(0)
+    assert dns_forwarder.counts["refused"] == 2
+    name = wire("www.elsewhere.test.")
+    for other in (frozenset({"globex"}), None):
+        assert (await dns_forwarder.query(name, 1, other)).rcode() == dns.rcode.NOERROR
+    await cancel_and_wait(*slow)
+    assert (await dns_forwarder.query(name, 1, acme)).rcode() == dns.rcode.NOERROR
 
 
 async def test_a_reply_echoes_the_query_id_and_question(resolver: Resolver) -> None:

@@ -4,6 +4,8 @@ An installation lives at fixed paths and a fixed port, which no setting changes.
 `tests/support/isolation.py` puts this folder on PYTHONPATH, so that every interpreter replaces them
 as it imports the modules that define them. Simulated machines have their own environment, and so
 they use the real paths on their own disks.
+
+A test can also make its programs see a machine with less memory, by setting `MEMORY_VARIABLE`.
 """
 
 import os
@@ -13,6 +15,8 @@ from types import ModuleType
 
 ROOT_VARIABLE = "TESTS_SYSTEM_ROOT"
 """Names the folder that stands in for `/`."""
+MEMORY_VARIABLE = "TESTS_INSTALLED_MEMORY"
+"""The memory that the machine reports, in bytes."""
 SYSTEM_PATHS = {
     "smartgw.base.build.installer": ("UNITS", "_SYSTEM_DIRECTORY"),
     "smartgw.cli.host.service": ("STATE", "SYSTEMD_RUNNING", "UNITS"),
@@ -56,5 +60,17 @@ def install() -> None:
     sys.meta_path.insert(0, _Finder)  # type: ignore[arg-type]
 
 
-if __name__ == "sitecustomize" and ROOT_VARIABLE in os.environ:
-    install()
+def _report_memory(size: int) -> None:
+    real = os.sysconf
+
+    def sysconf(name: str | int) -> int:
+        return size // real("SC_PAGE_SIZE") if name == "SC_PHYS_PAGES" else real(name)
+
+    vars(os)["sysconf"] = sysconf
+
+
+if __name__ == "sitecustomize":
+    if ROOT_VARIABLE in os.environ:
+        install()
+    if MEMORY_VARIABLE in os.environ:
+        _report_memory(int(os.environ[MEMORY_VARIABLE]))

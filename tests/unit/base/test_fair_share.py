@@ -52,7 +52,6 @@ def test_memory_pressure_has_hysteresis() -> None:
     assert [pressure.update(size) for size in (899, 901, 850, 801, 799, 850)] == [
         *(False, True, True, True, False, False)
     ]
-    assert not MemoryPressure(None).update(1 << 60)
 
 
 def test_requests_are_refused_after_connections() -> None:

@@ -35,11 +35,9 @@ def buffer(memory: ClientMemory, client: str, size: int) -> Owner:
     return owner
 
 
-@pytest.mark.parametrize(
-    ("memory_limit", "limit"), [(512 * MIB, 256 * MIB), (1 << 40, 1 << 30), (None, 1 << 30)]
-)
+@pytest.mark.parametrize(("memory_limit", "limit"), [(512 * MIB, 256 * MIB), (1 << 40, 1 << 30)])
 def test_limit_follows_the_memory_limit(
-    memory: ClientMemory, memory_limit: int | None, limit: int
+    memory: ClientMemory, memory_limit: int, limit: int
 ) -> None:
     memory.follow(memory_limit)
     assert memory.limit == limit

@@ -13,6 +13,7 @@ from pydantic import Field
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.clock import SECOND
 from smartgw.base.hostnames import canonical_origin
+from smartgw.control.api.anonymous import wait_outside_allowance
 from smartgw.control.api.authentication import SESSION_ISSUER
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
@@ -54,6 +55,7 @@ ATTEMPTS_PER_MINUTE: Final = 30
 MAX_CONCURRENT_ATTEMPTS: Final = 32
 _MAX_CLIENTS: Final = 10_000
 _REPLICATION_SECONDS: Final = 2.0
+_WAITING_GROUP: Final = "dashboard sign-in"
 _PATH: Final = "/api/v3/sessions"
 _OIDC_PATH: Final = "/api/v3/sign-in/oidc"
 _NOT_OFFERED: Final = ResponseSpec(404, "This address offers no single sign-on.")
@@ -187,6 +189,7 @@ class SessionsApi(Endpoints, tag="tokens"):
         Returns what a browser needs for an authorization code request with PKCE.
         """
         provider = self._require_provider(call)
+        wait_outside_allowance(call.request, _WAITING_GROUP)
         with reporting_failures(self._log):
             metadata = await provider.metadata()
         parameters = OidcParameters(
@@ -215,6 +218,7 @@ class SessionsApi(Endpoints, tag="tokens"):
         provider = self._require_provider(call)
         config = provider.config
         self._check_origin(call, body.redirect_uri)
+        wait_outside_allowance(call.request, _WAITING_GROUP)
         with self._limiter.attempt(call.request[CLIENT]), reporting_failures(self._log):
             claims = await provider.redeem(
                 code=body.code,

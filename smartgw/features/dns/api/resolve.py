@@ -27,7 +27,7 @@ from smartgw.control.api.responses import ApiError, BadBody, BodyErrors, bad_par
 from smartgw.features.dns.service import Nameserver
 from smartgw.proxy.auth.jwt import Role
 from smartgw_dns.doh_json import answer_json, cache_seconds, message_json, wire_cache_seconds
-from smartgw_dns.forwarder import Forwarder, reply
+from smartgw_dns.forwarder import Forwarder, Tenants, reply
 from smartgw_dns.query import IN, read
 from smartgw_dns.zones.catalog import META_TYPES
 from smartgw_dns.zones.records import RecordRefused, absolute, read_name, read_question_type
@@ -150,7 +150,7 @@ class Resolve(Endpoints, tag="dns"):
         """Resolve a DNS name."""
         qname, rdtype = _parse_question(query, parameters=True)
         dns, forwarder = await self._charge(call, 1)
-        result = await _answer(dns, forwarder, qname, rdtype)
+        result = await _answer(dns, forwarder, _tenants(call), qname, rdtype)
         return Reply(result, headers=_cache_headers([cache_seconds(result)]))
 
     @endpoint(
@@ -174,7 +174,7 @@ class Resolve(Endpoints, tag="dns"):
         errors.raise_if_any()
         dns, forwarder = await self._charge(call, len(questions))
         results = await asyncio.gather(
-            *(_answer(dns, forwarder, *question) for question in questions)
+            *(_answer(dns, forwarder, _tenants(call), *question) for question in questions)
         )
         return Reply({"results": results}, headers=_cache_headers(map(cache_seconds, results)))
 
@@ -223,7 +223,9 @@ class Resolve(Endpoints, tag="dns"):
         response = None
         is_standard = not query.error and query.qname and query.qclass == IN
         if forwarder and is_standard and _is_forwardable(dns, query.qname, query.qtype):
-            forwarded = await forwarder.resolve(dns.catalog, query.qname, query.qtype)
+            forwarded = await forwarder.resolve(
+                dns.catalog, query.qname, query.qtype, _tenants(call)
+            )
             response = reply(packet, forwarded)
         if response is None:
             response = dns.responder.answer(query, call.request[CLIENT])
@@ -250,11 +252,16 @@ class Resolve(Endpoints, tag="dns"):
         return dns, dns.forwarder if caller.role is Role.SERVICE else None
 
 
+def _tenants(call: ApiRequest) -> Tenants:
+    assert call.caller is not None, "the caller must be authenticated"
+    return call.caller.permissions.tenants
+
+
 async def _answer(
-    dns: Nameserver, forwarder: Forwarder | None, qname: bytes, rdtype: int
+    dns: Nameserver, forwarder: Forwarder | None, tenants: Tenants, qname: bytes, rdtype: int
 ) -> dict[str, Any]:
     if forwarder is not None and _is_forwardable(dns, qname, rdtype):
-        forwarded = await forwarder.resolve(dns.catalog, qname, rdtype)
+        forwarded = await forwarder.resolve(dns.catalog, qname, rdtype, tenants)
         return message_json(qname, rdtype, forwarded)
     answer = dns.catalog.lookup_wire(qname, rdtype)
     return answer_json(qname, rdtype, answer, recursion=forwarder is not None)

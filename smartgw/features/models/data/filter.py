@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason
@@ -93,6 +92,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import CallHandler, Exchange, FilterAction, ResponseState, Sent
 from smartgw.transport.headers import first_value, make_chunked, remove_lines, with_lines
+from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
 _MAX_CACHED_CALLERS: Final = 16_384
@@ -130,14 +130,16 @@ class CallMeter(CallHandler):
         self._catalogs = catalogs
         self._responses = responses
         self._models = models
-        self._body_memory = BodyMemory(settings.limits.buffered_body_bytes)
+        size, self._body_limit = memory_limit(settings).buffered_body_bytes(settings.limits)
+        self._body_memory = BodyMemory(size)
         self._budget_cache: dict[tuple[str, str, str, str, str | bytes], CallerBudgets] = {}
         self._model_names = ClientModelNames()
         self._cap_limits = CapLimits()
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
-        self._body_memory.limit = settings.limits.buffered_body_bytes
+        size, self._body_limit = memory_limit(settings).buffered_body_bytes(settings.limits)
+        self._body_memory.limit = size
 
     # ---- request ----
 
@@ -238,7 +240,7 @@ class CallMeter(CallHandler):
             layout = RESPONSES
         length = max(0, exchange.request.length)
         if not self._body_memory.announce(connection_key(exchange.client), length, exchange.tenant):
-            exchange.exceeded_limit = CapacityLimit.HELD_BYTES
+            exchange.exceeded_limit = self._body_limit
             return Reason.OVERLOADED
         call.announced_bytes = length
         call.body = HeldBody(
@@ -349,7 +351,7 @@ class CallMeter(CallHandler):
         if extra_bytes < 0:
             self._body_memory.release(client, -extra_bytes, exchange.tenant)
         elif not self._body_memory.reserve(client, extra_bytes, exchange.tenant):
-            exchange.exceeded_limit = CapacityLimit.HELD_BYTES
+            exchange.exceeded_limit = self._body_limit
             return Reason.OVERLOADED
         call.buffered_bytes += extra_bytes
         return None

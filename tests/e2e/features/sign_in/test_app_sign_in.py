@@ -627,7 +627,7 @@ def test_strangers_do_not_interrupt_a_sign_in(site: Site, app: App, browser: Bro
         for number, stranger in enumerate(strangers):
             stranger.send(head.format(number).encode())
         sockets = [stranger.socket for stranger in strangers]
-        wait_until(lambda: len(select.select(sockets, [], [], 0)[0]) > 32)
+        wait_until(lambda: len(select.select(sockets, [], [], 0)[0]) >= 32)
     assert callback.result().status == 303
     assert Browser(site).sign_in(app.url()).status == 200
     assert "Traceback" not in browser.gateway.log()

@@ -6,6 +6,7 @@ import logging
 import stat
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -286,3 +287,15 @@ async def test_a_reload_applies_new_issuers() -> None:
         assert await verifier.service(field, internal=False) is None
         verifier.configure(auth)
         assert await verifier.service(field, internal=False)
+
+
+async def test_only_an_unknown_key_announces_a_reload() -> None:
+    reloads: list[str] = []
+    async with credentials(issuing.auth("k1")) as verifier:
+        for kid in ("k1", "k2"):
+            await verifier.service(
+                [f"Bearer {issuing.token(kid=kid)}"],
+                internal=False,
+                before_reload=partial(reloads.append, kid),
+            )
+    assert reloads == ["k2"]

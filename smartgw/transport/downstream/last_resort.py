@@ -1,0 +1,178 @@
+"""The last resort under memory pressure: close connections of the network that has the most.
+
+`ClientMemory` counts the large buffers, and acts first. This rule works without such a list. It
+compares client networks by their connections, and the process's measured size says when to stop.
+"""
+
+import heapq
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from smartgw.transport.memory_limit import CONNECTION_BYTES
+
+BACKED_UP_BYTES: Final = 8 * CONNECTION_BYTES
+"""The assumed size of a connection that cannot pass its data on. Without this, an office's many
+idle connections would be closed before the fewer connections that have filled the memory.
+"""
+STREAM_BYTES: Final = CONNECTION_BYTES // 4
+PROTECTED_BYTES: Final = 64 * CONNECTION_BYTES
+"""A network of at most this size loses nothing, so that browsers and small teams are left alone."""
+_ROUND_DIVISOR: Final = 4
+"""A round leaves every network a quarter of what the largest had. Sizes are only estimates, so the
+process is measured again before much smaller networks lose anything.
+"""
+PROXY_NETWORK: Final = ""
+"""The network of a proxy's connections while they carry no client's request."""
+
+# Fractions of the memory limit.
+_TARGET: Final = 0.75
+_START: Final = 0.80
+_URGENT: Final = 0.90
+
+_SETTLE_SECONDS: Final = 0.25
+"""How long it takes until a round's effect can be measured."""
+_GRACE_SECONDS: Final = 2.0
+"""How long usage may stay above `_URGENT` before other clients are refused after all."""
+_REFUSE_SECONDS: Final = 1.0
+"""How long a network that has lost connections cannot open new ones."""
+_PAUSE_FACTOR: Final = 4
+"""A round is followed by a pause of this many times its duration, which bounds the cost."""
+_LOG_SECONDS: Final = 60.0
+
+_log = logging.getLogger(__name__)
+
+
+class Activity(IntEnum):
+    """What a connection is doing. Within a network, the highest value is closed first."""
+
+    BUSY = 0
+    IDLE = 1
+    STALLED = 2
+    """A request has not arrived in full, or data is not being read."""
+
+
+class Holder(NamedTuple):
+    """A connection, or a stream of a proxy's connection, that can be closed to free memory.
+
+    Attributes:
+        network: the original client's IPv4 address or IPv6 /48, as for rate limits.
+        size: the estimated memory in bytes.
+    """
+
+    network: str
+    activity: Activity
+    size: int
+    close: Callable[[], None]
+
+
+def connection_size(counted: int, *, is_backed_up: bool) -> int:
+    """Estimate a connection's memory in bytes, given those that `ClientMemory` has counted."""
+    return max(CONNECTION_BYTES + counted, BACKED_UP_BYTES if is_backed_up else 0)
+
+
+def choose_victims(holders: Iterable[Holder], size: int) -> list[Holder]:
+    """Return the holders to close in order to free `size` bytes, or as many as are unprotected.
+
+    Each victim comes from the network that is the largest at that point.
+    """
+    by_network: dict[str, list[Holder]] = {}
+    for holder in holders:
+        by_network.setdefault(holder.network, []).append(holder)
+    totals = {network: sum(each.size for each in group) for network, group in by_network.items()}
+    protected = max(PROTECTED_BYTES, max(totals.values(), default=0) // _ROUND_DIVISOR)
+    largest_first: list[tuple[int, str]] = []
+    for network, total in totals.items():
+        if total > protected:
+            by_network[network].sort(key=lambda holder: (holder.activity, holder.size))
+            largest_first.append((-total, network))
+    heapq.heapify(largest_first)
+    victims: list[Holder] = []
+    while size > 0 and largest_first:
+        negative_total, network = heapq.heappop(largest_first)
+        victim = by_network[network].pop()
+        victims.append(victim)
+        size -= victim.size
+        remaining = -negative_total - victim.size
+        if remaining > protected:
+            heapq.heappush(largest_first, (-remaining, network))
+    return victims
+
+
+class LastResort:
+    """Closes connections in rounds, for as long as memory has to be freed.
+
+    Sizes are in bytes, and times are monotonic.
+
+    Attributes:
+        refused: the networks that have just lost connections, and until when they get no new ones.
+    """
+
+    def __init__(
+        self, holders: Callable[[], list[Holder]], on_closed: Callable[[str], None]
+    ) -> None:
+        """`on_closed` is called after each round, with the network that had the most."""
+        self.refused: dict[str, float] = {}
+        self._holders = holders
+        self._on_closed = on_closed
+        self._handled = 0  # the usage that earlier rounds have already responded to
+        self._urgent_since = math.inf
+        self._last_full_round = -math.inf
+        self._last_closed = -math.inf
+        self._next_round = 0.0
+        self._next_log = 0.0
+
+    def excess(self, used: int, limit: int, now: float) -> int:
+        """Return how much to free now.
+
+        That is everything above the target, but only once. A process often stays large after it
+        has freed memory, and then reuses that memory. So later rounds respond only to growth,
+        unless the usage remains urgent.
+        """
+        if used <= limit * _START or now < self._next_round:
+            return 0
+        handled = 0 if self._needs_full_round(used, limit, now) else self._handled
+        return max(0, used - max(int(limit * _TARGET), handled))
+
+    def _needs_full_round(self, used: int, limit: int, now: float) -> bool:
+        has_settled = now >= self._last_full_round + _SETTLE_SECONDS
+        return not self._handled or (used > limit * _URGENT and has_settled)
+
+    def is_freeing(self, now: float) -> bool:
+        """Return whether closing connections may still be enough, so nobody else is refused."""
+        return now < min(self._last_closed, self._urgent_since) + _GRACE_SECONDS
+
+    def step(self, used: int, limit: int, now: float) -> None:
+        """Record the current usage, and close connections if it is excessive."""
+        if self.refused:
+            self.refused = {network: end for network, end in self.refused.items() if now < end}
+        is_urgent = used > limit * _URGENT
+        self._urgent_since = min(self._urgent_since, now) if is_urgent else math.inf
+        if used <= limit * _START:
+            self._handled = 0
+        excess = self.excess(used, limit, now)
+        if not excess:
+            return
+        started = time.perf_counter()
+        victims = choose_victims(self._holders(), excess)
+        self._next_round = now + _PAUSE_FACTOR * (time.perf_counter() - started)
+        if self._needs_full_round(used, limit, now):
+            self._last_full_round = now
+        self._handled = used
+        if victims:
+            self._close(victims, now)
+
+    def _close(self, victims: list[Holder], now: float) -> None:
+        self._last_closed = now
+        for victim in victims:
+            self.refused[victim.network] = now + _REFUSE_SECONDS
+            victim.close()
+        largest = victims[0].network
+        self._on_closed(largest)
+        if now >= self._next_log:
+            self._next_log = now + _LOG_SECONDS
+            name = "a proxy" if largest == PROXY_NETWORK else largest
+            _log.warning("Memory is low; closing connections of %s, which has the most", name)

@@ -1,0 +1,126 @@
+"""Decides how much memory a gateway may use, and derives the limits that depend on it.
+
+Every process of a gateway calls `memory_limit` itself. They all get the same result, because they
+share their settings, environment and cgroup.
+"""
+
+import os
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+from smartgw.base.capacity import CapacityLimit
+from smartgw.base.fair_share import connection_limits
+from smartgw.base.os import descriptors, memory, resources
+from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES
+
+if TYPE_CHECKING:
+    from smartgw.settings.gateway import Settings
+    from smartgw.settings.sections.limits import LimitsConfig
+
+_SUPERVISOR_VARIABLE: Final = "SMARTGW_DIR"
+"""The supervisor sets this variable for the gateway that it starts."""
+_SERVICES_BYTES: Final = 96 << 20
+"""What the supervisor, NATS and Valkey need in a small installation."""
+_RESERVE_DIVISOR: Final = 8
+"""An eighth of the memory is left for the kernel, local hosts and the growth of NATS and Valkey."""
+_MIN_GATEWAY_BYTES: Final = 192 << 20
+"""The reserve never leaves less than this, because an idle gateway takes about 120 MiB."""
+_MIN_WORKER_BYTES: Final = 160 << 20
+"""Two such limits fit on a 512 MB machine, because each of them counts the program code that all
+processes share.
+"""
+_IDLE_BYTES: Final = 64 << 20
+CONNECTION_BYTES: Final = 32 << 10
+"""The memory to allow for an idle TLS connection. An idle WebSocket takes about 22 KiB."""
+_MIN_CONNECTIONS: Final = 2_048
+"""One address gets half of these, which covers the default `limits.connections_per_address`."""
+_MAX_STREAM_BUFFER_BYTES: Final = 512 << 20
+
+
+class MemorySource(StrEnum):
+    """Where a memory limit comes from."""
+
+    SETTING = "setting"
+    CONTAINER = "container"
+    ADDRESS_SPACE = "address_space"
+    MACHINE = "machine"
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryLimit:
+    """A gateway's memory limit.
+
+    Attributes:
+        total: The bytes for all of the gateway's processes.
+        per_process: The resident bytes that each process that carries traffic may use.
+    """
+
+    total: int
+    per_process: int
+    source: MemorySource
+
+    @property
+    def stream_buffer_bytes(self) -> int:
+        """How many bytes the HTTP/2 streams to hosts may buffer in each direction."""
+        return min(_MAX_STREAM_BUFFER_BYTES, self.per_process // 4)
+
+    @property
+    def window_growth_bytes(self) -> int:
+        """How much the windows of those streams may grow, so that full windows fit the buffers."""
+        return min(GROWTH_BUDGET_BYTES, self.stream_buffer_bytes // 2)
+
+    def connections(self, limits: "LimitsConfig") -> tuple[int, CapacityLimit]:
+        """Return a process's maximum number of client connections, and the limit that sets it."""
+        by_files, _ = connection_limits(descriptors.open_file_limit(), limits.connections)
+        by_memory = max(_MIN_CONNECTIONS, (self.per_process - _IDLE_BYTES) // CONNECTION_BYTES)
+        if by_memory < by_files:
+            return by_memory, CapacityLimit.MEMORY
+        if by_files < limits.connections:
+            return by_files, CapacityLimit.OPEN_FILES
+        return limits.connections, CapacityLimit.CONNECTIONS
+
+    def buffered_body_bytes(self, limits: "LimitsConfig") -> tuple[int, CapacityLimit]:
+        """Return how many bytes of model calls a process may buffer, and the limit that sets it."""
+        by_memory = self.per_process // 2
+        if by_memory < limits.buffered_body_bytes:
+            return by_memory, CapacityLimit.MEMORY
+        return limits.buffered_body_bytes, CapacityLimit.HELD_BYTES
+
+
+def memory_limit(settings: "Settings") -> MemoryLimit:
+    """Return the gateway's memory limit. This reads files, so don't call it for each request."""
+    workers = settings.processes.workers
+    if settings.limits.memory_mib is not None:
+        return _divide(settings.limits.memory_mib << 20, workers, MemorySource.SETTING)
+    size = resources.memory()
+    if size not in resources.memory_limits():
+        limit = _divide(_without_reserve(size), workers, MemorySource.MACHINE)
+    elif os.environ.get(_SUPERVISOR_VARIABLE):
+        # The supervisor, NATS and Valkey run in the same container or unit.
+        limit = _divide(_without_reserve(size), workers, MemorySource.CONTAINER)
+    else:
+        limit = _divide(size, workers, MemorySource.CONTAINER)
+    # A resource limit applies to each process separately, so it is not divided.
+    address_space = memory.address_space_limit()
+    if address_space is not None and address_space < limit.per_process:
+        total = min(limit.total, address_space * _process_count(workers))
+        return MemoryLimit(total, address_space, MemorySource.ADDRESS_SPACE)
+    return limit
+
+
+def _without_reserve(size: int) -> int:
+    """Return what is left for the gateway of `size` bytes that it shares with other programs."""
+    reserve = _SERVICES_BYTES + size // _RESERVE_DIVISOR
+    return max(size - reserve, min(size, _MIN_GATEWAY_BYTES))
+
+
+def _divide(total: int, workers: int, source: MemorySource) -> MemoryLimit:
+    """Give each process an equal part of `total` bytes, but enough for a worker to serve."""
+    equal_part = total // _process_count(workers)
+    return MemoryLimit(total, max(equal_part, min(total, _MIN_WORKER_BYTES)), source)
+
+
+def _process_count(workers: int) -> int:
+    """Return the number of processes. Only several workers need a control process."""
+    return workers + 1 if workers > 1 else 1

@@ -1,0 +1,91 @@
+"""Which connections are closed under memory pressure, and when others are refused."""
+
+from collections import Counter
+
+import pytest
+
+from smartgw.transport.downstream.last_resort import (
+    BACKED_UP_BYTES,
+    Activity,
+    Holder,
+    LastResort,
+    choose_victims,
+)
+from smartgw.transport.memory_limit import CONNECTION_BYTES
+
+LIMIT = 1_000 * CONNECTION_BYTES
+
+
+@pytest.fixture(autouse=True)
+def _rounds_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smartgw.transport.downstream.last_resort._PAUSE_FACTOR", 0)
+
+
+def holders(
+    network: str, count: int, activity: Activity = Activity.BUSY, size: int = CONNECTION_BYTES
+) -> list[Holder]:
+    return [Holder(network, activity, size, lambda: None) for _ in range(count)]
+
+
+def losses(candidates: list[Holder], connections: int) -> dict[str, int]:
+    victims = choose_victims(candidates, connections * CONNECTION_BYTES)
+    return Counter(victim.network for victim in victims)
+
+
+def test_the_largest_networks_lose_until_they_are_equal() -> None:
+    candidates = holders("a", 500) + holders("b", 300) + holders("c", 100)
+    assert losses(candidates, 150) == {"a": 150}
+    assert losses(candidates, 300) == {"a": 250, "b": 50}
+
+
+def test_stalled_connections_go_first_and_busy_ones_last() -> None:
+    candidates = [each for activity in Activity for each in holders("a", 100, activity)]
+    closed = [victim.activity for victim in choose_victims(candidates, 201 * CONNECTION_BYTES)]
+    assert closed == [Activity.STALLED] * 100 + [Activity.IDLE] * 100 + [Activity.BUSY]
+
+
+def test_full_buffers_outweigh_a_larger_office() -> None:
+    attack = holders("attacker", 300, Activity.STALLED, BACKED_UP_BYTES)
+    assert losses(holders("office", 900) + attack, 1_000) == {"attacker": 125}
+
+
+def test_a_small_client_loses_nothing() -> None:
+    candidates = holders("team", 64, Activity.STALLED) + holders("large", 100)
+    assert losses(candidates, 10_000) == {"large": 100 - 64}
+
+
+def test_one_round_spares_much_smaller_networks() -> None:
+    assert losses(holders("office", 200) + holders("attacker", 1_000), 10_000) == {"attacker": 750}
+
+
+def test_usage_that_stays_high_is_answered_once_unless_it_is_urgent() -> None:
+    closed: list[None] = []
+    candidates = [Holder("a", Activity.BUSY, CONNECTION_BYTES, lambda: closed.append(None))] * 500
+    rule = LastResort(lambda: candidates, lambda _: None)
+    found = []
+    for number, used in enumerate((800, 850, 850, 860, 820, 950, 950, 950, 700, 850)):
+        closed.clear()
+        rule.step(used * CONNECTION_BYTES, LIMIT, now=0.15 * number)
+        found.append(len(closed))
+    assert found == [0, 100, 0, 10, 0, 200, 0, 200, 0, 100]
+
+
+def test_continued_growth_does_not_postpone_a_full_round() -> None:
+    rule = LastResort(lambda: holders("a", 900), lambda _: None)
+    for number in range(3):
+        rule.step((950 + number) * CONNECTION_BYTES, LIMIT, now=0.1 * number)
+    assert rule.excess(953 * CONNECTION_BYTES, LIMIT, now=0.3) == 203 * CONNECTION_BYTES
+
+
+def test_others_are_refused_if_closing_does_not_help() -> None:
+    """A network that always has something to lose must not switch off the refusals."""
+    named: list[str] = []
+    rule = LastResort(lambda: holders("a", 900), named.append)
+    freeing = []
+    for second in range(4):
+        rule.step(LIMIT, LIMIT, second)
+        freeing.append(rule.is_freeing(second))
+    assert freeing == [True, True, False, False]
+    assert set(named) == set(rule.refused) == {"a"}
+    rule.step(0, LIMIT, 10.0)
+    assert not rule.refused
