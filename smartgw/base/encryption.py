@@ -47,10 +47,11 @@ class Encryptor:
         self.key_id, *others = self._boxes
         self.second = others[0] if others else None
 
-    def seal(self, record: str, secret: bytes) -> str:
-        """Encrypt a secret for the record with this name."""
-        sealed = self._boxes[self.key_id].encrypt(secret, record.encode())
-        return f"{self.key_id}{encode64(bytes(sealed))}"
+    def seal(self, record: str, secret: bytes, *, key_id: str = "") -> str:
+        """Encrypt a secret for the record with this name, by default with the first key."""
+        key_id = key_id or self.key_id
+        sealed = self._boxes[key_id].encrypt(secret, record.encode())
+        return f"{key_id}{encode64(bytes(sealed))}"
 
     def open(self, record: str, sealed: str) -> bytes:
         """Decrypt a secret that belongs to this record. Raises DecryptionError."""

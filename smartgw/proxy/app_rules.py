@@ -11,6 +11,7 @@ from smartgw.base.hostnames import canonical_label
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal, Secret
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import read_plugin
+from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.routing.rules.document import Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import POLICY, PluginEntry, check_policy_name
@@ -42,9 +43,23 @@ def read(value: object, secrets: Reveal | None = None, *, strict: bool = True) -
     def plugin(entry: object, pointer: str, variables: frozenset[str]) -> PluginEntry:
         if secrets is None and isinstance(entry, dict) and entry.keys() == {POLICY}:
             return _policy_reference(entry[POLICY], pointer)
-        return read_plugin(entry, pointer, variables, secrets, strict)
+        # Only the expansion of a policy adds its name. In a write, it is an unknown field.
+        entry, policy = (entry, "") if strict else _without_policy_name(entry)
+        parsed = read_plugin(entry, pointer, variables, secrets, strict)
+        if isinstance(parsed, SignInPlugin):
+            parsed.policy = policy
+        return parsed
 
     return read_rules(value, Readers(plugin, _is_forwarded_header, canonical_label, strict))
+
+
+def _without_policy_name(entry: object) -> tuple[object, str]:
+    """Return an entry as its policy has it, and the policy's name if it is a `sign_in`."""
+    if not isinstance(entry, dict) or not isinstance(entry.get("sign_in"), dict):
+        return entry, ""
+    settings = dict(entry["sign_in"])
+    name = check_policy_name(settings.pop(POLICY)) if POLICY in settings else ""
+    return entry | {"sign_in": settings}, name
 
 
 def _policy_reference(name: object, pointer: str) -> PluginEntry:

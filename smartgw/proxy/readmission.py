@@ -177,6 +177,9 @@ def _plugin_refusal(probe: Exchange, exchange: Exchange) -> CallerRefusal | None
     routed = probe.routed
     if routed is None:
         return None
+    if exchange.routed is not None:
+        # The request keeps the sessions that admitted it, even if their cookies have expired since.
+        routed.visit = exchange.routed.visit
     for plugin in _plugins(probe):
         outcome = plugin.request(probe, routed)
         if isinstance(outcome, PluginRefusal):

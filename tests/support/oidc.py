@@ -124,7 +124,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: ScriptedProvider
 
     def do_GET(self) -> None:
-        status, body = self.server.answers[self.path]
+        status, body = self.server.answers.get(self.path, (404, {}))
         content = json.dumps(body).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(content)))

@@ -53,7 +53,12 @@ def expand(
         size += len(content)
         if size > MAX_BYTES:
             raise UnusablePolicy(f"policy {name} makes the rules larger than {MAX_BYTES:,} bytes")
-        return list(json.loads(content)["plugins"])
+        plugins = list(json.loads(content)["plugins"])
+        for entry in plugins:
+            if "sign_in" in entry:
+                # The apps of a policy share their visitors' sessions, so workers need its name.
+                entry["sign_in"][POLICY] = name
+        return plugins
 
     try:
         rules = json.loads(document or b"{}")

@@ -1,19 +1,21 @@
 """The pages on the API hostname that ask an app's visitor for a password, or use the provider.
 
+The hostname also keeps a browser's logins, and has the page that ends them.
+
 A failure is shown here and never redirected, because the app may not learn anything about a visitor
 who has not agreed to sign in to it.
 """
 
+import asyncio
 import json
 import logging
 import math
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from html import escape
 from typing import Final
 from urllib.parse import parse_qsl, quote, urlencode
 
@@ -30,10 +32,13 @@ from smartgw.features.credentials.tokens.oidc import OidcProvider, ProviderError
 from smartgw.features.credentials.tokens.sessions import Claims, claim_value
 from smartgw.features.credentials.tokens.sessions_api import AttemptLimiter, reporting_failures
 from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut
 from smartgw.features.sign_in.data.tickets import (
+    API_SIGN_OUT_PATH,
     CALLBACK_PATH,
     CODE_SECONDS,
     PASSWORD_PATH,
+    SIGN_OUT_PATH,
     START_PATH,
     Purpose,
     Ticket,
@@ -41,10 +46,17 @@ from smartgw.features.sign_in.data.tickets import (
     digest,
     group_hint,
 )
-from smartgw.features.sign_in.data.topics import FIND_USER, UserQuery
+from smartgw.features.sign_in.data.topics import (
+    ADMITS_PERSON,
+    FIND_USER,
+    PersonQuery,
+    UserHash,
+    UserQuery,
+)
 from smartgw.features.sign_in.form import password_form
+from smartgw.features.sign_in.logins import Logins, new_login, usable_login
 from smartgw.proxy.plugins.passwords import Busy, Throttled, Verdict
-from smartgw.proxy.plugins.sign_in import EMAIL, account_id
+from smartgw.proxy.plugins.sign_in import EMAIL, MAX_SESSION_SECONDS, account_id
 from smartgw.proxy.plugins.sign_in_cookies import split_cookies
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -56,14 +68,17 @@ _MAX_GROUP_BYTES: Final = 2_000
 """Keeps a session within the 4,096 bytes that browsers allow for a cookie."""
 _MAX_CONSENT_BYTES: Final = 65_536
 _MAX_FORM_BYTES: Final = 8_192
+_LATE_PASSWORD_SECONDS: Final = 12 * 3600
+"""How long an expired form still accepts a password, which saves typing it again."""
 _FAILURE_SECONDS: Final = 900
 """How long a failure is reported, because the next sign-in may reach another gateway."""
+_SIGN_OUT_FORM: Final = '<form method="post"><button>Sign out</button></form>'
 _INVALID: Final = "this sign-in has expired or began in another browser; open the app again"
 
 
 def is_sign_in(request: web.Request) -> bool:
-    """Return whether a request is a step of signing in to an app."""
-    if request.path in (START_PATH, PASSWORD_PATH):
+    """Return whether a request is a step of signing in to an app, or of signing out."""
+    if request.path in (START_PATH, PASSWORD_PATH, API_SIGN_OUT_PATH):
         return request.method in ("GET", "POST")
     is_root = request.path == "/" and request.method == "GET"
     return is_root and request.query.get("state", "").startswith(_STATE_PREFIX)
@@ -72,12 +87,20 @@ def is_sign_in(request: web.Request) -> bool:
 class SignInPages:
     """Serves the form and the authorization code flow. Each step may reach another gateway."""
 
-    def __init__(self, context: Context, provider: OidcProvider | None, tickets: Tickets) -> None:
+    def __init__(
+        self,
+        context: Context,
+        provider: OidcProvider | None,
+        tickets: Tickets,
+        store_sign_out: Callable[[SignOut], Awaitable[bool]],
+    ) -> None:
+        self._store_sign_out = store_sign_out
         self._context = context
         self._provider = provider
         self._tickets = tickets
         self._limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
         self._denial_limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
+        self._skip_limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
         self._log = RateLimitedLogger(60.0, logging.getLogger(__name__))
         self._failure = ""
         self._failed_at = 0.0
@@ -104,13 +127,14 @@ class SignInPages:
         """Respond to a request for which `is_sign_in` is true."""
         try:
             is_form = request.path == PASSWORD_PATH
-            is_local_form = is_form and is_localhost(request.host.partition(":")[0])
-            if request.headers.get("X-Forwarded-Proto") != "https" and not is_local_form:
-                raise _rejected("you can sign in only over HTTPS")
+            is_sign_out = request.path == API_SIGN_OUT_PATH
+            is_local = (is_form or is_sign_out) and is_localhost(request.host.partition(":")[0])
+            if request.headers.get("X-Forwarded-Proto") != "https" and not is_local:
+                raise _rejected("you can sign in and out only over HTTPS")
+            if is_sign_out:
+                return await self._sign_out(request)
             if is_form:
-                return (
-                    await self._submit(request) if request.method == "POST" else self._form(request)
-                )
+                return await (self._submit if request.method == "POST" else self._form)(request)
             if self._provider is None:
                 raise _rejected(_INVALID)
             with reporting_failures(self._log), self._remembering_failures():
@@ -121,17 +145,59 @@ class SignInPages:
                 return await self._start(request, self._provider)
         except ApiError as error:
             text = f"{error.message[0].upper()}{error.message[1:]}."
-            return _page(error.status, "Sign-in failed", text)
+            title = "Sign-out failed" if request.path == API_SIGN_OUT_PATH else "Sign-in failed"
+            return _page(error.status, title, text)
 
     def _open(self, purpose: Purpose, sealed: str) -> Ticket:
-        ticket = self._tickets.open(purpose, sealed, time.time())
+        """Return the ticket that begins a sign-in, even if it has expired."""
+        ticket = self._tickets.open(purpose, sealed, time.time(), grace=MAX_SESSION_SECONDS)
         if ticket is None:
             raise _rejected(_INVALID)
         return ticket
 
-    def _form(self, request: web.Request) -> web.Response:
+    async def _form(self, request: web.Request) -> web.Response:
         sealed = request.query.get("request", "")
-        return _html(200, password_form(self._open(Purpose.FORM, sealed), sealed))
+        ticket = self._open(Purpose.FORM, sealed)
+        if time.time() >= ticket.expires:
+            return self._start_again(ticket)
+        logins = self._logins(request).of_realm(ticket)
+        may_skip = logins and _may_skip_form(request, ticket)
+        if may_skip and (signed_in := await self._with_login(request, ticket, logins)):
+            # Skipping costs the visitor nothing, but is audited. Beyond the limit, the form shows.
+            with suppress(ApiError), self._skip_limiter.attempt(request[CLIENT]):
+                return self._hand_back(request, signed_in, [])
+        return _html(200, password_form(ticket, sealed))
+
+    async def _with_login(
+        self, request: web.Request, ticket: Ticket, logins: Collection[Ticket]
+    ) -> Ticket | None:
+        """Add the visitor to a ticket, if its entry admits one of these logins."""
+        wait_outside_allowance(request, ticket.audience[0])
+        user = await self._find_user(request, ticket, b"", logins)
+        if user is None or not user.is_allowed:
+            return None
+        listed = (login for login in logins if login.account in user.names)
+        login = usable_login(listed, user.session_seconds, time.time())
+        if login is None:
+            return None
+        ticket = replace(ticket, user=user.names[login.account], account=login.account)
+        return _continuing(ticket, login)
+
+    async def _find_user(
+        self, request: web.Request, ticket: Ticket, name: bytes, logins: Iterable[Ticket]
+    ) -> UserHash | None:
+        tenant, app_id, _ = ticket.audience
+        query = UserQuery(
+            tenant=tenant,
+            app_id=app_id,
+            rule=ticket.rule,
+            route=ticket.route,
+            name=name,
+            client=request[CLIENT],
+            realm=ticket.realm,
+            accounts=tuple(login.account for login in logins),
+        )
+        return next(filter(None, await self._context.data_plane.call_all(FIND_USER, query)), None)
 
     async def _submit(self, request: web.Request) -> web.Response:
         body = await read_limited(request, _MAX_FORM_BYTES, lambda *_: None)
@@ -140,15 +206,17 @@ class SignInPages:
         ticket = self._open(Purpose.FORM, sealed)
         if request.headers.get("Origin") != ticket.api:
             raise _rejected("another site cannot sign in for you")
+        if time.time() >= ticket.expires + _LATE_PASSWORD_SECONDS:
+            return self._start_again(ticket)
+        logins = self._logins(request)
         # Phone keyboards add a space after a word that they complete.
         username = fields.get("username", "").strip()
         name, password = username.encode(), fields.get("password", "").encode()
         tenant, app_id, _ = ticket.audience
         wait_outside_allowance(request, tenant)
-        query = UserQuery(tenant, app_id, ticket.rule, ticket.route, name, request[CLIENT])
-        user = next(filter(None, await self._context.data_plane.call_all(FIND_USER, query)), None)
+        user = await self._find_user(request, ticket, name, logins.of_realm(ticket))
         if user is None:
-            link = f'<a href="{escape(ticket.origin)}/">Sign in again</a>'
+            link = browser.link("Sign in again", ticket.origin + ticket.target)
             return _page(403, "Sign-in failed", "The app's list of users has changed.", link)
         if not user.is_allowed:
             raise _rejected("access from your IP address is not allowed")
@@ -169,11 +237,105 @@ class SignInPages:
             user=username,
             account=account_id(name, user.check.hashed),
             signed_in=int(time.time() * 1000),
+            lifetime=user.session_seconds,
+            key_id="",
         )
-        return self._hand_back(request, ticket)
+        previous = [login for login in logins.of_realm(ticket) if login.account in user.names]
+        ticket, cookies = await self._remember(ticket, logins, previous)
+        if time.time() >= ticket.expires:
+            # The app's state cookie has expired too. The new login completes the next attempt.
+            return _redirect(ticket.origin + ticket.target, cookies)
+        return self._hand_back(request, ticket, cookies)
+
+    def _start_again(self, ticket: Ticket) -> web.Response:
+        """Send a visitor with an expired ticket back to the app, which begins a new attempt."""
+        url = ticket.origin + (ticket.target or "/")
+        tenant, _, hostname = ticket.audience
+        is_below_base = hostname.partition(".")[2] in self._context.settings.base_domains
+        if tenant == DEFAULT_TENANT and is_below_base:
+            return _redirect(url, [])
+        # Nobody else may get a link on this hostname that redirects to an address of their choice.
+        action = browser.address(ticket.origin) + browser.link("Continue", url)
+        return _page(200, "This sign-in has expired", "Start again at:", action)
+
+    def _logins(self, request: web.Request) -> Logins:
+        return Logins(_cookies(request), self._tickets, self._has_ended, time.time())
+
+    def _has_ended(self, login: Ticket) -> bool:
+        store = self._context.store
+        if store is None:
+            return False
+        records = (store.state.get(key, SignOut) for key in login.sign_out_keys())
+        return any(record is not None and record.ends(login.signed_in) for record in records)
+
+    async def _end(self, logins: Collection[Ticket]) -> list[Ticket]:
+        """End logins and their app sessions on all gateways. Return those for which that failed."""
+        stored = await asyncio.gather(*(self._store_sign_out(each.sign_out()) for each in logins))
+        return [login for login, is_stored in zip(logins, stored, strict=True) if not is_stored]
+
+    async def _remember(
+        self, ticket: Ticket, logins: Logins, previous: Collection[Ticket]
+    ) -> tuple[Ticket, list[str]]:
+        """Give the browser a login. Return the ticket with that login's times, and the cookies.
+
+        Signing out must reach every session of the browser. A new sign-in therefore continues the
+        same person's `previous` login, and ends the other ones.
+        """
+        own = (login for login in previous if login.person == ticket.person)
+        login = usable_login(own, ticket.lifetime, time.time()) or new_login(ticket)
+        replaced = [each for each in previous if each is not login]
+        remaining = await self._end(replaced)
+        cookies, evicted = logins.add(login, [each for each in replaced if each not in remaining])
+        # A provider's session is short, and ending it would only start another one.
+        if await self._end([each for each in evicted if each.account]):
+            message = "this browser has too many sessions, and none could be ended; try again"
+            raise ApiError(503, "invalid_sign_in", message)
+        return _continuing(ticket, login), logins.disabled_cookies(remaining) + cookies
+
+    async def _sign_out(self, request: web.Request) -> web.Response:
+        """Offer to end all of the browser's logins, or do so for a POST."""
+        origin = _own_origin(request)
+        hostname = request.host.partition(":")[0].lower()
+        if (first := next(iter(self._context.settings.hostnames), hostname)) != hostname:
+            # Only the first hostname has the cookies.
+            return _redirect(origin.replace(f"//{hostname}", f"//{first}") + API_SIGN_OUT_PATH, [])
+        logins = self._logins(request)
+        app = self._tickets.open(Purpose.SIGN_OUT, request.query.get("request", ""), time.time())
+        if app and not any(logins.of_realm(replace(app, realm=realm)) for realm in app.realms):
+            others = ", and the others that share its password" if any(app.realms) else ""
+            action = browser.address(app.origin) + browser.link("Sign in again", f"{app.origin}/")
+            return _page(200, "You are signed out", f"You have left this app{others}:", action)
+        if not logins.active:
+            text = f"If an app still lets you in, open {SIGN_OUT_PATH} on its hostname."
+            return _page(200, "No session to end", text)
+        origins = dict.fromkeys(login.origin for login in logins.active)
+        is_shared = any(login.realm for login in logins.active)
+        apps = "this app" if len(origins) == 1 else "these apps"
+        apps += ", and the others that share a password" if is_shared else ""
+        if request.method != "POST":
+            addresses = "".join(map(browser.address, origins))
+            return _page(200, "Sign out?", f"You will leave {apps}:", addresses + _SIGN_OUT_FORM)
+        if request.headers.get("Origin") != origin:
+            raise _rejected("another site cannot sign you out")
+        wait_outside_allowance(request, logins.active[0].audience[0])
+        if remaining := await self._end(logins.active):
+            text = "Apps that you have opened still admit this browser. Try again in a moment."
+            response = _page(503, "Sign-out incomplete", text, _SIGN_OUT_FORM)
+        else:
+            links = "".join(browser.address(each, is_link=True) for each in origins)
+            response = _page(200, "You are signed out", f"You have left {apps}:", links)
+        cookies = logins.disabled_cookies(remaining) + logins.deletions(keep=remaining)
+        if not all(login.account for login in logins.active):
+            cookies.append(
+                browser.set_cookie(browser.SESSION_COOKIE, browser.SIGNED_OUT, SESSION_SECONDS)
+            )
+        response.headers.extend(("Set-Cookie", cookie) for cookie in cookies)
+        return response
 
     async def _start(self, request: web.Request, provider: OidcProvider) -> web.Response:
         ticket = self._open(Purpose.REQUEST, request.query.get("request", ""))
+        if time.time() >= ticket.expires:
+            return self._start_again(ticket)
         wait_outside_allowance(request, ticket.audience[0])
         metadata = await provider.metadata()
         verifier = secrets.token_urlsafe(32)
@@ -188,7 +350,7 @@ class SignInPages:
             "code_challenge": code_challenge(verifier),
             "code_challenge_method": "S256",
         }
-        if ticket.reauthenticate:
+        if ticket.reauthenticate or browser.SESSION_COOKIE in _cookies(request):
             query["prompt"] = "login"
         endpoint = metadata.authorization_endpoint
         url = endpoint + ("&" if "?" in endpoint else "?") + urlencode(query)
@@ -212,7 +374,9 @@ class SignInPages:
         self._failure = ""
         ticket = replace(ticket, signed_in=int(time.time() * 1000))
         ticket = _with_identity(ticket, claims, groups_claim)
-        return self._consent_page(ticket) if ticket.consent else self._hand_back(request, ticket)
+        if ticket.consent:
+            return self._consent_page(ticket)
+        return await self._finish_with_provider(request, ticket)
 
     def _consent_page(self, ticket: Ticket) -> web.Response:
         tenant, app_id, _ = ticket.audience
@@ -235,7 +399,22 @@ class SignInPages:
         ticket, _ = self._resume(request, Purpose.CONSENT, sealed)
         if request.headers.get("Origin") != ticket.api:
             raise _rejected("another site cannot agree to a sign-in for you")
-        return self._hand_back(request, ticket)
+        wait_outside_allowance(request, ticket.audience[0])
+        return await self._finish_with_provider(request, ticket)
+
+    async def _finish_with_provider(self, request: web.Request, ticket: Ticket) -> web.Response:
+        cookies: list[str] = []
+        query = PersonQuery(ticket.audience[1], ticket.email, frozenset(ticket.groups))
+        # Anybody whom the provider knows gets this far, and must not be able to store sign-outs.
+        answers = await self._context.data_plane.call_all(ADMITS_PERSON, query)
+        if any(answers):
+            logins = self._logins(request)
+            previous = [login for login in logins.of_realm(ticket) if login.person == ticket.person]
+            ticket, cookies = await self._remember(ticket, logins, previous)
+        cookies.append(browser.set_cookie(browser.state_name(ticket.api_cookie)))
+        if browser.SESSION_COOKIE in _cookies(request):
+            cookies.append(browser.set_cookie(browser.SESSION_COOKIE))
+        return self._hand_back(request, ticket, cookies)
 
     def _resume(self, request: web.Request, purpose: Purpose, sealed: str) -> tuple[Ticket, str]:
         """Return a ticket and its PKCE verifier, which only the browser that began it has."""
@@ -244,7 +423,7 @@ class SignInPages:
             return ticket, verifier
         raise _rejected(_INVALID)
 
-    def _hand_back(self, request: web.Request, ticket: Ticket) -> web.Response:
+    def _hand_back(self, request: web.Request, ticket: Ticket, cookies: list[str]) -> web.Response:
         tenant, app_id, hostname = ticket.audience
         details = {
             "subject": f"{'password' if ticket.account else 'user'}:{ticket.user}",
@@ -255,11 +434,26 @@ class SignInPages:
         }
         self._context.audit.event("app.sign_in", details)
         expires = int(time.time()) + CODE_SECONDS
-        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires))
-        deletions = (
-            [browser.set_cookie(browser.state_name(ticket.api_cookie))] if ticket.api_cookie else []
-        )
-        return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", deletions)
+        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires, target=""))
+        return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", cookies)
+
+
+def _may_skip_form(request: web.Request, ticket: Ticket) -> bool:
+    """Return whether a login may release a code without the visitor seeing where it goes."""
+    is_navigation = request.headers.get("Sec-Fetch-Mode", "navigate") == "navigate"
+    # The app's origin has the port of `ticket.api`, which this request shows to be the gateway's.
+    return is_navigation and not ticket.reauthenticate and _own_origin(request) == ticket.api
+
+
+def _continuing(ticket: Ticket, login: Ticket) -> Ticket:
+    """Return a ticket whose session ends together with a login."""
+    return replace(ticket, signed_in=login.signed_in, lifetime=login.lifetime, key_id=login.key_id)
+
+
+def _own_origin(request: web.Request) -> str:
+    if request.headers.get("X-Forwarded-Proto") == "https":
+        return "https://" + request.host.lower().removesuffix(":443")
+    return "http://" + request.host.lower().removesuffix(":80")
 
 
 def _explain_verdict(verdict: Verdict) -> tuple[int, str]:

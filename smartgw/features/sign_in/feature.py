@@ -126,7 +126,7 @@ class SignInFeature(Feature):
         self._pages = None
         if (encryptor := load_encryptor(context.settings)) is not None:
             tickets = Tickets(encryptor, context.settings.section(OidcConfig))
-            self._pages = SignInPages(context, provider, tickets)
+            self._pages = SignInPages(context, provider, tickets, self._sign_out)
 
     def _audit_denial(self, details: dict[str, str]) -> None:
         if self._pages is not None:

@@ -9,9 +9,10 @@ from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
-from smartgw.features.sign_in.data.tickets import PASSWORD_PATH, Ticket
+from smartgw.features.sign_in.data.tickets import API_SIGN_OUT_PATH, Ticket
 
-_FORM: Final = """{error}<form method="post" action="{action}">
+# Without an action, the browser keeps the fragment of the app's URL.
+_FORM: Final = """{address}{error}<form method="post">
 <input type="hidden" name="request" value="{request}">
 <label for="username">Username</label>
 <input id="username" name="username" value="{username}" autocomplete="username"
@@ -20,20 +21,22 @@ _FORM: Final = """{error}<form method="post" action="{action}">
 <input id="password" name="password" type="password" autocomplete="current-password"
  required{password_focus}>
 <button>Sign in</button>
-</form>"""
+</form>
+<p>This browser stays signed in. On a shared computer, remember to
+<a href="{sign_out}">sign out</a>.</p>"""
 
 
 def password_form(ticket: Ticket, sealed: str, username: str = "", error: str = "") -> bytes:
     """Render the form for a ticket, whose encrypted text is `sealed`."""
-    tenant, _, hostname = ticket.audience
-    owner = "" if tenant == DEFAULT_TENANT else f', which belongs to the tenant "{tenant}"'
+    tenant = ticket.audience[0]
+    owner = "" if tenant == DEFAULT_TENANT else f' of the tenant "{tenant}"'
     form = _FORM.format(
         error=error and f'<p role="alert">{escape(error)}</p>',
-        action=PASSWORD_PATH,
+        address=browser.address(ticket.origin),
+        sign_out=API_SIGN_OUT_PATH,
         request=escape(sealed),
         username=escape(username),
         username_focus="" if username else " autofocus",
         password_focus=" autofocus" if username else "",
     )
-    text = f"Enter your password for {ticket.origin}{owner}."
-    return browser.page(f"Sign in to {hostname}", text, form)
+    return browser.page("Sign in", f"Enter your password for this app{owner}:", form)

@@ -26,7 +26,7 @@ def keep_uncacheable(routed: Routed, response: PluginResponse) -> None:
         return
     current = _caching_lines(response.lines)
     if current != original:
-        response.lines = [*(line for line in response.lines if line not in current), _NO_STORE]
+        response.lines = made_uncacheable(response.lines)
 
 
 def made_private(lines: list[bytes]) -> list[bytes]:
@@ -42,6 +42,12 @@ def made_private(lines: list[bytes]) -> list[bytes]:
             kept.append(line)
     kept.append(b"Cache-Control: " + b", ".join(directives))
     return kept
+
+
+def made_uncacheable(lines: list[bytes]) -> list[bytes]:
+    """Return response headers that let no cache store the response."""
+    caching = _caching_lines(lines)
+    return [*(line for line in lines if line not in caching), _NO_STORE]
 
 
 def _is_refusal(routed: Routed, status: int) -> bool:

@@ -25,6 +25,11 @@ _GROUP: Final = r"[^\x00-\x1f\x7f]{1,256}"
 _PATH: Final = r"(/(?!\.+(/|$))[A-Za-z0-9._~@:+=-]+)+/?"
 _AMBIGUOUS: Final = re.compile(r"\.\.|[%\\;\x00-\x1f\ufffd]")
 _MAX_EXEMPT_PATH_BYTES: Final = 2_048
+_MIN_SESSION_SECONDS: Final = 300
+_DEFAULT_SESSION_SECONDS: Final = 30 * 86_400
+MAX_SESSION_SECONDS: Final = 365 * 86_400
+_SHARED_REALM: Final = "~"
+"""Begins a realm, which is part of the name of a cookie."""
 
 
 class Visit(Protocol):
@@ -44,11 +49,14 @@ class SignInPlugin(Plugin):
 
     Attributes:
         users: The password hash of each user. Empty if people sign in through the provider.
-        accounts: The `account_id` of each user.
+        accounts: The name of each user, by `account_id`.
         passwords: Builds the check of a name and a password.
         allows_custom_domains: Whether people can sign in on all of the app's custom domains.
+        session_seconds: How long a session lasts after its user has entered the password.
+        policy: The name of the policy that the entry comes from, or empty.
     """
 
+    policy = ""
     guard = True
     signs_in = True
     depends_on = "who signs in"
@@ -66,11 +74,20 @@ class SignInPlugin(Plugin):
         exempt = _read(settings, "exempt", 100, _PATH, "a path prefix such as /webhooks")
         self._exempt = tuple(path.rstrip("/").encode() + b"/" for path in exempt)
         self.users = {} if settings.value("users") is None else read_users(settings)
-        self.accounts = frozenset(account_id(*user) for user in self.users.items())
+        self.accounts = {account_id(name, hashed): name for name, hashed in self.users.items()}
         self.passwords = Users(self.users)
         self.prompts = bool(self.users)
         self.allows_custom_domains = bool(self.users) and not self._hostnames
         self.needs_provider = bool(emails or domains or self.groups)
+        self.session_seconds = settings.number(
+            "session_seconds", _MIN_SESSION_SECONDS, MAX_SESSION_SECONDS, _DEFAULT_SESSION_SECONDS
+        )
+        if not self.users and settings.value("session_seconds") is not None:
+            settings.refuse(
+                "session_seconds",
+                "applies only to users with a password; remove it, and set the length of "
+                "sessions at the identity provider",
+            )
         if self.users and self.needs_provider:
             settings.refuse(
                 "users",
@@ -81,6 +98,11 @@ class SignInPlugin(Plugin):
             settings.refuse(
                 "", "must specify who may sign in: set users, emails, domains or groups"
             )
+
+    @property
+    def realm(self) -> str:
+        """Names the apps of a tenant that share password sessions. Empty for only this app."""
+        return _SHARED_REALM + self.policy if self.policy or self.is_platform else ""
 
     def allows(self, email: str, groups: frozenset[str]) -> bool:
         """Return whether a person is listed. `email` is verified and in lowercase, or empty."""

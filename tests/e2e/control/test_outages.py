@@ -5,24 +5,21 @@ Each outage has its own cluster. They spend most of their time waiting, so they 
 
 from __future__ import annotations
 
-import json
 import re
-import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Any
 
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support import stepped_clock
 from tests.support.gateway import Cluster, Gateway, Host, Publisher, wait_until
 from tests.support.servers import Nats
+from tests.support.stepped_gateway import SteppedGateway
 
 SLOW_CONSUMERS = 'write_deadline: "200ms"\nmax_pending: 1048576\n'
 CLIENTS = 4
@@ -36,30 +33,6 @@ pause on a busy machine could expire every host without being long enough to cou
 PARALLEL_OUTAGES = 4
 AGE_RESOLUTION = 0.1
 """The API rounds a host's `since_seconds` to this many seconds."""
-
-
-class SteppedGateway(Gateway):
-    """A gateway whose wall clock can be stepped at run time without affecting monotonic time."""
-
-    def command(self) -> list[str]:
-        python, _, _, *arguments = super().command()
-        # -P keeps the other modules in tests/support from shadowing real ones.
-        return [python, "-P", stepped_clock.__file__, str(self.folder / "clock"), *arguments]
-
-    def step(self, seconds: int) -> None:
-        """Set the gateway's wall clock this many seconds ahead of the real time."""
-        clock = self.folder / "clock"
-        clock.touch()
-        with clock.open("r+b") as file:
-            file.write(struct.pack("q", seconds))
-        if self.running:
-            wait_until(
-                lambda: abs(self._clock_offset() - seconds) < 60, description="the clock to step"
-            )
-
-    def _clock_offset(self) -> float:
-        reported = json.loads(self.internal("/api/v3/status")[1])["time"]
-        return datetime.fromisoformat(reported).timestamp() - time.time()
 
 
 @dataclass

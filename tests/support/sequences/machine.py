@@ -6,6 +6,9 @@ After each step:
 2. a refused change has changed nothing;
 3. without `force`, no anonymous request that a guard refused before is admitted;
 4. the access that the API and the CLI report is what the requests get.
+
+A browser also visits the apps. It must be asked for a password exactly if it has not entered one
+for that policy or app since it last signed out, and copies of its cookies must not outlast that.
 """
 
 import json
@@ -19,7 +22,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import Host, wait_until
+from tests.support.cookie_client import CookieClient
+from tests.support.gateway import BROWSER_DOMAIN, Host, wait_until
 from tests.support.sequences import model
 from tests.support.sequences.model import (
     ADMITTED,
@@ -30,6 +34,7 @@ from tests.support.sequences.model import (
     Change,
     Config,
     Guard,
+    Login,
     Outcome,
     Probe,
     Record,
@@ -38,7 +43,7 @@ from tests.support.sequences.model import (
     Verdict,
     other_app,
 )
-from tests.support.sequences.site import Answer, Observation, Site
+from tests.support.sequences.site import API_HOSTNAME, Answer, Observation, Site
 from tests.support.tunnel_hosts import TunneledHost
 
 _log = logging.getLogger(__name__)
@@ -110,6 +115,8 @@ class GatewayMachine(RuleBasedStateMachine):
         self.observed: Observation = {}
         self.stored: dict[str, Answer] = {}
         self.is_checked = False
+        self.browser = CookieClient(site.gateway)
+        self.logins: set[Login] = set()
 
     def name_of(self, name: str) -> str:
         """Return the name on the gateway of an app, a policy or a record."""
@@ -304,6 +311,56 @@ class GatewayMachine(RuleBasedStateMachine):
             access = self.stored[f"apps/{app}"].body["access"]
             assert access["level"].replace("_", " ") in output
             assert access["message"] in " ".join(output.split())
+
+    @rule(
+        path=st.sampled_from(("/", "/admin/export", "/orgs/acme/admin")),
+        user=st.sampled_from(("anna", "anna", "bo", "")),
+    )
+    def browse(self, path: str, user: str) -> None:
+        """Open a page of each app, and enter the user's password in every form that lists them."""
+        for app in APPS:
+            self._browse(app, Probe(path, domain=BROWSER_DOMAIN), user)
+
+    @precondition(lambda self: self.logins)
+    @rule(app=model.app_names)
+    def expire_cookies(self, app: str) -> None:
+        self.browser.cookies[f"{self.name_of(app)}.{BROWSER_DOMAIN}"].clear()
+
+    @precondition(lambda self: self.logins)
+    @rule()
+    def sign_out(self) -> None:
+        """Sign out, but go on with a copy of the cookies."""
+        stolen = self.browser.copy_cookies()
+        page = self.browser.post(f"http://{API_HOSTNAME}/sign-out")
+        assert b"You are signed out" in page.response.body, page
+        self.browser.cookies.update(stolen)
+        self.logins.clear()
+        self.counts["sign-outs"] += 1
+
+    def _browse(self, app: str, probe: Probe, user: str) -> None:
+        settings, routes = self.config.app(app), self.config.candidates(app, probe)
+        if settings is None or settings.needs_key or len(routes) != 1:
+            return
+        (route,) = routes
+        guards = self.config.guards(app, route)
+        is_denied = any(
+            it.refusal is Verdict.WRONG_NETWORK and not it.admits(probe) for it in guards
+        )
+        page = self.browser.open(f"http://{self.name_of(app)}.{probe.domain}{probe.path}")
+        while (barrier := self.config.barrier(app, route, probe, self.logins)) and not is_denied:
+            record, guard = barrier
+            assert page.is_form == bool(guard.form_users), f"{app} has {barrier}, but got {page}"
+            if user not in guard.form_users:
+                break
+            page = self.browser.enter_password(page, user, model.PASSWORD.decode())
+            self.logins.add(Login(record, user))
+            self.counts["passwords"] += 1
+        is_refused = page.response.status in (401, 403, model.BLOCKED_STATUS)
+        if is_denied:
+            assert is_refused, f"{app} denies the address, but got {page}"
+        else:
+            is_stopped = page.is_form or is_refused
+            assert is_stopped == bool(barrier), f"{app} has {barrier}, but got {page}"
 
     def teardown(self) -> None:
         """Remove what the example created, so that later backups stay small."""

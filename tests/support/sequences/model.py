@@ -7,7 +7,7 @@ together with the probes that it accepts.
 import base64
 import re
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
 from functools import cached_property
@@ -23,8 +23,8 @@ POLICIES = ("staff", "office")
 HOME, OFFICE, CAFE = "127.0.0.1", "127.0.0.2", "127.0.0.3"
 BLOCKED_STATUS = 451
 BROKEN_STATUS = 507
-_PASSWORD = b"secret"
-_HASH = bcrypt.hashpw(_PASSWORD, b"$2b$04$" + b"." * 22).decode()
+PASSWORD = b"secret"
+_HASH = bcrypt.hashpw(PASSWORD, b"$2b$04$" + b"." * 22).decode()
 
 Json = dict[str, Any]
 Namer = Callable[[str], str]
@@ -50,7 +50,7 @@ class Probe(NamedTuple):
 
     def encode(self, app_id: str, api_key: str) -> bytes:
         """Return the request for an app."""
-        password = base64.b64encode(self.user.encode() + b":" + _PASSWORD).decode()
+        password = base64.b64encode(self.user.encode() + b":" + PASSWORD).decode()
         lines = {
             f"{self.method} {self.path}{'?beta=1' if self.query else ''} HTTP/1.1": True,
             f"Host: {app_id}.{self.domain}": True,
@@ -164,6 +164,18 @@ class Guard:
     admits: Callable[[Probe], object] = field(repr=False)
     refusal: Verdict = field(repr=False)
     has_exceptions: bool = field(default=False, repr=False)
+
+    @property
+    def form_users(self) -> list[str]:
+        """Who can sign in with the form."""
+        return list(self.entry.get("sign_in", {}).get("users", ()))
+
+
+class Login(NamedTuple):
+    """A password that the browser has entered. `record` is the key of the guard's record."""
+
+    record: str
+    user: str
 
 
 def _password(*users: str) -> Guard:
@@ -315,16 +327,29 @@ class Config:
 
     def guards(self, name: str, route: Route) -> Iterator[Guard]:
         """Yield the guards of a route, in the order in which they run."""
+        return (guard for _, guard in self._guards_by_record(name, route))
+
+    def barrier(
+        self, name: str, route: Route, probe: Probe, logins: Collection[Login]
+    ) -> tuple[str, Guard] | None:
+        """Return the first guard that stops a browser, after the key of the record that has it."""
+        for record, guard in self._guards_by_record(name, route):
+            is_signed_in = any(Login(record, user) in logins for user in guard.form_users)
+            if not (is_signed_in or guard.admits(probe)):
+                return record, guard
+        return None
+
+    def _guards_by_record(self, name: str, route: Route) -> Iterator[tuple[str, Guard]]:
         policy = (self.app(name) or App()).policy
         # The app's policy runs only once, even if the rules name it too.
         listed = (it for it in (*self.rules(name).plugins, *route.plugins) if it != policy)
         for plugin in (*filter(None, [policy]), *listed):
             if isinstance(plugin, Guard):
-                yield plugin
+                yield f"rules/{name}", plugin
             else:
                 guards = self.records[f"policies/{plugin}"]
                 assert isinstance(guards, tuple)
-                yield from guards
+                yield from ((f"policies/{plugin}", guard) for guard in guards)
 
     def candidates(self, name: str, probe: Probe) -> list[Route]:
         """Return the routes that may take a probe. The routing tests cover which of them wins."""

@@ -11,7 +11,7 @@ from smartgw.cli.main import main
 from smartgw.state.disk.bundle import GENERATION_HEADER
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.api_keys import make_key
-from tests.support.gateway import Gateway, Host, wait_until
+from tests.support.gateway import BROWSER_DOMAIN, Gateway, Host, wait_until
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.sequences.model import (
     APPS,
@@ -25,6 +25,9 @@ from tests.support.sequences.model import (
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tunnel_hosts import TunneledHost
 from tests.support.upstreams import Connection, Script
+
+API_HOSTNAME = f"api.{BROWSER_DOMAIN}"
+"""The hostname of the form, which needs no HTTPS below localhost."""
 
 Observation = dict[tuple[str, Probe], Outcome]
 """What each probe got from each app."""

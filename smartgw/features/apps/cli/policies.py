@@ -9,6 +9,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from smartgw.client.client import action, connect, segment
+from smartgw.client.durations import duration_option
 from smartgw.client.edits import diff_lines, edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.files import is_toml, read_source
@@ -27,6 +28,7 @@ prompts for or reads from stdin. For single sign-on, use --allow-email, --allow-
 examples:
   smartgw policies create shop --user anna
   smartgw policies set shop --user bo --remove-user anna
+  smartgw policies set shop --session-length 7d
   smartgw policies set shop --exempt /webhooks --allow-key-group scripts
   smartgw policies create staff --allow-domain example.com
   smartgw policies create family --allow-email ana@example.org bo@example.org --exempt /webhooks
@@ -104,7 +106,14 @@ def _edited_sign_in(settings: dict[str, Any], args: argparse.Namespace) -> dict[
             f"{_switch_hint(settings)}"
         )
     if not users:
+        if args.session_seconds:
+            raise CommandError(
+                "--session-length applies only to passwords; with single sign-on, set the length "
+                "of sessions at the provider"
+            )
         return edited
+    if session_seconds := args.session_seconds or settings.get("session_seconds"):
+        edited["session_seconds"] = session_seconds
     hashes = hashes | {name: read_password_hash(name) for name in dict.fromkeys(args.user or ())}
     return {"users": {name: hashes[name] for name in users}, **edited}
 
@@ -170,10 +179,14 @@ def _admitted(settings: dict[str, Any]) -> str:
 
 
 def _set(args: argparse.Namespace) -> int:
-    edits_sign_in = args.user or any(
-        vars(args).get(f"{verb}{field}")
-        for verb in ("", "remove_")
-        for field in ("users", *_SIGN_IN)
+    edits_sign_in = (
+        args.user
+        or args.session_seconds
+        or any(
+            vars(args).get(f"{verb}{field}")
+            for verb in ("", "remove_")
+            for field in ("users", *_SIGN_IN)
+        )
     )
     if bool(args.file) == bool(edits_sign_in):
         raise CommandError(
@@ -223,6 +236,13 @@ _SET_ARGUMENTS: Final = (
     *(
         argument(flag, dest=field, metavar=metavar, nargs="+", action="extend", help=text)
         for field, (flag, metavar, text) in _SIGN_IN.items()
+    ),
+    duration_option(
+        "--session-length",
+        "5m",
+        "365d",
+        dest="session_seconds",
+        help="how long people stay signed in after entering their password (default: 30d)",
     ),
     argument("-f", "--file", metavar="FILE", help="TOML or JSON `plugins` list, or - for stdin"),
     _TENANT,

@@ -3,6 +3,7 @@
 Browsers accept a `__Host-` cookie only from its own hostname, so a sibling cannot plant one.
 """
 
+import re
 from collections.abc import Mapping
 from html import escape
 from typing import Final
@@ -12,7 +13,9 @@ from smartgw.proxy.plugins.sign_in_cookies import COOKIE_PREFIX
 
 SESSION_COOKIE: Final = f"{COOKIE_PREFIX}session"
 ACCOUNT_PREFIX: Final = f"{COOKIE_PREFIX}user-"
-"""Followed by an `account_id`. Each has its own session, because routes can list other users."""
+"""Followed by an account and its realm. Each has a session, because routes can list other users."""
+SIGNED_OUT: Final = "signed-out"
+"""The value of `SESSION_COOKIE` that keeps the provider from signing the visitor right back in."""
 _STATE_PREFIX: Final = f"{COOKIE_PREFIX}state-"
 _MAX_STATE_BYTES: Final = 3_500
 _MAX_EVICTIONS: Final = 16
@@ -26,19 +29,56 @@ PAGE_HEADERS: Final = {
     # A page's URL may contain a code. "no-referrer" would also hide the consent form's Origin.
     "Referrer-Policy": "strict-origin",
 }
+# The colors are those of the dashboard's app.css.
+_STYLE: Final = """
+:root {
+  --background: #f8f9fb; --surface: #fff; --surface-2: #f2f4f7; --border: #e2e5ea;
+  --border-strong: #c9ced6; --text: #171a21; --muted: #596273; --accent: #2856d6;
+  --critical: #b42025; --critical-bg: #fdeaea;
+}
+@media (prefers-color-scheme: dark) {
+  :root {
+    --background: #0e1014; --surface: #16191f; --surface-2: #1e222a; --border: #292e38;
+    --border-strong: #414856; --text: #e8eaee; --muted: #9ba4b4; --accent: #8aabff;
+    --critical: #ff8f8f; --critical-bg: #3a191b;
+  }
+}
+* { box-sizing: border-box; margin: 0 }
+body {
+  display: grid; grid-template-columns: minmax(0, 25rem); place-content: center;
+  min-height: 90vh; padding: 1rem; background: var(--background); color: var(--text);
+  font: .9375rem/1.5 Inter, system-ui, sans-serif; overflow-wrap: anywhere;
+}
+main, form { display: grid; grid-template-columns: minmax(0, 1fr); gap: 1rem }
+main {
+  padding: clamp(1.25rem, 6vw, 2rem); background: var(--surface);
+  border: 1px solid var(--border); border-radius: .625rem;
+  box-shadow: 0 1px 2px rgb(16 24 40 / 5%);
+}
+h1 { font-size: 1.375rem; font-weight: 600; line-height: 1.25 }
+p { color: var(--muted) }
+a { color: var(--accent) }
+label { margin-bottom: -.625rem; font-weight: 500 }
+input, button, .button, .address, [role=alert] { padding: .5rem .75rem; border-radius: .375rem }
+input {
+  font: inherit; font-size: 1rem; color: inherit; background: var(--surface);
+  border: 1px solid var(--border-strong);
+}
+button, .button {
+  padding-block: .625rem; font: inherit; font-weight: 500; color: #fff; background: #2f5fe0;
+  border: 0; text-align: center; text-decoration: none; cursor: pointer;
+}
+button:hover, .button:hover { background: #264fc0 }
+:focus-visible { outline: 2px solid var(--accent); outline-offset: 1px }
+.address { color: var(--text); background: var(--surface-2); font-weight: 500 }
+[role=alert] { color: var(--critical); background: var(--critical-bg) }
+"""
 _PAGE: Final = """<!doctype html>
 <html lang="en">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
 <title>{title}</title>
-<style>
-main {{ font: 1rem/1.5 system-ui; max-width: 30rem; margin: 10vh auto; padding: 1rem }}
-h1, p {{ overflow-wrap: anywhere }}
-label, input {{ display: block; box-sizing: border-box; width: 100% }}
-input {{ font: inherit; padding: .5rem; margin: .25rem 0 1rem }}
-[role=alert] {{ border-left: .25rem solid #d33; padding-left: .75rem }}
-button {{ font: inherit; padding: .5rem 1.5rem }}
-</style>
+<style>{style}</style>
 <main><h1>{title}</h1><p>{text}</p>{action}</main>
 </html>
 """
@@ -46,8 +86,22 @@ button {{ font: inherit; padding: .5rem 1.5rem }}
 
 def page(title: str, text: str, action: str = "") -> bytes:
     """Render a page. `action` is HTML, and the other arguments are plain text."""
-    html = _PAGE.format(title=escape(title), text=escape(text), action=action)
+    html = _PAGE.format(title=escape(title), style=_STYLE, text=escape(text), action=action)
     return html.encode(errors="replace")
+
+
+def address(origin: str, *, is_link: bool = False) -> str:
+    """Render an origin in full, so that a narrow screen breaks it between its labels."""
+    text = re.sub(r"(?=\.)", "<wbr>", escape(origin))
+    if is_link:
+        text = f'<a href="{escape(origin)}/">{text}</a>'
+    return f'<p class="address">{text}</p>'
+
+
+def link(label: str, url: str, *, new_tab: bool = False) -> str:
+    """Render a link that looks like a button."""
+    target = ' target="_blank"' if new_tab else ""
+    return f'<a class="button" href="{escape(url)}"{target}>{escape(label)}</a>'
 
 
 def set_cookie(name: str, value: str = "", seconds: int = 0) -> str:

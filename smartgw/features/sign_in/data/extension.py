@@ -4,7 +4,14 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from smartgw.features.sign_in.data.sign_outs import SignOut
-from smartgw.features.sign_in.data.topics import FIND_USER, SIGN_OUT_RECORDS, UserHash, UserQuery
+from smartgw.features.sign_in.data.topics import (
+    ADMITS_PERSON,
+    FIND_USER,
+    SIGN_OUT_RECORDS,
+    PersonQuery,
+    UserHash,
+    UserQuery,
+)
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
 
@@ -31,5 +38,11 @@ def install(plane: LocalDataPlane) -> None:
 
         return find_user(plane, query)
 
+    async def admits_person(query: PersonQuery) -> bool:
+        from smartgw.features.sign_in.data.passwords import admits_person
+
+        return admits_person(plane, query)
+
     plane.proxy.set_sign_in_gate(gate)
     plane.handlers.handle(FIND_USER, find_user)
+    plane.handlers.handle(ADMITS_PERSON, admits_person)

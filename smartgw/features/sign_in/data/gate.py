@@ -1,5 +1,6 @@
 """Handles every request to an app that has the `sign_in` plugin on any route."""
 
+import math
 import time
 from collections.abc import Mapping
 from functools import partial
@@ -10,16 +11,27 @@ from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.service_worker import replacement_worker
 from smartgw.features.sign_in.data.sessions import (
-    SIGNED_OUT,
+    RENEWAL_SECONDS,
+    Redirect,
     Session,
     Sessions,
+    cookie_name_of,
     is_https,
+    is_resending,
     origin_of,
+    quote_target,
 )
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS
-from smartgw.features.sign_in.data.tickets import CALLBACK_PATH, SIGN_OUT_PATH
+from smartgw.features.sign_in.data.tickets import (
+    CALLBACK_PATH,
+    OPEN_PATH,
+    SIGN_OUT_PATH,
+    SIGNED_IN_PATH,
+)
 from smartgw.proxy.plugins.basic_auth import withhold_password
+from smartgw.proxy.plugins.caching import made_private, made_uncacheable
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.passwords import password_refusal
 from smartgw.proxy.plugins.platform_passwords import without_platform_password
@@ -61,8 +73,11 @@ _BASIC_CHALLENGE: Final = PluginRefusal(
 )
 _COOKIE_PREFIX: Final = COOKIE_PREFIX.lower().encode()
 _PAGE_LINES: Final = tuple(": ".join(header).encode() for header in browser.PAGE_HEADERS.items())
-_SIGN_IN_LINK: Final = '<a href="/">Sign in again</a>'
-_SIGN_OUT_LINK: Final = f'<a href="{SIGN_OUT_PATH}">Sign out</a>'
+_SIGN_IN_LINK: Final = browser.link("Sign in again", "/")
+_SIGN_OUT_LINK: Final = browser.link("Sign out", SIGN_OUT_PATH)
+_SIGNED_OUT_COOKIE: Final = browser.set_cookie(
+    browser.SESSION_COOKIE, browser.SIGNED_OUT, SESSION_SECONDS
+)
 
 
 class Gate(Plugin):
@@ -77,13 +92,13 @@ class Gate(Plugin):
         self._sessions = sessions
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
-        if routed.visit is not None:
-            return None  # An open request is being checked again, and its cookies are removed.
         cookies, app_cookie_lines = split_cookie_lines(exchange.request.lines)
         if _must_hide_password(exchange, routed):
             withhold_password(exchange, routed)
         change_request(exchange, routed, HeaderChanges(_REPLACED, [], app_cookie_lines))
-        visit = routed.visit = GateVisit(self._proxy, self._sessions, cookies)
+        if routed.visit is None:  # Otherwise, an open request is being checked again.
+            routed.visit = GateVisit(self._proxy, self._sessions, cookies)
+        visit = cast("GateVisit", routed.visit)
         if exchange.request.target.startswith(SIGN_IN_PATHS):
             return Decide(partial(visit.serve_endpoint, exchange))
         return None
@@ -95,25 +110,33 @@ class Gate(Plugin):
             if LINE_NAMES[line] != b"set-cookie" or _COOKIE_PREFIX not in line.lower()
         ]
         visit = cast("GateVisit | None", routed.visit)
-        if visit is not None:
-            for cookie in visit.new_cookies:
-                lines.append(b"Set-Cookie: " + cookie.encode())
-        response.lines = lines
+        response.lines = lines if visit is None else visit.complete_response(lines)
 
 
 class GateVisit:
-    """The sign-in state of one request.
-
-    Attributes:
-        new_cookies: the Set-Cookie values for the response.
-    """
+    """The sign-in state of one request."""
 
     def __init__(self, proxy: Proxy, sessions: Sessions, cookies: Mapping[str, str]) -> None:
         self._proxy = proxy
         self._sessions = sessions
         self._cookies = cookies
         self._verified: dict[str, Session] = {}
-        self.new_cookies: list[str] = []
+        self._new_cookies: list[str] = []
+        self._due_for_renewal: tuple[Session, ...] = ()
+        self._ends_at = math.inf
+        self._replaces_worker = False
+
+    def complete_response(self, lines: list[bytes]) -> list[bytes]:
+        """Add the gateway's cookies to a response, after all other plugins have changed it."""
+        if self._replaces_worker:
+            # A cache would hand the replacement to people who are signed in.
+            return made_uncacheable(lines)
+        for cookie in self._new_cookies:
+            lines.append(b"Set-Cookie: " + cookie.encode())
+        for session in self._due_for_renewal:
+            if cookie := self._sessions.renew(session, time.time()):
+                lines = [*made_private(lines), b"Set-Cookie: " + cookie.encode()]
+        return lines
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
@@ -136,10 +159,12 @@ class GateVisit:
         if not self._admits_hostname(rule, exchange):
             return _UNLISTED_HOSTNAME
         # The session comes first, because an Authorization header beside it belongs to the app.
+        now = time.time()
         for cookie_name in self._cookies:
-            account = cookie_name.removeprefix(browser.ACCOUNT_PREFIX)
+            account = cookie_name.removeprefix(browser.ACCOUNT_PREFIX).removesuffix(rule.realm)
             session = self._session(exchange, cookie_name) if account in rule.accounts else None
-            if session is not None and session.ticket.account == account:
+            if session is not None and session.ticket.account and session.passes(rule, now):
+                self._track(session, rule, now)
                 return self._admit(exchange, routed, session)
         name, password = _received_credentials(routed)
         if name is None and _has_key(exchange):
@@ -152,6 +177,13 @@ class GateVisit:
         if _is_forged(exchange) or _is_embedded_in_other_site(exchange):
             return _CROSS_ORIGIN
         return rule.passwords.check(name, password)
+
+    def _track(self, session: Session, rule: SignInPlugin, now: float) -> None:
+        """Note when the rule ends a password session, and whether its cookie needs renewing."""
+        ticket = session.ticket
+        self._ends_at = min(self._ends_at, ticket.signed_in // 1000 + rule.session_seconds)
+        if now >= ticket.renewed + RENEWAL_SECONDS and session not in self._due_for_renewal:
+            self._due_for_renewal += (session,)
 
     def on_password_checked(
         self, rule: SignInPlugin, exchange: Exchange, routed: Routed, result: object
@@ -179,14 +211,42 @@ class GateVisit:
             if problem := self._sessions.problem(rule):
                 return PluginRefusal(Reason.AUTH_UNAVAILABLE, problem)
             return Decide(partial(self._show_form, rule, exchange))
+        if not self._sessions.problem(rule):
+            if _is_worker_script(exchange) and not self._is_signed_in(exchange):
+                return self._replace_worker()
+            if _is_form_submission(exchange):
+                return Decide(partial(self._offer_resending, rule, exchange))
         # A challenge would make the browser prompt in the middle of a page.
         return _SIGN_IN_FIRST if is_browser else _BASIC_CHALLENGE
 
     async def _show_form(self, rule: SignInPlugin, exchange: Exchange) -> Outcome:
-        return self._redirect(*self._sessions.begin(rule, exchange, self._cookies, time.time()))
+        return self._redirect(*self._begin(rule, exchange, exchange.request.target))
+
+    async def _offer_resending(self, rule: SignInPlugin, exchange: Exchange) -> Outcome:
+        """Respond to a form without a session. The browser keeps its data until the tab moves."""
+        url, self._new_cookies = self._begin(rule, exchange, SIGNED_IN_PATH.encode())
+        text = (
+            "What you entered has not been sent. Keep this tab open while you sign in. "
+            "Then come back and reload this page to send it again."
+        )
+        link = browser.link("Sign in", url, new_tab=True)
+        body = browser.page("Your session has ended", text, link)
+        lines = (*_PAGE_LINES, b"WWW-Authenticate: Bearer")
+        return PluginAnswer(401, lines, body, "a form was sent without a session")
+
+    def _begin(self, rule: SignInPlugin, exchange: Exchange, target: bytes) -> Redirect:
+        is_listed = self._lists_hostname(rule, exchange)
+        return self._sessions.begin(
+            rule, exchange, self._cookies, time.time(), target=target, is_listed=is_listed
+        )
+
+    def _replace_worker(self) -> PluginAnswer:
+        self._replaces_worker = True
+        return replacement_worker(is_resending=is_resending(self._cookies))
 
     def _admit(self, exchange: Exchange, routed: Routed, session: Session) -> Outcome:
         if _is_forged(exchange):
+            self._due_for_renewal = ()
             return _CROSS_ORIGIN
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
@@ -195,50 +255,86 @@ class GateVisit:
 
     async def serve_endpoint(self, exchange: Exchange) -> Outcome:
         """Respond to a request for one of the gateway's paths on the app's hostname."""
-        path = exchange.request.target.partition(b"?")[0].decode("latin-1")
+        raw_path, _, query = exchange.request.target.partition(b"?")
+        path = raw_path.decode("latin-1")
+        if path == SIGN_OUT_PATH:
+            return await self._serve_sign_out(exchange)
+        if path == OPEN_PATH:
+            return self._redirect(origin_of(exchange) + quote_target(query), [])
         if path == CALLBACK_PATH:
             redirect = await self._sessions.finish(exchange, self._cookies, time.time())
             if redirect is not None:
                 return self._redirect(*redirect)
+        elif path != SIGNED_IN_PATH:
+            return PluginRefusal(Reason.RESERVED_PATH)
+        if not self._is_signed_in(exchange):
             text = "This sign-in has expired, was already used, or began in another browser."
             return _refusal_page("Sign-in failed", text, _SIGN_IN_LINK, cause=_STALE_SIGN_IN)
-        if path != SIGN_OUT_PATH:
-            return PluginRefusal(Reason.RESERVED_PATH)
-        hostname = exchange.hostname.decode()
+        if path == SIGNED_IN_PATH:
+            text = "Close this tab, and reload the previous one to send what you entered."
+            return _page(200, "You are signed in", text, "")
+        # The Back button leads here, through the form.
+        action = browser.link("Open the app", "/")
+        return _page(200, "You are signed in", "You don't need to sign in again.", action)
+
+    async def _serve_sign_out(self, exchange: Exchange) -> Outcome:
+        address = browser.address(origin_of(exchange))
         if _is_cross_origin(exchange):
-            return _page(200, "Sign out?", f"This ends your session at {hostname}.", _SIGN_OUT_LINK)
-        if not await self._sign_out(exchange):
-            text = f"This browser has left {hostname}, but open tabs stay connected. Close them."
-            return _page(503, "Sign-out incomplete", text, _SIGN_IN_LINK)
-        return _page(200, "You are signed out", f"You have left {hostname}.", _SIGN_IN_LINK)
-
-    async def _sign_out(self, exchange: Exchange) -> bool:
-        """End all of the browser's sessions at this hostname. Return False if that failed."""
-        self.new_cookies = [browser.set_cookie(browser.SESSION_COOKIE, SIGNED_OUT, SESSION_SECONDS)]
-        accounts = [name for name in self._cookies if name.startswith(browser.ACCOUNT_PREFIX)]
+            return _page(200, "Sign out?", "This ends your session at:", address + _SIGN_OUT_LINK)
+        now = time.time()
+        sessions = self._all_sessions(exchange, now)
+        elsewhere = self._sessions.sign_out_url(exchange, now)
+        self._new_cookies = [_SIGNED_OUT_COOKIE]
         has_ended = True
-        for name in (browser.SESSION_COOKIE, *accounts):
-            session = self._session(exchange, name)
-            if session is None:
-                continue
+        for session in sessions:
             if session.ticket.account:
-                self.new_cookies.append(
-                    browser.set_cookie(browser.ACCOUNT_PREFIX + session.ticket.account)
-                )
+                self._new_cookies.append(browser.set_cookie(cookie_name_of(session.ticket)))
             has_ended = has_ended and await self._sessions.end(exchange, session)
-        return has_ended
+        if not has_ended and elsewhere:
+            text = "Your session could not be ended, so this browser can still sign in."
+            return _page(503, "Sign-out incomplete", text, browser.link("Try again", elsewhere))
+        if not has_ended:
+            text = "This browser has left the app, but open tabs stay connected. Close them."
+            return _page(503, "Sign-out incomplete", text, address + _SIGN_IN_LINK)
+        rules = (rule for rule in self._sessions.rules(exchange) if rule.users)
+        had_every_session = all(any(each.passes(rule, now) for each in sessions) for rule in rules)
+        # The form's hostname may have another login that would sign the visitor right back in.
+        # A script cannot follow the redirect, so it gets one only if that is likely.
+        if elsewhere and (_is_navigation(exchange) or not had_every_session):
+            return self._redirect(elsewhere, self._new_cookies)
+        return _page(200, "You are signed out", "You have left this app:", address + _SIGN_IN_LINK)
 
-    def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
-        """Whoever controls a hostname's DNS receives its codes and cookies, and can use them."""
+    def _all_sessions(self, exchange: Exchange, now: float) -> list[Session]:
+        """Return the browser's sessions at this hostname, including stale ones."""
+        names = (browser.SESSION_COOKIE, browser.ACCOUNT_PREFIX)
+        cookies = (value for name, value in self._cookies.items() if name.startswith(names))
+        sessions = (self._sessions.verify(exchange, cookie, now) for cookie in cookies)
+        return [session for session in sessions if session is not None]
+
+    def _is_signed_in(self, exchange: Exchange) -> bool:
+        """Return whether any entry of the app admits one of the browser's sessions."""
+        now = time.time()
+        sessions = [each for each in self._all_sessions(exchange, now) if not each.is_stale(now)]
+        rules = self._sessions.rules(exchange)
+        return any(session.passes(rule, now) for session in sessions for rule in rules)
+
+    def _lists_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
+        """Return whether the app or the rule names the hostname, unlike most custom domains."""
         listener = exchange.downstream.client_address.listener
         table = self._proxy.targets.table_of(exchange)
         assert exchange.vhost is not None
-        app_id, hostname = exchange.vhost.app_id, exchange.hostname
-        if table.is_declared(app_id, hostname, listener) or rule.lists_hostname(hostname):
+        is_declared = table.is_declared(exchange.vhost.app_id, exchange.hostname, listener)
+        return is_declared or rule.lists_hostname(exchange.hostname)
+
+    def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
+        """Whoever controls a hostname's DNS receives its codes and cookies, and can use them."""
+        if self._lists_hostname(rule, exchange):
             return True
-        if rule.is_platform:
+        if rule.is_platform or not rule.allows_custom_domains:
             return False  # Any tenant can verify a domain, and would then get the users' sessions.
-        return rule.allows_custom_domains and table.is_custom_domain(app_id, hostname)
+        assert exchange.vhost is not None
+        table = self._proxy.targets.table_of(exchange)
+        return table.is_custom_domain(exchange.vhost.app_id, exchange.hostname)
 
     def _session(self, exchange: Exchange, cookie_name: str) -> Session | None:
         cookie = self._cookies.get(cookie_name)
@@ -246,13 +342,18 @@ class GateVisit:
         now = time.time()
         # Open streams are checked often, and there may be more of them than the cache holds.
         if cookie and (session is None or not self._sessions.is_valid(session, now)):
+            is_new_request = session is None
             session = self._sessions.verify(exchange, cookie, now)
             if session is not None:
+                if is_new_request and session.is_stale(now):
+                    return None
                 self._verified[cookie_name] = session
         return session
 
     def _has_sessions(self, exchange: Exchange) -> bool:
         """Return whether every session that the request has used is still valid."""
+        if time.time() >= self._ends_at:
+            return False
         return all(self._session(exchange, name) is not None for name in self._verified)
 
     async def _challenge(
@@ -263,19 +364,23 @@ class GateVisit:
         if session is not None and self._sessions.has_current_groups(exchange, session):
             denial = self._sessions.deny(exchange, session, rule)
         if not _is_navigation(exchange):
-            if session is None:
-                return _SIGN_IN_FIRST
-            return PluginRefusal(Reason.NOT_ALLOWED, _UNLISTED_ACCOUNT)
+            if _is_worker_script(exchange) and not self._is_signed_in(exchange):
+                return self._replace_worker()
+            if session is not None:
+                return PluginRefusal(Reason.NOT_ALLOWED, _UNLISTED_ACCOUNT)
+            if _is_form_submission(exchange) and is_https(exchange):
+                return await self._offer_resending(rule, exchange)
+            return _SIGN_IN_FIRST
         if denial:
             text = f"{denial} Ask the page's owner for access, or use another account."
             return _refusal_page("Access denied", text, _SIGN_OUT_LINK, cause=_UNLISTED_ACCOUNT)
         if not is_https(exchange):
             text = "You can sign in to this app only over HTTPS."
             return _refusal_page("HTTPS required", text, "", cause="sign_in requires HTTPS")
-        return self._redirect(*self._sessions.begin(rule, exchange, self._cookies, time.time()))
+        return self._redirect(*self._begin(rule, exchange, exchange.request.target))
 
     def _redirect(self, location: str, cookies: list[str]) -> PluginAnswer:
-        self.new_cookies = cookies
+        self._new_cookies = cookies
         return PluginAnswer(302, (b"Location: " + location.encode(), b"Cache-Control: no-store"))
 
 
@@ -310,6 +415,23 @@ def _is_navigation(exchange: Exchange) -> bool:
     if first_value(request.lines, b"sec-fetch-mode") in (b"cors", b"no-cors"):
         return False
     return b"text/html" in (first_value(request.lines, b"accept") or b"")
+
+
+def _is_worker_script(exchange: Exchange) -> bool:
+    """Return whether a browser is installing or updating a service worker."""
+    request = exchange.request
+    return request.method == b"GET" and first_value(request.lines, b"service-worker") == b"script"
+
+
+def _is_form_submission(exchange: Exchange) -> bool:
+    """Return whether one of the app's own pages has posted a form."""
+    lines = exchange.request.lines
+    return (
+        exchange.request.method == b"POST"
+        and first_value(lines, b"sec-fetch-mode") in (b"navigate", b"same-origin")
+        and b"text/html" in (first_value(lines, b"accept") or b"")
+        and not _is_cross_origin(exchange)
+    )
 
 
 def _received_credentials(routed: Routed) -> tuple[bytes | None, bytes]:

@@ -1,8 +1,8 @@
-"""Finds the password hash for a name that a visitor has entered in the form."""
+"""Looks up the visitors of the API hostname's pages in the rules of an app."""
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data.tickets import digest
-from smartgw.features.sign_in.data.topics import UserHash, UserQuery
+from smartgw.features.sign_in.data.topics import PersonQuery, UserHash, UserQuery
 from smartgw.proxy.plugins.ip_filter import IpFilterPlugin
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.worker.data_plane import LocalDataPlane
@@ -15,8 +15,6 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
         return None
     rules = vhost.policy.rules
     filters = plane.proxy.filters
-    plugins = [*(filters.platform or ()), *(() if rules is None else rules.sign_ins)]
-    plugins += filters.rollout_sign_ins(query.app_id)
     applied = [*(filters.platform or ())]
     if rules is not None:
         applied += rules.rules.plugins
@@ -25,7 +23,24 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
                 applied += route.plugins
     ip_filters = [plugin for plugin in applied if isinstance(plugin, IpFilterPlugin)]
     is_allowed = all(ip_filter.allows(query.client) for ip_filter in ip_filters)
-    for rule in plugins:
-        if isinstance(rule, SignInPlugin) and digest(rule.text) == query.rule:
-            return UserHash(rule.passwords.check(query.name, b""), vhost.tenant, is_allowed)
+    for rule in _sign_ins(plane, query.app_id):
+        if rule.realm == query.realm and digest(rule.text) == query.rule:
+            check = rule.passwords.check(query.name, b"")
+            listed = (account for account in query.accounts if account in rule.accounts)
+            names = {account: rule.accounts[account].decode() for account in listed}
+            return UserHash(check, vhost.tenant, is_allowed, rule.session_seconds, names)
     return None
+
+
+def admits_person(plane: LocalDataPlane, query: PersonQuery) -> bool:
+    """Return whether any entry of an app lists a person of the provider."""
+    return any(rule.allows(query.email, query.groups) for rule in _sign_ins(plane, query.app_id))
+
+
+def _sign_ins(plane: LocalDataPlane, app_id: str) -> list[SignInPlugin]:
+    vhost = plane.routes.snapshot.app(app_id)
+    rules = None if vhost is None else vhost.policy.rules
+    filters = plane.proxy.filters
+    plugins = [*(filters.platform or ()), *(() if rules is None else rules.sign_ins)]
+    plugins += filters.rollout_sign_ins(app_id)
+    return [plugin for plugin in plugins if isinstance(plugin, SignInPlugin)]

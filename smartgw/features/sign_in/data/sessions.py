@@ -12,10 +12,12 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data import browser
-from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut, keys_for
+from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut
 from smartgw.features.sign_in.data.tickets import (
+    API_SIGN_OUT_PATH,
     ATTEMPT_SECONDS,
     PASSWORD_PATH,
+    SIGNED_IN_PATH,
     START_PATH,
     Purpose,
     Ticket,
@@ -31,11 +33,14 @@ from smartgw.settings.gateway import Settings
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.protocol.identity import decode64, encode64
 
-SIGNED_OUT: Final = "signed-out"
-"""Replaces the session, because the provider would otherwise sign the visitor right back in."""
+RENEWAL_SECONDS: Final = 3600
+"""The age at which a response renews the cookie of a password session."""
 _MAX_CACHED_SESSIONS: Final = 2_048
 _MAX_TARGET_BYTES: Final = 2_500
+_MAX_FORM_TARGET_BYTES: Final = 1_000
 _MAX_HINTS: Final = 200
+_MAX_REALMS: Final = 20
+_RESENDING_SUFFIX: Final = f".{encode64(SIGNED_IN_PATH.encode())}"
 
 Redirect = tuple[str, list[str]]
 """A location and Set-Cookie values."""
@@ -84,6 +89,8 @@ class Session:
         lines: the identity headers for the app.
         opened_by: what decrypted the cookie. New settings replace it.
         sign_out_keys: the keys of the records that can end the session.
+        renewal: when the cookie was last renewed, and the Set-Cookie value. It saves encrypting
+            one for each request of a client that keeps the old cookie.
     """
 
     __slots__ = (
@@ -91,6 +98,7 @@ class Session:
         "is_denial_audited",
         "lines",
         "opened_by",
+        "renewal",
         "sign_out_keys",
         "ticket",
         "user",
@@ -100,7 +108,8 @@ class Session:
         self.ticket = ticket
         self.is_denial_audited = False
         self.opened_by = opened_by
-        self.sign_out_keys = keys_for(ticket.audience[0], ticket.audience[1], _person(ticket))
+        self.sign_out_keys = ticket.sign_out_keys()
+        self.renewal = 0.0, ""
         self.user = ticket.user.encode()
         self.groups = frozenset(ticket.groups)
         self.lines = [b"Remote-User: " + self.user]
@@ -109,6 +118,18 @@ class Session:
         if ticket.groups:
             names = (name.replace("%", "%25").replace(",", "%2C") for name in ticket.groups)
             self.lines.append(b"Remote-Groups: " + ",".join(names).encode().strip())
+
+    def is_stale(self, now: float) -> bool:
+        """Return whether the cookie is too old for new requests. Open streams outlast it."""
+        return self.ticket.account != "" and now >= self.ticket.renewed + SESSION_SECONDS
+
+    def passes(self, rule: SignInPlugin, now: float) -> bool:
+        """Return whether an entry admits the session."""
+        ticket = self.ticket
+        if not ticket.account:
+            return rule.allows(ticket.email, self.groups)
+        is_listed = ticket.account in rule.accounts and ticket.realm == rule.realm
+        return is_listed and now < ticket.signed_in // 1000 + rule.session_seconds
 
 
 class Sessions(Extension):
@@ -168,16 +189,35 @@ class Sessions(Extension):
         """End a session on all gateways. Return False if that failed."""
         ticket = session.ticket
         # Anybody whom the provider knows can get a cookie, so a useless one must store nothing.
-        if not any(
-            ticket.account in rule.accounts or rule.allows(ticket.email, session.groups)
-            for rule in self._rules(exchange)
-        ):
+        rules = self.rules(exchange)
+        if not (ticket.account or any(rule.allows(ticket.email, session.groups) for rule in rules)):
             return True
-        tenant, app_id, _ = ticket.audience
-        ended = SignOut(
-            tenant=tenant, app_id=app_id, user=_person(ticket), sessions=(ticket.signed_in,)
+        return await self._plane.control.call(SIGN_OUT, ticket.sign_out())
+
+    def renew(self, session: Session, now: float) -> str:
+        """Return the Set-Cookie value that renews a password session, or "" if it has ended."""
+        if not self.is_valid(session, now):
+            return ""
+        if now >= session.renewal[0] + RENEWAL_SECONDS:
+            session.renewal = now, self._cookie(replace(session.ticket, renewed=int(now)), now)
+        return session.renewal[1]
+
+    def sign_out_url(self, exchange: Exchange, now: float) -> str:
+        """Return the page that checks for logins of the app's password entries, or "" if none."""
+        realms = sorted({rule.realm for rule in self.rules(exchange) if rule.users})
+        if not realms or self._tickets is None:
+            return ""
+        origin = origin_of(exchange)
+        url = self._api_origin(origin) + API_SIGN_OUT_PATH
+        if len(realms) > _MAX_REALMS:
+            return url
+        request = Ticket(
+            expires=int(now) + ATTEMPT_SECONDS,
+            audience=_audience(exchange),
+            origin=origin,
+            realms=realms,
         )
-        return await self._plane.control.call(SIGN_OUT, ended)
+        return f"{url}?request={self._tickets.seal(Purpose.SIGN_OUT, request)}"
 
     def has_current_groups(self, exchange: Exchange, session: Session) -> bool:
         """Return whether the app's rules name the same groups as when the session began."""
@@ -201,24 +241,29 @@ class Sessions(Extension):
         return reason
 
     def begin(
-        self, rule: SignInPlugin, exchange: Exchange, cookies: Mapping[str, str], now: float
+        self,
+        rule: SignInPlugin,
+        exchange: Exchange,
+        cookies: Mapping[str, str],
+        now: float,
+        *,
+        target: bytes,
+        is_listed: bool,
     ) -> Redirect:
-        """Send a visitor to the API hostname. The URL to return to stays in the state cookie."""
+        """Send a visitor to the API hostname. The URL to return to stays in the state cookie.
+
+        Args:
+            is_listed: Whether the app or the rule names the request's hostname.
+        """
         assert self._tickets is not None
-        settings = self._plane.settings
-        target = exchange.request.target
         if len(target) > _MAX_TARGET_BYTES or not target.startswith(b"/"):
             target = b"/"
         state = f"{secrets.token_urlsafe(16)}.{encode64(target)}"
         origin = origin_of(exchange)
-        scheme, _, authority = origin.partition("://")
-        port = authority.removeprefix(exchange.hostname.decode())
-        api_port = port and _public_port(settings)
-        api = f"https://{settings.hostnames[0]}{api_port}"
-        if scheme == "http":
-            is_local = is_localhost(settings.hostnames[0])
-            secure_api = f"https://{settings.hostnames[0]}{_public_port(settings)}"
-            api = f"http://{settings.hostnames[0]}{port}" if is_local else secure_api
+        api = self._api_origin(origin)
+        # The client chooses the scheme and the port, and somebody else may be listening there.
+        is_same_scheme = origin.partition(":")[0] == api.partition(":")[0]
+        is_gateways_port = is_same_scheme and _port_of(origin) == _port_of(api)
         request = Ticket(
             expires=int(now) + ATTEMPT_SECONDS,
             audience=_audience(exchange),
@@ -231,15 +276,23 @@ class Sessions(Extension):
             assert exchange.routed is not None
             found = exchange.routed.found
             route = "" if found is None else found.route.name
-            request = replace(request, rule=digest(rule.text), route=route)
+            # SIGNED_IN_PATH begins no attempt, so an expired form cannot start again there.
+            quoted = "/" if target == SIGNED_IN_PATH.encode() else quote_target(target)
+            request = replace(
+                request,
+                reauthenticate=not (is_listed and is_gateways_port),
+                rule=digest(rule.text),
+                route=route,
+                realm=rule.realm,
+                target=quoted if len(quoted) <= _MAX_FORM_TARGET_BYTES else "/",
+            )
             sealed = self._tickets.seal(Purpose.FORM, request)
             return f"{api}{PASSWORD_PATH}?request={sealed}", new_cookies
         groups = self._named_groups(exchange)
         request = replace(
             request,
-            # The client chooses the port, and somebody else may be listening there.
-            consent=port != api_port or not self._is_operators_hostname(exchange),
-            reauthenticate=cookies.get(browser.SESSION_COOKIE) == SIGNED_OUT,
+            consent=not (is_gateways_port and self._is_operators_hostname(exchange)),
+            reauthenticate=cookies.get(browser.SESSION_COOKIE) == browser.SIGNED_OUT,
             wanted="*" if len(groups) > _MAX_HINTS else " ".join(map(group_hint, groups)),
             scope=_scope(groups),
         )
@@ -253,15 +306,19 @@ class Sessions(Extension):
         tickets = self._tickets
         text = exchange.request.target.partition(b"?code=")[2].decode("latin-1")
         code = self._open(Purpose.CODE, text, exchange, now)
-        if code is None or tickets is None:
+        if code is None:
             return None
         state = browser.find_state(cookies, code.app_cookie)
         # The wrong browser uses up the code too, because an attacker may have the state cookie.
         if not await self._plane.control.call(CLAIM_CODE, code.app_cookie) or state is None:
             return None
         session = Ticket(
-            expires=code.signed_in // 1000 + SESSION_SECONDS,
+            expires=code.session_end,
             signed_in=code.signed_in,
+            lifetime=code.lifetime,
+            renewed=int(now) if code.account else 0,
+            key_id=code.key_id,
+            realm=code.realm,
             audience=code.audience,
             scope=code.scope,
             account=code.account,
@@ -271,16 +328,31 @@ class Sessions(Extension):
             has_groups=code.has_groups,
             groups_omitted=code.groups_omitted,
         )
-        if not self.is_valid(Session(session, self._tickets), now):
+        if not self.is_valid(Session(session, tickets), now):
             return None
-        sealed = tickets.seal(Purpose.SESSION, session)
-        target = quote(decode64(state.partition(".")[2]), safe=bytes(range(0x21, 0x7F)))
-        name = browser.ACCOUNT_PREFIX + code.account if code.account else browser.SESSION_COOKIE
+        target = quote_target(decode64(state.partition(".")[2]))
         # The location is absolute, so that a target such as //example.com stays on this origin.
         return code.origin + target, [
-            browser.set_cookie(name, sealed, SESSION_SECONDS),
+            self._cookie(session, now),
             browser.set_cookie(browser.state_name(code.app_cookie)),
         ]
+
+    def _cookie(self, session: Ticket, now: float) -> str:
+        assert self._tickets is not None
+        sealed = self._tickets.seal(Purpose.SESSION, session)
+        seconds = min(SESSION_SECONDS, session.expires - int(now))
+        return browser.set_cookie(cookie_name_of(session), sealed, seconds)
+
+    def _api_origin(self, origin: str) -> str:
+        """Return where a visitor who is at an app's origin reaches the API hostname."""
+        settings = self._plane.settings
+        hostname = settings.hostnames[0]
+        port = _port_of(origin)
+        if origin.startswith("https:"):
+            return f"https://{hostname}{port and _public_port(settings)}"
+        if is_localhost(hostname):
+            return f"http://{hostname}{port}"
+        return f"https://{hostname}{_public_port(settings)}"
 
     def _open(self, purpose: Purpose, text: str, exchange: Exchange, now: float) -> Ticket | None:
         ticket = None if self._tickets is None else self._tickets.open(purpose, text, now)
@@ -296,9 +368,10 @@ class Sessions(Extension):
         return tenant == DEFAULT_TENANT and named is not None and named.app_id == app_id
 
     def _named_groups(self, exchange: Exchange) -> set[str]:
-        return set().union(*(rule.groups for rule in self._rules(exchange)))
+        return set().union(*(rule.groups for rule in self.rules(exchange)))
 
-    def _rules(self, exchange: Exchange) -> list[SignInPlugin]:
+    def rules(self, exchange: Exchange) -> list[SignInPlugin]:
+        """Return the entries of the platform, the request's app and all of its routes."""
         assert exchange.vhost is not None
         rules = exchange.vhost.policy.rules
         plugins = self._plane.proxy.filters.shared_plugins(exchange)
@@ -320,9 +393,27 @@ def is_https(exchange: Exchange) -> bool:
     return exchange.downstream.client_address.caller_scheme(exchange.request) == b"https"
 
 
-def _person(ticket: Ticket) -> str:
-    """Name a visitor in sign-outs, where a password user must not pass for the provider's."""
-    return f"account:{ticket.account}" if ticket.account else ticket.user
+def is_resending(cookies: Mapping[str, str]) -> bool:
+    """Return whether the browser was recently asked to sign in and send a form again."""
+    return any(value.endswith(_RESENDING_SUFFIX) for value in cookies.values())
+
+
+def quote_target(target: bytes) -> str:
+    """Return a target that is safe to append to an origin in a Location header."""
+    return quote(target, safe=bytes(range(0x21, 0x7F))) if target.startswith(b"/") else "/"
+
+
+def cookie_name_of(ticket: Ticket) -> str:
+    """Return the name of the app's cookie for a session."""
+    if not ticket.account:
+        return browser.SESSION_COOKIE
+    return browser.ACCOUNT_PREFIX + ticket.account + ticket.realm
+
+
+def _port_of(origin: str) -> str:
+    """Return an origin's port as ":8443", or "" for the default port."""
+    port = origin.rpartition(":")[2]
+    return f":{port}" if port.isdigit() else ""
 
 
 def _audience(exchange: Exchange) -> list[str]:

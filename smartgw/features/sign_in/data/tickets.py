@@ -6,18 +6,24 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Final
 
-from smartgw.base.encryption import DecryptionError, Encryptor
+from smartgw.base.encryption import DecryptionError, Encryptor, sealed_by
 from smartgw.features.credentials.settings import OidcConfig
+from smartgw.features.sign_in.data.sign_outs import ACCOUNT, SESSION_SECONDS, SignOut, keys_for
 from smartgw_hosts.protocol.identity import encode64
 
 START_PATH: Final = "/sign-in"
 """On the API hostname."""
 PASSWORD_PATH: Final = "/sign-in/password"
 """The form on the API hostname."""
+API_SIGN_OUT_PATH: Final = "/sign-out"
+"""On the API hostname, where no app's service worker can intercept it."""
 CALLBACK_PATH: Final = "/.smartgw/callback"
 SIGN_OUT_PATH: Final = "/.smartgw/sign-out"
-_MAX_SECONDS_LEFT: Final = 13 * 3600
-"""A session's lifetime, plus an hour for clock differences. No gateway issues a longer ticket."""
+SIGNED_IN_PATH: Final = "/.smartgw/signed-in"
+"""Where a visitor arrives who signs in beside a tab with a form that is waiting to be sent."""
+OPEN_PATH: Final = "/.smartgw/open"
+"""Redirects to the target in its query."""
+_MAX_CLOCK_DIFFERENCE: Final = 3600
 ATTEMPT_SECONDS: Final = 900
 CODE_SECONDS: Final = 60
 
@@ -25,15 +31,18 @@ CODE_SECONDS: Final = 60
 class Purpose(StrEnum):
     """The steps of a sign-in, in order. A ticket is valid for only one of them.
 
-    With a password, FORM replaces REQUEST, STATE and CONSENT.
+    With a password, FORM replaces REQUEST, STATE and CONSENT. LOGIN is a cookie of the API
+    hostname, and SESSION is a cookie of the app's hostname.
     """
 
     REQUEST = "request"
     FORM = "form"
     STATE = "state"
     CONSENT = "consent"
+    LOGIN = "login"
     CODE = "code"
     SESSION = "session"
+    SIGN_OUT = "sign-out"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,16 +55,23 @@ class Ticket:
         origin, api: the origins of the app and of the API.
         app_cookie, api_cookie: the digests of the browser's state cookies at those origins.
         consent: whether the visitor must agree before anything is sent to `origin`.
-        reauthenticate: whether the provider should ask for credentials again.
+        reauthenticate: whether the visitor must enter credentials, even if they are signed in.
         wanted: the `group_hint` of each group in the app's rules, or "*" for too many to list.
         scope: a digest of those groups, which shows whether a session predates a new group.
         rule: the digest of the `sign_in` entry whose password the form asks for.
         route: the name of the route that led to the form, if the app has routes.
+        realm: the `realm` of that entry.
+        target: where to start again if the form has expired.
         account: the `account_id` of a visitor who has entered a password.
         signed_in: when the visitor was identified, in Unix milliseconds.
+        lifetime: how many seconds after `signed_in` the session ends.
+        renewed: when an app's cookie for a password session was issued, in Unix seconds.
         user, email, groups: the visitor. `email` is empty unless it is verified.
         has_groups, groups_omitted: whether the provider sent any group, or said that it left them
             out. These only explain a denial.
+        realms: the realms of an app's entries, whose logins a visitor who signs out must not keep.
+        key_id: the key that encrypted the ticket or its source. Whatever comes from the ticket gets
+            the same key, so that no session outlasts the rotation of a leaked one.
     """
 
     expires: int
@@ -70,13 +86,50 @@ class Ticket:
     scope: str = ""
     rule: str = ""
     route: str = ""
+    realm: str = ""
+    target: str = ""
     account: str = ""
     signed_in: int = 0
+    lifetime: int = SESSION_SECONDS
+    renewed: int = 0
     user: str = ""
     email: str = ""
     groups: list[str] = field(default_factory=list)
     has_groups: bool = False
     groups_omitted: bool = False
+    realms: list[str] = field(default_factory=list)
+    key_id: str = field(default="", compare=False)
+
+    @property
+    def session_end(self) -> int:
+        """When the session ends, in Unix seconds."""
+        return self.signed_in // 1000 + self.lifetime
+
+    @property
+    def tenant_and_realm(self) -> tuple[str, str]:
+        """Identifies the apps that the session is for."""
+        tenant, app_id, _ = self.audience
+        return tenant, self.realm or f"app:{app_id}"
+
+    @property
+    def person(self) -> str:
+        """Names the visitor in sign-outs, where a password user is never the provider's."""
+        return ACCOUNT + self.account if self.account else self.user
+
+    def sign_out(self) -> SignOut:
+        """Return the record that ends the session in all of its apps."""
+        tenant, realm = self.tenant_and_realm
+        return SignOut(
+            tenant=tenant,
+            realm=realm,
+            user=self.person,
+            sessions=(self.signed_in,),
+            lifetime=self.lifetime,
+        )
+
+    def sign_out_keys(self) -> tuple[str, ...]:
+        """Return the keys of the records that can end the session."""
+        return keys_for(*self.tenant_and_realm, self.person)
 
 
 class Tickets:
@@ -91,16 +144,24 @@ class Tickets:
     def seal(self, purpose: Purpose, ticket: Ticket) -> str:
         """Return a ticket as text that is safe in URLs and cookies."""
         fields = {name: value for name, value in asdict(ticket).items() if value}
+        fields.pop("key_id", None)
         content = json.dumps(fields, separators=(",", ":")).encode()
-        return self._encryptor.seal(self._record(purpose), content)
+        return self._encryptor.seal(self._record(purpose), content, key_id=ticket.key_id)
 
-    def open(self, purpose: Purpose, text: str, now: float) -> Ticket | None:
-        """Return a ticket, or None if it is forged, expired or meant for another purpose."""
+    def open(self, purpose: Purpose, text: str, now: float, *, grace: int = 0) -> Ticket | None:
+        """Return a ticket, or None if it is forged, expired or meant for another purpose.
+
+        Args:
+            grace: For how many seconds after it has expired the ticket is still returned.
+        """
         try:
-            ticket = Ticket(**json.loads(self._encryptor.open(self._record(purpose), text)))
+            fields = json.loads(self._encryptor.open(self._record(purpose), text))
         except DecryptionError:
             return None
-        return ticket if now < ticket.expires <= now + _MAX_SECONDS_LEFT else None
+        ticket = Ticket(**fields, key_id=sealed_by(text))
+        # A ticket that lasts longer comes from a gateway whose clock was wrong.
+        latest = now + max(ticket.lifetime, ATTEMPT_SECONDS) + _MAX_CLOCK_DIFFERENCE
+        return ticket if now - grace < ticket.expires <= latest else None
 
     def _record(self, purpose: Purpose) -> str:
         return f"sign-in {purpose} {self._provider}"

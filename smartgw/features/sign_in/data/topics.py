@@ -8,7 +8,11 @@ from smartgw.proxy.worker.topics import ChannelEvent, KeyedTopic, Rpc, Stage
 
 
 class UserQuery(NamedTuple):
-    """A name in the `sign_in` entry of an app. `rule` and `route` are as in a ticket."""
+    """A name in the `sign_in` entry of an app, with `rule`, `route` and `realm` as in a ticket.
+
+    Attributes:
+        accounts: The accounts of the browser's logins.
+    """
 
     tenant: str
     app_id: str
@@ -16,6 +20,8 @@ class UserQuery(NamedTuple):
     route: str
     name: bytes
     client: str
+    realm: str
+    accounts: tuple[str, ...]
 
 
 class UserHash(NamedTuple):
@@ -24,15 +30,29 @@ class UserHash(NamedTuple):
     Attributes:
         is_allowed: Whether the `ip_filter` plugins of the platform, the app and the route admit the
             client, who may have obtained the form at another address.
+        session_seconds: The entry's setting.
+        names: The username of each account in the query that the entry lists.
     """
 
     check: CheckPassword
     tenant: str
     is_allowed: bool
+    session_seconds: int
+    names: dict[str, str]
+
+
+class PersonQuery(NamedTuple):
+    """A visitor of an app, as the provider has identified them."""
+
+    app_id: str
+    email: str
+    groups: frozenset[str]
 
 
 FIND_USER: Final = Rpc[UserQuery, UserHash | None]("find user")
 """Asks a data plane, which has the rules with their secrets. None if the entry no longer exists."""
+ADMITS_PERSON: Final = Rpc[PersonQuery, bool]("admits person")
+"""Asks a data plane whether any entry of the app lists the visitor."""
 CLAIM_CODE: Final = Rpc[str, bool]("claim sign-in code")
 """Marks a code as used on all gateways. Returns whether this is its first use."""
 DENIED: Final = ChannelEvent[dict[str, str]]("sign-in denied")

@@ -175,6 +175,16 @@ def test_a_policy_switches_between_passwords_and_a_provider(cli: Cli) -> None:
     assert (list(entry["sign_in"]), entry["sign_in"]["exempt"]) == (["users", "exempt"], ["/hooks"])
 
 
+def test_other_options_keep_the_session_length(cli: Cli) -> None:
+    cli("policies create brief --user anna", "secret\n")
+    assert "session_seconds: 604800" in cli("policies set brief --session-length 7d")
+    cli("policies set brief --user bo --exempt /hooks", "secret\n")
+    assert '"session_seconds": 604800' in cli("policies show brief")
+    assert "only to passwords" in cli(
+        "policies create sso --allow-domain example.com --session-length 7d", code=1
+    )
+
+
 def test_the_advice_for_a_new_key_works(clusters: Federation, cli: Cli) -> None:
     cli("apps create wiki --policy user:anna --wait", "secret\n")
     output = cli("api-keys create monitor --app wiki")

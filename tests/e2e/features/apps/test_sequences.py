@@ -10,11 +10,11 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.support.gateway import Gateway
+from tests.support.gateway import Cluster
 from tests.support.searches import Search
 from tests.support.sequences.machine import GatewayMachine
 from tests.support.sequences.model import GUARDS, App, Rules
-from tests.support.sequences.site import Site
+from tests.support.sequences.site import API_HOSTNAME, Site
 
 STEPS_PER_EXAMPLE = 50
 
@@ -22,8 +22,8 @@ _log = logging.getLogger(__name__)
 
 
 @pytest.fixture(scope="module")
-def site(gateway: Gateway) -> Site:
-    return Site(gateway)
+def site(cluster: Cluster) -> Site:
+    return Site(cluster.gateway({"hostnames": [API_HOSTNAME]}))
 
 
 def run_steps(site: Site, steps: int, *, first_seed: int) -> Counter[str]:
@@ -66,6 +66,25 @@ def machine(site: Site) -> Iterator[GatewayMachine]:
     finally:
         machine.teardown()
         site.close()
+
+
+def test_a_session_follows_the_policy_and_its_users(machine: GatewayMachine) -> None:
+    only_anna, both = (guard for guard in GUARDS if guard.form_users and not guard.has_exceptions)
+    apps = {"apps/shop": App("staff"), "apps/blog": App("staff")}
+    machine.apply(
+        change={"policies/staff": (both,), "policies/office": (both,), **apps}, force=True
+    )
+    machine.browse(path="/", user="bo")
+    machine.expire_cookies(app="shop")
+    machine.browse(path="/", user="bo")
+    assert machine.counts["passwords"] == 1
+    machine.set_app_policy(app="blog", policy="office", force=True)
+    machine.replace_policy(name="staff", guards=(only_anna,), force=True)
+    machine.browse(path="/", user="anna")
+    assert machine.counts["passwords"] == 3
+    machine.sign_out()
+    machine.roll_back(age=1, force=True)
+    machine.browse(path="/", user="")
 
 
 def test_rolling_back_a_creation_deletes_the_app(machine: GatewayMachine) -> None:

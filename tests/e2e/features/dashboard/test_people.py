@@ -56,9 +56,21 @@ async def test_a_tenant_adds_a_private_app_and_manages_its_people(
         await dashboard.click("Add person")
         await enter(dashboard, "bo", "short", "Save password")
         await dashboard.wait_text("easy to guess")
+        # Each edit needs the policy as the previous one has left it.
+        await dashboard.wait_text("Remove", "table")
+        await dashboard.click("Session length")
+        await dashboard.fill("Ask for the password again after", "7 days")
+        await dashboard.click("Save length")
+        await dashboard.wait_text("stay signed in for 7 days")
         await dashboard.click("Remove anna")
         await dashboard.click("Remove person")
         await dashboard.wait_text("Removed anna")
+        await dashboard.wait_no_text("anna", "table")
+        await dashboard.click("Reset password of bo")
+        await dashboard.fill("Password", PASSWORD)
+        await dashboard.click("Save password")
+        await dashboard.wait_text("Reset the password of bo.")
+    assert verify_password(PASSWORD.encode(), users(platform, "shop", "acme")["bo"])
     assert list(users(platform, "shop", "acme")) == ["bo"]
     files = (path for path in platform.gateway.folder.rglob("*") if path.is_file())
     assert [path for path in files if PASSWORD.encode() in path.read_bytes()] == []

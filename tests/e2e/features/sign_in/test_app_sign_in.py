@@ -176,7 +176,8 @@ def test_signing_in_and_out(site: Site, app: App, browser: Browser) -> None:
     assert code_challenge(site.provider.posts[-1][1]["code_verifier"]) == query["code_challenge"]
     assert response.header("location") == app.url("/a?b=c")
     assert response.header_values("set-cookie")[0].endswith(b"/; Secure; HttpOnly; SameSite=Lax")
-    assert [name for jar in browser.cookies.values() for name in jar] == [SESSION]
+    assert list(browser.cookies[app.hostname]) == [SESSION]
+    assert ["-login-" in name for name in browser.cookies["api.test"]] == [True]
     browser.open(app.url("/.smartgw/sign-out"), "Sec-Fetch-Site: same-site")
     browser.cookies[app.hostname]["own"] = "1"
     own = "Authorization: token of-the-app"
@@ -568,9 +569,35 @@ def test_signing_out_ends_only_that_session(site: Site, gateways: list[Gateway])
         phone.assert_active()
 
 
+def test_the_api_hostname_signs_out_of_all_apps(site: Site, app: App, browser: Browser) -> None:
+    apps, phone = (app, site.app()), Browser(site)
+    phone.sign_in(app.url())
+    for each in apps:
+        assert seen(browser.sign_in(each.url())) == ANN
+    # A sign-in that somebody else began must not make the API hostname forget the real session.
+    link = Browser(site).follow(app.url())
+    browser.follow(browser.approve(dict(parse_qsl(urlsplit(browser.follow(link)).query))))
+    assert browser.open(f"{API}/sign-out", f"Origin: {API}", method="POST").status == 200
+    wait_until(lambda: {browser.open(each.url()).status for each in apps * 4} == {302})
+    assert seen(phone.open(app.url())) == ANN
+    assert browser.begin(app.url())["prompt"] == "login"
+    browser.sign_in(app.url())
+    assert "prompt" not in browser.begin(apps[1].url())
+
+
+def test_workers_and_forms_without_a_session(app: App, browser: Browser) -> None:
+    script = ("Service-Worker: script", "Sec-Fetch-Mode: no-cors")
+    assert b"skipWaiting" in browser.open(app.url("/sw.js"), *script).body
+    page = browser.open(app.url(), "Sec-Fetch-Mode: navigate", method="POST")
+    assert (page.status, f'href="{API}/sign-in?'.encode() in page.body) == (401, True)
+    browser.sign_in(app.url())
+    assert seen(browser.open(app.url("/sw.js"), *script)) == ANN
+
+
 def test_an_unlisted_person_stores_nothing(site: Site, app: App, browser: Browser) -> None:
     before = site.platform.stored_values().keys()
     assert browser.sign_in(app.url(), email="eve@evil.example").status == 403
+    assert browser.open(f"{API}/sign-out", f"Origin: {API}", method="POST").status == 200
     assert b"You are signed out" in browser.open(app.url("/.smartgw/sign-out")).body
     assert not any("sign_outs" in key for key in site.platform.stored_values().keys() - before)
 

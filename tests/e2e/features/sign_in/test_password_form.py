@@ -50,7 +50,7 @@ async def test_signing_in_on_a_phone(platform: Platform, https_port: int, scheme
     url = f"{origin}/page?a=b"
     with Chromium("--ignore-certificate-errors") as browser:
         async with open_url(browser, url, settle=False, check_errors=False) as tab:
-            await tab.wait_text(f"Enter your password for {origin}")
+            await tab.wait_text(origin)
             assert await tab.page.evaluate("location.origin") == f"{scheme}://{API}:{port}"
             await tab.emulate(width=320)
             assert await tab.page.evaluate("document.documentElement.scrollWidth") <= 320

@@ -137,7 +137,7 @@ def test_signing_in_and_out_across_gateways(platform: Platform, app: App, client
     form = client.follow(f"{app.url}/a?b=c")
     assert form.startswith(f"{API}/")
     client.gateway = platform.cluster.gateway(platform.settings)
-    assert app.url.encode() in client.send(form).body
+    assert app.url.encode() in client.send(form).body.replace(b"<wbr>", b"")
     callback = client.submit(form).header("location")
     client.gateway = platform.gateway
     assert client.follow(callback) == f"{app.url}/a?b=c"
@@ -162,9 +162,11 @@ def test_passwords_work_on_verified_custom_domains(platform: Platform, client: C
     wait_until(lambda: platform.call("POST", f"{domain}/check").status == 200)
     wait_until(lambda: client.send(url).status == 401)
 
-    assert b"<h1>Sign in to shop.example.com<" in client.send(client.follow(url)).body
+    assert b">https://shop<wbr>.example<wbr>.com<" in client.send(client.follow(url)).body
     client.sign_in(url)
     assert seen(client.send(url)) == SIGNED_IN
+    form = Client(client.gateway).follow(url)
+    assert client.send(form).status == 200, "the domain is not listed, so the form must ask again"
     assert seen(Client(client.gateway).send(url, basic())) == SIGNED_IN
     for unverified in ("https://pending.example.com/", "https://stranger.test/"):
         assert client.send(unverified, basic()).status == 403
@@ -175,6 +177,7 @@ def test_passwords_work_on_verified_custom_domains(platform: Platform, client: C
     assert client.send(url).status == client.send(url, basic()).status == 403
     app.set_rules({**RULE, "hostnames": ["shop.example.com"]})
     assert seen(client.send(url)) == SIGNED_IN
+    assert client.send(Client(client.gateway).follow(url)).status == 303
     platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": []})
 
 

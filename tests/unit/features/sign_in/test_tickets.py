@@ -1,8 +1,11 @@
 """Which gateways accept a ticket, and for how long."""
 
+from dataclasses import replace
+
 from smartgw.base.encryption import Encryptor
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data.tickets import Purpose, Ticket, Tickets
+from smartgw.features.sign_in.logins import new_login
 from tests.support.gateway import identity_of
 
 TICKET = Ticket(expires=100, audience=["default", "wiki", "wiki.example"], user="ann")
@@ -16,6 +19,15 @@ def test_a_session_lasts_until_its_key_is_retired() -> None:
     sealed = tickets("old").seal(Purpose.SESSION, TICKET)
     assert tickets("new", "old").open(Purpose.SESSION, sealed, now=0) == TICKET
     assert tickets("new").open(Purpose.SESSION, sealed, now=0) is None
+
+
+def test_sealing_a_ticket_again_keeps_its_key() -> None:
+    rotating = tickets("new", "old")
+    opened = rotating.open(Purpose.CODE, tickets("old").seal(Purpose.CODE, TICKET), now=0)
+    assert opened is not None
+    sealed = rotating.seal(Purpose.LOGIN, new_login(replace(opened, lifetime=100)))
+    assert rotating.open(Purpose.LOGIN, sealed, now=0) is not None
+    assert tickets("new").open(Purpose.LOGIN, sealed, now=0) is None
 
 
 def test_invalid_tickets() -> None:

@@ -7,6 +7,17 @@ import { optional } from "../shared/common.js";
 /** @typedef {Record<string, string>} Users The password hashes, by username. */
 /** @typedef {{name: string, tenant: string, etag: string, plugins: any[], used_by: string[]}} Policy */
 
+const HOUR = 3600;
+const DAY = 24 * HOUR;
+const DEFAULT_SESSION_SECONDS = 30 * DAY;
+const SESSION_LENGTHS = [HOUR, 12 * HOUR, DAY, 7 * DAY, 30 * DAY, 90 * DAY, 365 * DAY];
+/** @type {[string, number][]} */
+const UNITS = [
+  ["day", DAY],
+  ["hour", HOUR],
+  ["minute", 60],
+];
+
 export function usernameField(/** @type {(name: string) => void} */ onInput = () => {}) {
   return field({ name: "username", label: "Username", required: true, onInput });
 }
@@ -75,12 +86,12 @@ function entryWithUsers(policy) {
 
 /**
  * @param {Policy} policy
- * @param {Users} users
+ * @param {{users?: Users, session_seconds?: number}} changes
  */
-async function saveUsers(policy, users) {
+async function saveSignIn(policy, changes) {
   const edited = entryWithUsers(policy);
   const plugins = policy.plugins.map((entry) =>
-    entry === edited ? { sign_in: { ...entry.sign_in, users } } : entry,
+    entry === edited ? { sign_in: { ...entry.sign_in, ...changes } } : entry,
   );
   // A warning that more people get in would only repeat what the user asked for.
   await send("PUT", path`policies/${policy.name}`, {
@@ -129,8 +140,57 @@ function addPerson(policy, users) {
     success: "Saved the password.",
     command: ({ username }) => setCommand(policy, "--user", username.trim() || "NAME"),
     async onSubmit({ username, password }) {
-      await saveUsers(policy, { ...users, [username.trim()]: await hashPassword(password) });
+      const hash = await hashPassword(password);
+      await saveSignIn(policy, { users: { ...users, [username.trim()]: hash } });
     },
+  });
+}
+
+/**
+ * @param {Policy} policy
+ * @param {Users} users
+ * @param {string} name
+ */
+function resetPassword(policy, users, name) {
+  dialog({
+    title: `Reset the password of ${name}`,
+    body: html`<p>The old password stops working, and their sessions and streams end.</p>
+      ${passwordField()}`,
+    submitLabel: "Save password",
+    success: `Reset the password of ${name}.`,
+    command: setCommand(policy, "--user", name),
+    async onSubmit({ password }) {
+      await saveSignIn(policy, { users: { ...users, [name]: await hashPassword(password) } });
+    },
+  });
+}
+
+/** @param {number} seconds */
+function lengthLabel(seconds) {
+  const [unit, size] = UNITS.find(([, size]) => seconds % size === 0) ?? ["second", 1];
+  return `${seconds / size} ${unit}${seconds === size ? "" : "s"}`;
+}
+
+/**
+ * @param {Policy} policy
+ * @param {number} current In seconds.
+ */
+function changeSessionLength(policy, current) {
+  const lengths = [...new Set([...SESSION_LENGTHS, current])].sort((a, b) => a - b);
+  dialog({
+    title: "Change the session length",
+    body: field({
+      name: "seconds",
+      label: "Ask for the password again after",
+      type: "select",
+      value: String(current),
+      options: lengths.map((seconds) => ({ value: String(seconds), label: lengthLabel(seconds) })),
+      help: "A shorter length also applies to the people who are signed in now.",
+    }),
+    submitLabel: "Save length",
+    success: "Saved the session length.",
+    command: ({ seconds }) => setCommand(policy, "--session-length", `${seconds}s`),
+    onSubmit: ({ seconds }) => saveSignIn(policy, { session_seconds: Number(seconds) }),
   });
 }
 
@@ -148,7 +208,7 @@ function removePerson(policy, users, name) {
     danger: true,
     success: `Removed ${name}.`,
     command: setCommand(policy, "--remove-user", name),
-    onSubmit: () => saveUsers(policy, Object.fromEntries(others)),
+    onSubmit: () => saveSignIn(policy, { users: Object.fromEntries(others) }),
   });
 }
 
@@ -178,18 +238,33 @@ export function peopleCard(app, policy) {
           onClick: () => removePerson(policy, users, name),
         })
       : nothing;
+  const rowActions = (/** @type {string} */ name) =>
+    html`${button({
+      label: "Reset password",
+      ariaLabel: `Reset password of ${name}`,
+      right: "write",
+      small: true,
+      onClick: () => resetPassword(policy, users, name),
+    })} ${removeButton(name)}`;
+  const seconds = entryWithUsers(policy).sign_in.session_seconds ?? DEFAULT_SESSION_SECONDS;
+  const lengthButton = button({
+    label: "Session length",
+    right: "write",
+    onClick: () => changeSessionLength(policy, seconds),
+  });
   const onClick = () => addPerson(policy, users);
   return card(
     {
       title: "People",
-      subtitle: `They sign in with a password. Policy ${policy.name} applies to ${policy.used_by.join(", ")}.`,
-      actions: button({ label: "Add person", icon: "plus-lg", right: "write", onClick }),
+      subtitle: `They sign in with a password, and stay signed in for ${lengthLabel(seconds)}. Policy ${policy.name} applies to ${policy.used_by.join(", ")}.`,
+      actions: html`${lengthButton}
+        ${button({ label: "Add person", icon: "plus-lg", right: "write", onClick })}`,
     },
     table({
       label: "People",
       columns: [
         { title: "Username", cell: (name) => name },
-        { title: "Actions", actions: true, cell: removeButton },
+        { title: "Actions", actions: true, cell: rowActions },
       ],
       rows: names,
       key: (name) => name,
