@@ -59,7 +59,8 @@ class ExplainRequest:
     `origin` is empty for non-browser requests, and an OPTIONS request with an origin is a
     preflight. `header` is an optional extra header line. `key` is the optional ID of the caller's
     API key. `listener` is the named listener that it arrives on, or empty for the shared ones.
-    `for_tenant` omits the platform's plugins, and the addresses and load of hosts.
+    `for_tenant` omits the platform's plugins, and the addresses and load of hosts. `scheme` is the
+    one that the client uses, even if a trusted proxy terminates TLS.
     """
 
     host: str
@@ -71,6 +72,7 @@ class ExplainRequest:
     key: str = ""
     listener: str = ""
     for_tenant: bool = False
+    scheme: str = "https"
 
 
 def explain_body_limit(
@@ -200,7 +202,8 @@ class Explanation:
         assert exchange.vhost is not None
         if exchange.vhost is self._proxy.targets.own_vhost:
             self._recorder.step("match", "handled by the gateway's API")
-            if self._within_limit(exchange):
+            is_redirected = self._filters.https is not None and not self._secure(exchange)
+            if not is_redirected and self._within_limit(exchange):
                 self._result["outcome"] = "api"
             return False
         self._describe_app(exchange.vhost)
@@ -211,14 +214,12 @@ class Explanation:
         return True
 
     def _secure(self, exchange: Exchange) -> bool:
-        # Report the redirect for the URL, even though a preflight itself is never redirected.
-        preflight, exchange.preflight = exchange.preflight, None
-        if self._filters.redirect_to_https(exchange) is not None:
-            self._recorder.step(
-                "secure", f"plain HTTP requests are redirected to {exchange.detail}"
-            )
-        exchange.preflight = preflight
-        return True
+        reason = self._filters.redirect_to_https(exchange)
+        # The rate limit takes precedence, as in `Proxy._stop`.
+        if reason is not None and self._within_limit(exchange):
+            detail = f"plain HTTP requests are redirected to {exchange.detail}"
+            self._recorder.refuse("secure", reason, detail)
+        return reason is None
 
     def _limit(self, exchange: Exchange) -> bool:
         if exchange.preflight is None:
@@ -243,8 +244,11 @@ class Explanation:
 
     def _choose(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        # An ordinary HTTPS client sends the hostname as its server name.
-        exchange.downstream.client_address.server_name = exchange.hostname
+        client = exchange.downstream.client_address
+        if client.scheme == b"https" and self._filters.https is not None:
+            # An ordinary client sends the hostname as its server name, which the gateway sees only
+            # if it terminates TLS itself.
+            client.server_name = exchange.hostname
         reason = self._filters.match_route(exchange)
         if reason is not None:
             self._recorder.refuse("route", reason, exchange.detail)

@@ -13,6 +13,7 @@ from smartgw.routing.clusters import peer_hello
 from smartgw.routing.credentials import masked
 from smartgw.routing.wellknown import PROBE_PATH, is_reserved
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR
+from smartgw.telemetry.app_refusal import AppRefusal
 from smartgw.telemetry.model_counts import CallReport, labels_of
 from smartgw.telemetry.outcomes import FAILURE_REASONS, outcome_of
 from smartgw.telemetry.recent_requests import (
@@ -58,6 +59,8 @@ Entry = tuple[
     str,  # why a guard or plugin failed the request, for `explain` and `status`; else empty
     CallReport | None,  # for calls of `llm` apps; counted but not logged
     bytes | None,  # the user that a guard admitted, for the recent requests; not logged
+    int,  # `Exchange.retry_after`, for the recent requests; not logged
+    AppRefusal | None,  # lists a request to the API under an app; neither counted nor logged
 ]
 _Text = str | None
 _SuffixKey = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
@@ -83,6 +86,8 @@ _TENANT: Final = 22
 _CAUSE: Final = 23
 _REPORT: Final = 24
 _USER: Final = 25
+_RETRY_AFTER: Final = 26
+_APP_REFUSAL: Final = 27
 _RATE_LIMITED: Final = Reason.RATE_LIMITED.value
 _CAPACITY_REASONS: Final = (Reason.OVERLOADED.value, Reason.SATURATED.value)
 _AUTH_UNAVAILABLE: Final = Reason.AUTH_UNAVAILABLE.value
@@ -189,6 +194,8 @@ def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> En
         _cause(exchange) if exchange.status > 400 else "",
         None if exchange.call is None else exchange.call.report,
         None if routed is None else routed.user,
+        exchange.retry_after,
+        exchange.app_refusal,
     )
 
 
@@ -271,7 +278,11 @@ class RequestSampler:
         """Keep the latest failures of each app and kind, and always at least one."""
         if _is_own(entry):
             return
-        key = entry[_TENANT], entry[_APP] or "", kind
+        refusal = entry[_APP_REFUSAL]
+        if refusal is None:
+            key = entry[_TENANT], entry[_APP] or "", kind
+        else:
+            key = refusal.tenant, refusal.app_id, kind
         sample = self._failures.get(key)
         if sample is None:
             sample = self._failures[key] = _Sample()
@@ -324,7 +335,10 @@ def count(entries: Iterable[Entry], counts: TrafficCounts, sampler: RequestSampl
             # The client got a login service's own 5xx, which is not an error of the app.
             reason = _AUTH_UNAVAILABLE
         app_id = entry[_APP]
-        if reason is not None or status >= 500:
+        refusal = entry[_APP_REFUSAL]
+        if refusal is not None:
+            sampler.add_failure(refusal.reason, entry)
+        elif reason is not None or status >= 500:
             sampler.add_failure(reason or APP_ERROR, entry)
         elif status >= 400:
             _sample_refusal(entry, sampler)
@@ -443,7 +457,7 @@ def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest
     """Return the summary of a request that operators see."""
     cost, user = entry[_COST], entry[_USER]
     caller = user.decode("utf-8", "replace") if user else None if cost is None else cost[0]
-    return FinishedRequest(
+    request = FinishedRequest(
         kind,
         request_id=entry[_REQUEST_ID].decode("ascii"),
         started=entry[0],
@@ -462,6 +476,21 @@ def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest
         tenant=entry[_TENANT],
         caller=(caller or "")[:_MAX_TEXT],
         sampled=sampled,
+        retry_after=entry[_RETRY_AFTER],
+    )
+    refusal = entry[_APP_REFUSAL]
+    if refusal is None:
+        return request
+    # The API is not one of the app's hosts, so the request is listed as if a guard had refused it.
+    return request._replace(
+        tenant=refusal.tenant,
+        app_id=refusal.app_id,
+        cause=refusal.cause,
+        caller=refusal.caller,
+        retry_after=refusal.retry_after,
+        host_id="",
+        cluster="",
+        attempts=0,
     )
 
 
@@ -515,6 +544,8 @@ class Formatter:
             route,
             upstream,
             cost,
+            _,
+            _,
             _,
             _,
             _,

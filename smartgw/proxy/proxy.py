@@ -57,6 +57,7 @@ from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
 from smartgw.routing.credentials import SUBPROTOCOLS
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
+from smartgw.telemetry.app_refusal import decode_refusal
 from smartgw.telemetry.counters import Counters
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
@@ -463,6 +464,8 @@ class Proxy(ExchangeHandler):
                     exchange, limit_result, extra_lines=cors.access_control_lines(head.lines)
                 )
                 return
+            if headers.REFUSAL in head.captured:
+                exchange.app_refusal = decode_refusal(head.captured[headers.REFUSAL])
         if exchange.request.upgrade and head.status < 300 and exchange.request.version == HTTP_2:
             # The client would mistake a 2xx for an open WebSocket (RFC 8441 5).
             self.fail(exchange, Reason.UPGRADE_FAILED, f"{head.status} instead of 101")

@@ -59,8 +59,10 @@ class FinishedRequest(NamedTuple):
         attempts: The number of hosts and clusters that were tried.
         cause: Why a guard, a login service or a limit failed the request, or empty.
         tenant: The tenant that owned the app at the time, or empty.
-        caller: The signed-in user or the ID of the API key, or empty.
+        caller: The signed-in user, the ID of the API key, or the user that a failed sign-in form
+            named. Otherwise empty.
         sampled: Whether similar requests at about the same time were left out.
+        retry_after: The seconds from the end of the request until a limit admits the client, or 0.
     """
 
     kind: str
@@ -81,6 +83,7 @@ class FinishedRequest(NamedTuple):
     tenant: str = ""
     caller: str = ""
     sampled: bool = False
+    retry_after: int = 0
 
     @property
     def ended(self) -> float:

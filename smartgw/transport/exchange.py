@@ -21,6 +21,7 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
+from smartgw.telemetry.app_refusal import AppRefusal
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.labels import TokenKind
 from smartgw.telemetry.model_counts import CallReport
@@ -743,6 +744,7 @@ class Exchange:
         retry_after: seconds until a rejected request would be allowed.
         detail: the detail of an error response.
         exceeded_limit: the capacity limit of this gateway that stopped the request, or None.
+        app_refusal: set if the gateway's API has refused the request on behalf of an app.
         trace: the spans of a traced request, or None.
         charged: time of the rate limit charge, on the limiter's clock, or 0 if not charged.
         status: status of the response, 0 until there is one.
@@ -761,6 +763,7 @@ class Exchange:
 
     __slots__ = (
         "admitted",
+        "app_refusal",
         "attempts",
         "call",
         "charged",
@@ -851,6 +854,7 @@ class Exchange:
         self.charged = 0
         self.detail = ""
         self.exceeded_limit: CapacityLimit | None = None
+        self.app_refusal: AppRefusal | None = None
         self.next_filter = 0
         self.refusal: Reason | None = None
         self.reason: Reason | None = None

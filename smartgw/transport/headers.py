@@ -54,11 +54,12 @@ TRACEPARENT: Final = CAPTURED_AND_FORWARDED + 5
 CREDENTIAL: Final = ANY_SPELLING
 """All headers that can carry a credential."""
 # Response headers that the gateway reads and removes: the owner from a host's write guard, the
-# failure from a peer or sidecar, and the caller from the gateway's API.
+# failure from a peer or sidecar, and the caller or an `AppRefusal` from the gateway's API.
 GUARD: Final = CAPTURED
 ANSWER: Final = CAPTURED + 1
 CALLER: Final = CAPTURED + 2
 ACCOUNT: Final = CAPTURED + 3
+REFUSAL: Final = CAPTURED + 4
 
 _READ = {
     b"x-request-id": REQUEST_ID,
@@ -203,7 +204,12 @@ def peer_response_names() -> HeaderClassifier:
 
 def api_response_names() -> HeaderClassifier:
     """Return the classifier for responses from the gateway's API, which sets its own limits."""
-    return _response_names({b"x-smartgw-caller": CALLER, b"x-smartgw-account": ACCOUNT})
+    read = {
+        b"x-smartgw-caller": CALLER,
+        b"x-smartgw-account": ACCOUNT,
+        b"x-smartgw-refusal": REFUSAL,
+    }
+    return _response_names(read)
 
 
 def _response_names(

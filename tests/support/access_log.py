@@ -47,4 +47,6 @@ def entry(
         "",
         None,
         None,
+        0,
+        None,
     )

@@ -61,7 +61,7 @@ DOES_IO = _patterns("""
         keys readiness replicas
     smartgw.features.models: balances_api remote_api spending uploader
     smartgw.features.remote: source
-    smartgw.features.sign_in: form logins
+    smartgw.features.sign_in: failures form logins
     smartgw.features.status: apps hostnames
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers

@@ -19,6 +19,7 @@ from smartgw.base.permissions import DEFAULT_TENANT, Permission, Permissions
 from smartgw.control.api.models import MAX_BODY_ERRORS
 from smartgw.proxy.auth.jwt import Caller
 from smartgw.state.interface import ChangeRefused, StateUnavailable
+from smartgw.telemetry.app_refusal import AppRefusal, encode_refusal
 from smartgw.transport.headers import is_request_id
 
 _log = logging.getLogger(__name__)
@@ -47,6 +48,8 @@ CALLER = web.RequestKey("caller", Caller)
 """The authenticated caller."""
 RATE_LIMIT_HEADERS = web.RequestKey("left", ApiRateLimitHeaders)
 """The rate limit headers, if the API has charged the request itself."""
+APP_REFUSAL = web.RequestKey("app_refusal", AppRefusal)
+"""Set to have the data path list the request under an app, instead of as an API call."""
 _ACCOUNT = web.RequestKey("account", str)
 _STATIC_CHUNK_BYTES: Final = 64 << 10
 
@@ -260,6 +263,8 @@ def add_standard_headers(response: web.StreamResponse, request: web.Request) -> 
         response.headers.update(limits.headers)
     if _ACCOUNT in request and not request.app.get(IS_INTERNAL):
         response.headers["X-Smartgw-Account"] = request[_ACCOUNT]
+    if APP_REFUSAL in request:
+        response.headers["X-Smartgw-Refusal"] = encode_refusal(request[APP_REFUSAL])
     response.headers.setdefault("Cache-Control", "no-store")
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Server"] = "smartgw"

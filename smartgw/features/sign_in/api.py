@@ -21,6 +21,7 @@ from urllib.parse import parse_qsl, quote, urlencode
 
 from aiohttp import web
 
+from smartgw.base.errors import Reason
 from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.anonymous import wait_outside_allowance
@@ -53,6 +54,7 @@ from smartgw.features.sign_in.data.topics import (
     UserHash,
     UserQuery,
 )
+from smartgw.features.sign_in.failures import FormFailures
 from smartgw.features.sign_in.form import password_form
 from smartgw.features.sign_in.logins import Logins, new_login, usable_login
 from smartgw.proxy.plugins.passwords import Busy, Throttled, Verdict
@@ -101,6 +103,7 @@ class SignInPages:
         self._limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
         self._denial_limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
         self._skip_limiter = AttemptLimiter(_ATTEMPTS_PER_MINUTE)
+        self._form_failures = FormFailures(context)
         self._log = RateLimitedLogger(60.0, logging.getLogger(__name__))
         self._failure = ""
         self._failed_at = 0.0
@@ -205,6 +208,8 @@ class SignInPages:
         sealed = fields.get("request", "")
         ticket = self._open(Purpose.FORM, sealed)
         if request.headers.get("Origin") != ticket.api:
+            cause = "the submission came from another site"
+            self._form_failures.record(request, ticket, Reason.NOT_ALLOWED, cause)
             raise _rejected("another site cannot sign in for you")
         if time.time() >= ticket.expires + _LATE_PASSWORD_SECONDS:
             return self._start_again(ticket)
@@ -217,8 +222,12 @@ class SignInPages:
         user = await self._find_user(request, ticket, name, logins.of_realm(ticket))
         if user is None:
             link = browser.link("Sign in again", ticket.origin + ticket.target)
+            cause = "the list of users has changed since the form was opened"
+            self._form_failures.record(request, ticket, Reason.NOT_ALLOWED, cause)
             return _page(403, "Sign-in failed", "The app's list of users has changed.", link)
         if not user.is_allowed:
+            cause = "an ip_filter denied the address"
+            self._form_failures.record(request, ticket, Reason.IP_DENIED, cause, user)
             raise _rejected("access from your IP address is not allowed")
         verdict = await self._context.data_plane.local.proxy.filters.plugins.passwords.verify(
             replace(user.check, password=password),
@@ -227,6 +236,7 @@ class SignInPages:
             client=request[CLIENT],
         )
         if verdict is not True:
+            self._form_failures.record_verdict(request, ticket, user, verdict)
             status, error = _explain_verdict(verdict)
             response = _html(status, password_form(ticket, sealed, username, error))
             if isinstance(verdict, Throttled):

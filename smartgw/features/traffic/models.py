@@ -285,7 +285,9 @@ class RecentRequest(Model):
     )
     client_ip: str = Field(examples=["203.0.113.7"])
     caller: str | None = Field(
-        examples=["anna"], description="The signed-in user, or the ID of the API key."
+        examples=["anna"],
+        description="The signed-in user, or the ID of the API key. For a failure in the sign-in "
+        "form, the username that was entered, if the app has such a user.",
     )
     method: str = Field(examples=["GET"])
     hostname: str = Field(examples=["shop.smart-app.example"])

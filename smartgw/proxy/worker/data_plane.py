@@ -403,7 +403,7 @@ class LocalDataPlane:
     async def _explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         """Explain how a request would be routed."""
         now = asyncio.get_running_loop().time()
-        client = Http1Downstream(self.listeners.server, b"http", query.client)
+        client = Http1Downstream(self.listeners.server, query.scheme.encode(), query.client)
         timeout = self.listeners.server.timeouts.response_head
         return await Explanation(self.proxy, query, now).build(client, self.bounds, timeout)
 

@@ -556,6 +556,8 @@ def test_access_log_fields_are_documented() -> None:
         "",
         None,
         None,
+        0,
+        None,
     )
     line, _ = Formatter().lines([entry], 0.0)
     assert first_column_names(section("reference/access-log.md", "## Log fields")) == list(

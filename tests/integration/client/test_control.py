@@ -493,6 +493,13 @@ async def test_explain_accepts_a_url(run: Run, gateway: Gateway) -> None:
     ]
 
 
+async def test_explain_passes_on_the_scheme(run: Run, gateway: Gateway) -> None:
+    for prefix in ("https://", "http://", ""):
+        await run("explain", f"{prefix}shop.smart-app.test")
+    # This gateway serves no HTTPS, so the default is HTTP.
+    assert [query.scheme for query in gateway.questions] == ["https", "http", "http"]
+
+
 async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -> None:
     """An app ID resolves to its hostname, and a typo gets the closest match."""
     unknown = {"status": 404, "reason": "unknown_host", "app_id": None}

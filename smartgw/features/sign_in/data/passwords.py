@@ -28,7 +28,9 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
             check = rule.passwords.check(query.name, b"")
             listed = (account for account in query.accounts if account in rule.accounts)
             names = {account: rule.accounts[account].decode() for account in listed}
-            return UserHash(check, vhost.tenant, is_allowed, rule.session_seconds, names)
+            return UserHash(
+                check, vhost.tenant, is_allowed, rule.is_platform, rule.session_seconds, names
+            )
     return None
 
 

@@ -32,11 +32,13 @@ class UserHash(NamedTuple):
             client, who may have obtained the form at another address.
         session_seconds: The entry's setting.
         names: The username of each account in the query that the entry lists.
+        is_platform: Whether the entry is one of the platform-wide plugins.
     """
 
     check: CheckPassword
     tenant: str
     is_allowed: bool
+    is_platform: bool
     session_seconds: int
     names: dict[str, str]
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 
 from smartgw.base import slices
+from smartgw.base.errors import Reason
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostRow
@@ -143,7 +144,8 @@ class LocalAnswers:
         requests = []
         async for request in slices.sliced(found):
             # Other causes may name the platform's authentication service.
-            may_see_cause = query.tenants is None or request.status in _DENIED
+            is_denied = request.status in _DENIED or request.kind == Reason.TOO_MANY_GUESSES
+            may_see_cause = query.tenants is None or is_denied
             shown = request if may_see_cause else request._replace(cause="")
             requests.append(_describe(shown, self._context.heartbeat.name))
         return messages.Requests(requests=requests)
@@ -163,10 +165,14 @@ def _describe(request: FinishedRequest, gateway: str) -> models.RecentRequest:
         message = f"The gateway refused this request. {message}"
     if request.cause:
         message += f" Cause: {request.cause.removesuffix('.')}."
+    started = request.started + time.time() - time.monotonic()
+    if request.kind == Reason.TOO_MANY_GUESSES:
+        end = rfc3339(started + request.seconds + request.retry_after)
+        message += f" The lockout ends at {end}, even if the password is changed."
     return models.RecentRequest(
         request_id=request.request_id,
         record_id=_record_id(request, gateway),
-        time=rfc3339(request.started + time.time() - time.monotonic()),
+        time=rfc3339(started),
         duration_seconds=round(request.seconds, 3),
         client_ip=request.client,
         caller=request.caller or None,

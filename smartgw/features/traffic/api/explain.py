@@ -51,6 +51,13 @@ class ExplainQuery(Model):
         description="The hostname, as a client would send it in the Host header.",
         examples=["shop.smart-app.example"],
     )
+    scheme: str = Field(
+        default="",
+        pattern="^(https?)?$",
+        description="`http` or `https`. Defaults to `https` if the gateway has `listen.https` or "
+        "`proxy.trusted_proxies`, or if `listener` is set, and otherwise to `http`.",
+        examples=["https"],
+    )
     method: str = Field(
         default="GET", pattern="^[!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}$", description="The HTTP method."
     )
@@ -352,6 +359,12 @@ class ExplainApi(Endpoints, tag="gateway"):
             return name_holder(state, label)
         return serving_app(state, hostname) if parent else None
 
+    def _default_scheme(self, listener: str) -> str:
+        """Return `https` if the gateway or a proxy in front of it may terminate TLS."""
+        settings = self._gateway.settings
+        has_tls = settings.listen.https or settings.proxy.trusted_proxies or listener
+        return "https" if has_tls else "http"
+
     async def _explain(self, query: ExplainQuery, *, for_tenant: bool = False) -> dict[str, Any]:
         request = ExplainRequest(
             host=query.host,
@@ -363,6 +376,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             key=query.key,
             listener=query.listener,
             for_tenant=for_tenant,
+            scheme=query.scheme or self._default_scheme(query.listener),
         )
         explanation = await self._gateway.data_plane.explain(request)
         if explanation is None:

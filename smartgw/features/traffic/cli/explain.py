@@ -31,6 +31,7 @@ EXAMPLES = """\
 Accepts a URL, a hostname, or the ID of an app, host, cluster, gateway or request (error pages show
 the request ID). No request is sent to the app, and nothing counts against limits or budgets. One
 gateway in each cluster is queried. For a URL, the app's latest failed requests are listed too.
+Without a scheme, HTTPS is assumed wherever the gateway offers it.
 
 examples:
   smartgw explain shop.smart-app.example
@@ -47,6 +48,7 @@ _LOOKUP_FIELDS = ("host", "requests", "listed", "itself", "problems")
 _SUBJECTS = ("cluster", "gateway", "host")
 _OPTIONAL_PARAMS = ("client", "origin", "header", "listener")
 _UNKNOWN_HOST_REASONS = ("unknown_host", "bad_hostname")
+_SCHEMES = {"": "", "http": "http", "https": "https", "ws": "http", "wss": "https"}
 _ID = re.compile(r"[\w:-]+")
 """Matches IDs. Hostnames other than local ones contain a dot, so they don't match."""
 _URL = re.compile(
@@ -56,8 +58,10 @@ _URL = re.compile(
 
 
 def run(args: argparse.Namespace) -> int:
-    host, path = split_url(args.host)
+    scheme, host, path = split_url(args.host)
     params = {"host": host, "method": args.method, "path": args.path or path}
+    if scheme:
+        params["scheme"] = scheme
     params |= {name: getattr(args, name) for name in _OPTIONAL_PARAMS if getattr(args, name)}
     direct = select_gateway(args)
     if args.key:
@@ -197,21 +201,23 @@ def _explain_id(
     )
 
 
-def split_url(text: str) -> tuple[str, str]:
-    """Split a URL into the host (with port) and the path (with query).
+def split_url(text: str) -> tuple[str, str, str]:
+    """Split a URL into the scheme, the host (with port) and the path (with query).
 
-    The scheme is optional, and any username and password are removed. Raises CommandError.
+    The scheme is "http", "https" or "". Any username and password are removed. Raises CommandError.
     """
     match = _URL.fullmatch(text.strip())
     assert match is not None
-    if match["scheme"] and match["scheme"].lower() not in ("http", "https", "ws", "wss"):
+    scheme = _SCHEMES.get((match["scheme"] or "").lower())
+    if scheme is None:
         raise CommandError(
             f"unsupported scheme {match['scheme']}://; use https:// or a plain hostname"
         )
     host = match["authority"].rpartition("@")[2]
     path = match["path"] if match["path"].startswith("/") else f"/{match['path']}"
     # Browsers display non-ASCII characters in the address bar but send them encoded.
-    return _ascii_host(host), re.sub("[^!-~]+", lambda unescaped: quote(unescaped[0]), path)
+    path = re.sub("[^!-~]+", lambda unescaped: quote(unescaped[0]), path)
+    return scheme, _ascii_host(host), path
 
 
 def _ascii_host(host: str) -> str:
@@ -391,7 +397,8 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
     for gateway, request in requests:
         yield from _request(_gateway_name(gateway), request)
     for _, request in requests[:1]:
-        url = f"{request['hostname']}{request['path']}"
+        scheme = "http://" if request["reason"] == "https_required" else ""
+        url = f"{scheme}{request['hostname']}{request['path']}"
         method = shlex.quote(request["method"])
         yield f"See what happens now: smartgw explain {shlex.quote(url)} --method {method}"
     listed = next((gateway["listed"] for gateway in responses if gateway["listed"]), None)

@@ -6,12 +6,18 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from datetime import datetime
 from itertools import count
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 import pytest
 
+from smartgw.cli.main import main
+from smartgw.features.sign_in.failures import AUDITED_PER_MINUTE
 from smartgw.proxy.plugins.scrypt import hash_password
+from smartgw.telemetry.app_refusal import AppRefusal, encode_refusal
+from tests.support.api import issuer
 from tests.support.gateway import Gateway, wait_until
 from tests.support.raw_http import RawResponse
 from tests.support.servers import free_port
@@ -204,6 +210,139 @@ def test_the_form_limits_guessing(app: App, client: Client) -> None:
     Client(client.gateway).sign_in(f"{app.url}/")
 
 
+def listed(platform: Platform, response: RawResponse, token: str = "") -> Any:
+    """Wait until a request is listed, and return its only entry."""
+    path = f"requests?id={response.header('x-request-id')}"
+    wait_until(lambda: platform.call_ok("GET", path, token=token)["requests"])
+    (request,) = platform.call_ok("GET", path, token=token)["requests"]
+    return request
+
+
+def audited_failures(platform: Platform, client: Client) -> list[dict[str, Any]]:
+    """Return a client's failures, once a later failure shows that they have all been written."""
+    last, log = Client(platform.gateway), platform.folder / "audit.jsonl"
+    last.submit(last.follow(App(platform).url), password="wrong")
+    wait_until(lambda: f'"{last.address}"' in log.read_text())
+    events = [json.loads(line) for line in log.read_text().splitlines()]
+    failures = [event for event in events if event["action"] == "app.sign_in_failure"]
+    return [event for event in failures if event["client_ip"] == client.address]
+
+
+def test_a_failure_in_the_form_is_listed_under_its_app(
+    platform: Platform, app: App, client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    form = client.follow(app.url)
+    wrong = client.submit(form, password="not-her-password")
+    unknown = client.submit(form, "password-as-name")
+    foreign = client.submit(form, origin=app.url)
+    requests = [listed(platform, response) for response in (wrong, unknown, foreign)]
+    assert [(each["reason"], each["caller"]) for each in requests] == [
+        ("password_required", "anna"),
+        ("password_required", None),
+        ("not_allowed", None),
+    ]
+    assert {(each["app_id"], each["client_ip"]) for each in requests} == {(app.id, client.address)}
+    assert not wrong.header_values("x-smartgw-refusal")
+    request_id = wrong.header("x-request-id")
+    assert request_id in str(platform.call_ok("GET", f"requests?app={app.id}"))
+
+    assert main(["explain", request_id, "--endpoint", platform.url, "--token", issuer.token()]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert f"form for {urlsplit(app.url).netloc}, the username or password is wrong" in output
+    assert "API call" not in output
+
+    events = audited_failures(platform, client)
+    assert [(event["reason"], event["subject"], event["app_id"]) for event in events] == [
+        ("password_required", "password:anna", app.id),
+        ("password_required", None, app.id),
+        ("not_allowed", None, app.id),
+    ]
+    for secret in ("not-her-password", "password-as-name"):
+        assert secret not in f"{requests} {events} {platform.gateway.log()}"
+
+
+def test_a_lockout_is_listed_with_its_end(platform: Platform, client: Client) -> None:
+    platform.call_ok("PUT", "tenants/acme", {})
+    app, owner = App(platform, tenant="acme"), issuer.token(tenants=["acme"])
+    form = client.follow(app.url)
+    attempts = AUDITED_PER_MINUTE + 10
+    for number in range(attempts):
+        in_form = client.submit(form, password=f"guess {number}")
+    # Without Redis, each worker counts separately.
+    guesses = (client.send(app.url, basic(password=f"guess {number}")) for number in range(30))
+    with_basic = next(response for response in guesses if response.status == 429)
+    for response in (in_form, with_basic):
+        request = listed(platform, response, owner)
+        assert (request["reason"], request["app_id"]) == ("too_many_guesses", app.id)
+        end = re.search(r"The lockout ends at (\S+),", request["message"])
+        assert end, request
+        duration = datetime.fromisoformat(end[1]) - datetime.fromisoformat(request["time"])
+        expected = request["duration_seconds"] + int(response.header("retry-after"))
+        assert duration.total_seconds() == pytest.approx(expected, abs=0.01)
+    assert "in the sign-in form" in listed(platform, in_form, owner)["message"]
+
+    events = audited_failures(platform, client)
+    assert AUDITED_PER_MINUTE <= len(events) < attempts
+    assert {(event["reason"], bool(event["locked_until"])) for event in events} == {
+        ("password_required", False),
+        ("too_many_guesses", True),
+    }
+
+
+def test_a_tenant_sees_only_its_own_failures_and_users(platform: Platform, client: Client) -> None:
+    for tenant in ("acme", "rival"):
+        platform.call_ok("PUT", f"tenants/{tenant}", {})
+    app, owner = App(platform, tenant="acme"), issuer.token(tenants=["acme"])
+    own = client.submit(client.follow(app.url), password="wrong")
+    assert listed(platform, own, owner)["caller"] == "anna"
+    seen_by_rival = platform.call_ok("GET", "requests", token=issuer.token(tenants=["rival"]))
+    assert seen_by_rival["requests"] == []
+
+    with platform_wide(platform, {"sign_in": {"users": {"root": ANNA}}}):
+        form = client.follow(app.url)
+        responses = [client.submit(form, name, "wrong") for name in ("root", "nobody")]
+    known, unknown = (listed(platform, response, owner) for response in responses)
+    assert (known["caller"], known["message"]) == (None, unknown["message"])
+    subjects = [event["subject"] for event in audited_failures(platform, client)]
+    assert subjects == ["password:anna", "password:root", None]
+
+
+def test_neither_a_client_nor_a_host_can_forge_a_failure(
+    platform: Platform, client: Client
+) -> None:
+    victim = App(platform)
+    refusal = AppRefusal("default", victim.id, "password_required", "forged", "anna", 0)
+    header = f"X-Smartgw-Refusal: {encode_refusal(refusal)}"
+
+    def forge(connection: Connection) -> None:
+        connection.head()
+        lines = ("HTTP/1.1 403 Forbidden", header, "Content-Length: 0", "Connection: close")
+        connection.send("\r\n".join((*lines, "", "")).encode())
+
+    forger = App(platform, forge)
+    body = urlencode({"request": "forged", "username": "anna", "password": "wrong"}).encode()
+    form = f"{API}/sign-in/password"
+    for response, reason, app_id in (
+        (client.send(f"{API}/api/v3/apps", header), "api_refused", None),
+        (
+            client.send(form, header, f"Origin: {API}", method="POST", body=body),
+            "api_refused",
+            None,
+        ),
+        (client.send(f"{forger.url}/hooks", header), "app_refused", forger.id),
+    ):
+        request = listed(platform, response)
+        assert (request["reason"], request["app_id"], request["caller"]) == (reason, app_id, None)
+        assert not response.header_values("x-smartgw-refusal")
+    assert platform.call_ok("GET", f"requests?app={victim.id}")["requests"] == []
+
+
+def test_explain_assumes_https_behind_a_trusted_proxy(platform: Platform, app: App) -> None:
+    path = f"explain?host={urlsplit(app.url).netloc}"
+    assert platform.call_ok("GET", path)["reason"] == "password_required"
+    assert "only over HTTPS" in platform.call_ok("GET", f"{path}&scheme=http")["detail"]
+
+
 @pytest.mark.parametrize("on_route", [False, True])
 def test_a_denied_address_cannot_use_a_form_from_elsewhere(
     platform: Platform, client: Client, on_route: bool
@@ -215,7 +354,9 @@ def test_a_denied_address_cannot_use_a_form_from_elsewhere(
     assert outsider.send(app.url, "Accept: text/html").status == 403
     form = client.follow(app.url)
     for password in ("wrong", PASSWORD):
-        assert b"IP address is not allowed" in outsider.submit(form, password=password).body
+        response = outsider.submit(form, password=password)
+        assert b"IP address is not allowed" in response.body
+    assert listed(platform, response)["reason"] == "ip_denied"
     client.sign_in(f"{app.url}/")
 
 

@@ -1,10 +1,11 @@
-"""`explain` agrees with real requests, for every plugin."""
+"""`explain` agrees with real requests, for every plugin and both schemes."""
 
 import json
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import product
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -15,8 +16,10 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api import issuer
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
+from tests.support.raw_http import RawResponse
 from tests.support.rollout_gateways import call
-from tests.support.servers import Valkey
+from tests.support.servers import Valkey, free_port
+from tests.support.tls import https_get, write_certificate
 
 SETTINGS: dict[str, dict[str, Any]] = {
     "basic_auth": {"users": {"ann": hash_password(b"right", bytes(16))}},
@@ -41,12 +44,40 @@ RIGHT = "Authorization: Basic " + b64encode(b"ann:right").decode()
 WRONG = "Authorization: Basic " + b64encode(b"ann:wrong").decode()
 
 
+SIGN_IN = {"hostnames": ["api.test"], "oidc": {"issuer": "https://id.test", "client_id": "a"}}
+BROWSER = "Accept: text/html"
+
+
 @pytest.fixture(scope="module")
 def plugged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PluginGateway]:
     folder = tmp_path_factory.mktemp("explain")
-    sign_in = {"hostnames": ["api.test"], "oidc": {"issuer": "https://id.test", "client_id": "a"}}
-    with PluginGateway(folder, issuer.settings(folder) | sign_in) as running:
+    with PluginGateway(folder, issuer.settings(folder) | SIGN_IN) as running:
         (running.plugin_dir / "fail.py").write_text(FAILING_PLUGINS["framing"])
+        yield running
+
+
+class HttpsGateway(PluginGateway):
+    """Serves HTTPS, and redirects plain HTTP unless an app has `plain_http`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._port = free_port()
+        files = [write_certificate(folder), write_certificate(folder, "api", ["api.test"])]
+        https = {
+            "listen": {"https": [f"127.0.0.1:{self._port}"]},
+            "certs": {"files": files, "redirect": True},
+        }
+        super().__init__(folder, issuer.settings(folder) | SIGN_IN | https)
+        (self.plugin_dir / "fail.py").write_text(FAILING_PLUGINS["framing"])
+
+    def get(self, scheme: str, hostname: str, path: str = "/", *headers: str) -> RawResponse:
+        if scheme == "https":
+            return https_get(self.gateway, self._port, hostname, path, *headers)
+        return self.gateway.request(hostname, path, "GET", *headers)
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpsGateway]:
+    with HttpsGateway(tmp_path_factory.mktemp("explain-https")) as running:
         yield running
 
 
@@ -100,6 +131,62 @@ def test_explain_agrees_with_real_requests(
             assert real.status == (found["status"] or 200), case
             assert not found["reason"] or plugged.reason(real.body) == found["reason"], case
     assert outcomes == {"served", "refused", "answered", "depends"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "over_http"),
+    [({}, 308), ({"plain_http": True}, 403), ({"plain_http": True, "callers": ["keys"]}, 401)],
+)
+def test_explain_agrees_with_real_requests_over_both_schemes(
+    secure: HttpsGateway, fields: dict[str, object], over_http: int
+) -> None:
+    """The hostname is not under `localhost`, where passwords work without HTTPS."""
+    plugins = {name: {name: SETTINGS[name]} for name in PLUGINS}
+    plugins["password"] = {"sign_in": SETTINGS["basic_auth"]}
+    routes = [
+        {"name": f"r{number}", "match": [{"path": f"/{name}"}], "plugins": [plugin]}
+        for number, (name, plugin) in enumerate(plugins.items())
+    ]
+    host = secure.app({"routes": routes})
+    secure.put(host.app, "?wait=20&force=true", fields)
+    for name, scheme, header in product(plugins, ("http", "https"), ("X-A: 1", BROWSER, RIGHT)):
+        path = f"/{name}"
+        found = explain(secure.gateway, host.hostname, scheme=scheme, path=path, header=header)
+        real = secure.get(scheme, host.hostname, path, header)
+        case = (name, scheme, header, found["steps"], real.status, real.body)
+        if found["outcome"] == "depends":
+            needs_io = name in ("forward_auth", "python", "rate_limit", "sign_in")
+            may_sign_in = (name, scheme, header) == ("password", "https", BROWSER)
+            assert needs_io or may_sign_in or header == RIGHT, case
+            assert real.status != 308, case
+        elif found["depends_on"]:
+            assert found["outcome"] == "refused", case
+            assert real.status >= 400 or real.status == found["status"], case
+        else:
+            assert real.status == (found["status"] or 200), case
+            if found["reason"] and header != BROWSER:
+                assert secure.reason(real.body) == found["reason"], case
+    statuses = [
+        explain(secure.gateway, host.hostname, path="/password", scheme=scheme)["status"]
+        for scheme in ("http", "https", "")
+    ]
+    assert statuses == [over_http, 401, 401]
+
+
+def test_only_https_has_a_server_name_and_reaches_the_dashboard(secure: HttpsGateway) -> None:
+    host = secure.app([])
+    secure.put(host.app, "?wait=20&force=true", {"plain_http": True})
+    plugins = [{"ip_filter": SETTINGS["ip_filter"]}]
+    routes = [{"name": "a", "match": [{"sni": [host.hostname]}], "plugins": plugins}, {"name": "b"}]
+    secure.put(host.app, "/rules?wait=20&force=true", {"routes": routes})
+    for scheme, hostname, status in (
+        ("https", host.hostname, 403),
+        ("http", host.hostname, 421),
+        ("http", "api.test", 308),
+    ):
+        assert secure.get(scheme, hostname).status == status
+        assert explain(secure.gateway, hostname, scheme=scheme)["status"] == status
+    assert explain(secure.gateway, "api.test")["outcome"] == "api"
 
 
 def test_explain_charges_nothing_and_reveals_no_password(plugged: PluginGateway) -> None:

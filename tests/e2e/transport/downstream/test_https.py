@@ -123,7 +123,8 @@ def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
     assert answer.header("x-ratelimit-limit")
     assert not answer.header_values("strict-transport-security")
     assert site.gateway.request(host.hostname, "/.well-known/acme-challenge/x").status == 200
-    result = json.loads(site.gateway.internal(f"/api/v3/explain?host={host.hostname}")[1])
+    _, body = site.gateway.internal(f"/api/v3/explain?scheme=http&host={host.hostname}")
+    result = json.loads(body)
     steps = {step["step"]: step["result"] for step in result["steps"]}
     assert steps["secure"].endswith(f"https://{host.hostname}:{site.port}/")
 

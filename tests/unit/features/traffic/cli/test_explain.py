@@ -35,7 +35,15 @@ NAMES = ("shop.smart-app.example", "blog.smart-app.example", "www.shoes.example"
 )
 def test_pasted_url_is_parsed(pasted: str, host: str, path: str) -> None:
     """A URL is interpreted as a browser would send it, without its password."""
-    assert split_url(pasted) == (host, path)
+    assert split_url(pasted)[1:] == (host, path)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "scheme"),
+    [("", ""), ("//", ""), ("HTTP://", "http"), ("ws://", "http"), ("wss://", "https")],
+)
+def test_the_scheme_is_kept(prefix: str, scheme: str) -> None:
+    assert split_url(f"{prefix}shop.example:8080/")[0] == scheme
 
 
 @pytest.mark.parametrize(

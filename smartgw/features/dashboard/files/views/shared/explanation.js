@@ -4,7 +4,7 @@ import { humanize, plural } from "../../core/format.js";
 import { details, html, nothing, notice } from "../../ui/index.js";
 import { appLink, hostLink } from "./common.js";
 
-const URL_PARTS = /^(?:[a-z][\w+.-]*:\/\/|\/\/)?(?:[^/?#]*@)?([^/?#]*)([^#]*)/i;
+const URL_PARTS = /^(?:([a-z][\w+.-]*):\/\/|\/\/)?(?:[^/?#]*@)?([^/?#]*)([^#]*)/i;
 
 /**
  * @param {string} url The scheme and the path are optional.
@@ -12,9 +12,10 @@ const URL_PARTS = /^(?:[a-z][\w+.-]*:\/\/|\/\/)?(?:[^/?#]*@)?([^/?#]*)([^#]*)/i;
  * @param {string} [client] An IP address, which only operators may set. Defaults to the user's own.
  */
 export function loadExplanation(url, method = "GET", client = undefined) {
-  const [, host, target] = URL_PARTS.exec(url.trim()) ?? [];
+  const [, scheme, host, target] = URL_PARTS.exec(url.trim()) ?? [];
   const path = target.startsWith("/") ? target : `/${target}`;
   return get("explain", {
+    scheme: scheme?.toLowerCase().replace(/^ws/, "http"),
     host: host || "-",
     path: path.replace(/[^!-~]+/g, encodeURIComponent),
     method,

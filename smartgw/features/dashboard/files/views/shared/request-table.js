@@ -70,7 +70,8 @@ function facts(request, reason) {
 
 /** @param {RecentRequest} request */
 async function openRequest(request) {
-  const url = request.hostname + request.path;
+  const scheme = request.reason === "https_required" ? "http://" : "";
+  const url = scheme + request.hostname + request.path;
   const client = isOperator() ? request.client_ip : undefined;
   const options = ["--method", request.method, ...(client ? ["--client", client] : [])];
   const heading = `How a request from ${client ?? "your address"} would be handled now`;
