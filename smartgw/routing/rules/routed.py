@@ -110,6 +110,7 @@ class DeployedCall:
         lines: the header lines with the deployment and the salts, or with the provider's key.
         link_line: the same information for a peer gateway.
         cache_salt: the salt for the request body.
+        media_salt: the salt for the media IDs in the request body.
         others: the deployments to try next if this one is unreachable or declines the request.
         local, remote: whether to try this cluster's hosts and peer clusters, respectively.
         skipped: ids of the hosts or peer clusters that another candidate already covers.
@@ -123,6 +124,7 @@ class DeployedCall:
         "lines",
         "link_line",
         "local",
+        "media_salt",
         "model",
         "others",
         "provider",
@@ -147,6 +149,7 @@ class DeployedCall:
         self.link_line = link_line
         self.provider: UrlUpstream | None = None
         self.cache_salt = ""
+        self.media_salt = ""
         self.others: list[DeployedCall] = []
         self.local = True
         self.remote = True

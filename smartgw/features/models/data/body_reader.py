@@ -1,12 +1,12 @@
 """Parses a call's JSON body incrementally and estimates its prompt size.
 
-Only field names are retained, so CPU and memory use do not depend on how the body is split into
-chunks.
+Only field names and media IDs are retained, so CPU and memory use do not depend on how the body is
+split into chunks.
 """
 
 import json
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.features.models.data.field_reader import (
     BACKSLASH,
@@ -35,7 +35,13 @@ MAX_NAMES: Final = 100_000
 _NAME_BYTES: Final = 256
 """Upper bound on the memory overhead of one stored field name."""
 MAX_TEXT: Final = 4_096
-"""Maximum length of a field name in bytes."""
+"""Maximum length of a field name or a media ID in bytes."""
+MAX_MEDIA_IDS: Final = 1_000
+"""Maximum number of media IDs that the gateway replaces in one call."""
+_MEDIA_ID_BYTES: Final = 512
+"""Upper bound on the memory overhead of one stored media ID and its replacement."""
+_PART_LISTS: Final = (b"content", b"output")
+"""Fields that list the content parts of a message, a document or a tool's result."""
 MAX_SCALAR: Final = 1_000
 """Maximum number of digits in a number."""
 TEMPLATE_TOKENS: Final = 64
@@ -95,6 +101,21 @@ class BadCall(ValueError):
         self.pointer = pointer
 
 
+class MediaId(NamedTuple):
+    """The `uuid` of a content part, which vLLM uses as the key of a cache that all callers share.
+
+    Attributes:
+        field: the top-level field that contains the part.
+        start, end: the offsets of the string in the body, including its quotes.
+        text: the unescaped string.
+    """
+
+    field: bytes
+    start: int
+    end: int
+    text: bytes
+
+
 class _Container:
     """An object or array that is still being parsed.
 
@@ -107,9 +128,12 @@ class _Container:
         is_file: whether the object is or refers to a file.
         has_id, has_content: whether an input item has a non-null value for these fields.
         data: bytes of file data by field, or None if there is no file data.
+        lists_parts: whether this is an array of content parts.
+        at_media_id: whether the current field is the `uuid` of a content part.
     """
 
     __slots__ = (
+        "at_media_id",
         "child",
         "data",
         "has_content",
@@ -117,6 +141,7 @@ class _Container:
         "is_file",
         "kind",
         "layout",
+        "lists_parts",
         "name",
         "names",
     )
@@ -131,6 +156,8 @@ class _Container:
         self.has_id = False
         self.has_content = False
         self.data: dict[bytes, int] | None = None
+        self.lists_parts = False
+        self.at_media_id = False
 
     def is_reference(self) -> bool:
         """Return whether a host would have to look up this input item by its id."""
@@ -168,6 +195,8 @@ class BodyReader:
         files: the number of objects that contain a file.
         has_item_reference: whether an input item refers to an item stored on the host.
         entries: the number of strings, arrays and objects in each top-level array.
+        media_ids: the media IDs, in order.
+        media_id_error: why `media_ids` is incomplete, or empty.
     """
 
     __slots__ = (
@@ -181,19 +210,24 @@ class BodyReader:
         "_layout",
         "_length",
         "_letters",
+        "_media_id_memory",
         "_names",
+        "_objects",
         "_offset",
         "_open",
         "_prefix",
         "_rest",
         "_start",
         "_string_digits",
+        "_string_start",
         "_values",
         "digits",
         "end",
         "entries",
         "files",
         "has_item_reference",
+        "media_id_error",
+        "media_ids",
         "numbers",
         "prose",
         "spans",
@@ -212,16 +246,21 @@ class BodyReader:
         self.numbers = 0
         self.files = 0
         self.has_item_reference = False
+        self.media_ids: list[MediaId] = []
+        self.media_id_error = ""
+        self._media_id_memory = 0
         self._rest = b""
         self._base_offset = 0  # body offset of the current chunk
         self._offset = 0  # read position within the current chunk
         self._expects = _VALUE
         self._open: list[_Container] = []
+        self._objects = 0  # the number of objects in `_open`
         self._names = 0
         self._field = b""  # the current top-level field name
         self._start = 0  # offset of that field's value
         self._in_string = False  # True inside a string. The attributes below describe that string.
         self._is_name = False
+        self._string_start = 0
         self._prefix = b""
         self._letters = 0
         self._string_digits = 0
@@ -231,8 +270,8 @@ class BodyReader:
 
     @property
     def memory(self) -> int:
-        """The current memory overhead of stored field names, in bytes."""
-        return _NAME_BYTES * max(self._names, len(self.spans))
+        """The current memory overhead of stored field names and media IDs, in bytes."""
+        return _NAME_BYTES * max(self._names, len(self.spans)) + self._media_id_memory
 
     def prompt(self, terms: LlmPolicy) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""
@@ -293,6 +332,7 @@ class BodyReader:
             if not self._is_name:
                 self._begin_entry()
             self._in_string = True
+            self._string_start = self._base_offset + offset
             self._prefix = b""
             self._length = 0
             self._letters = 0
@@ -304,14 +344,7 @@ class BodyReader:
             self._expects = _VALUE
         elif octet in (OPEN_OBJECT, OPEN_LIST):
             self._begin_entry()
-            if len(self._open) == MAX_DEPTH:
-                raise BadCall(f"the body is nested more than {MAX_DEPTH} levels deep")
-            is_object = octet == OPEN_OBJECT
-            if not is_object and not self._open:
-                raise BadCall("the body must be a JSON object")
-            layout = self._open[-1].child if self._open else self._layout
-            self._open.append(_Container(set() if is_object else None, layout))
-            self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
+            self._begin_container(octet == OPEN_OBJECT)
         elif octet in (CLOSE_OBJECT, CLOSE_LIST):
             self._close(octet == CLOSE_OBJECT)
         else:
@@ -347,6 +380,26 @@ class BodyReader:
         if depth == 1:
             self.spans[self._field] = self._start, self._base_offset + self._offset
 
+    def _begin_container(self, is_object: bool) -> None:
+        """Begin an object or a list."""
+        if len(self._open) == MAX_DEPTH:
+            raise BadCall(f"the body is nested more than {MAX_DEPTH} levels deep")
+        if not is_object and not self._open:
+            raise BadCall("the body must be a JSON object")
+        if self._open and self._open[-1].at_media_id:
+            self._add_media_id(None)
+        layout = self._open[-1].child if self._open else self._layout
+        container = _Container(set() if is_object else None, layout)
+        if is_object:
+            self._objects += 1
+        elif self._objects == 2:
+            # Messages and documents are in a top-level field, alone, in a list or in a batch of
+            # lists. The layout is ignored, because a catalog's rules and `llm.paths` can send any
+            # body to any operation. Deeper objects, such as a tool's arguments, are not messages.
+            container.lists_parts = fold(self._open[-1].name) in _PART_LISTS
+        self._open.append(container)
+        self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
+
     def _close(self, is_object: bool) -> None:
         """End the innermost object or list."""
         empty = _NAME_OR_END if is_object else _ITEM_OR_END
@@ -356,6 +409,7 @@ class BodyReader:
         if (closed.names is not None) != is_object:
             raise self._syntax_error()
         if closed.names is not None:
+            self._objects -= 1
             self._names -= len(closed.names)
         if closed.is_file:
             self.files += 1
@@ -394,6 +448,8 @@ class BodyReader:
             self.numbers += 1
         if end - offset > _LONGEST_NUMBER:
             self.text += end - offset
+        if self._open[-1].at_media_id and data[offset:end] != b"null":
+            self._add_media_id(None)
         self._offset = end
         self._end_value()
 
@@ -474,10 +530,25 @@ class BodyReader:
             self.digits += self._string_digits
         if inner.child is BARE_FILE:
             self.files += 1
+        if inner.at_media_id:
+            self._add_media_id(text)
         if inner.name == b"type":
             inner.kind = text
             inner.is_file = inner.is_file or text in _FILES
         self._end_value()
+
+    def _add_media_id(self, text: bytes | None) -> None:
+        """Record the string that has just ended. `text` is None for a value of another type."""
+        if text is None or len(text) > MAX_TEXT:
+            self.media_id_error = (
+                f"the `uuid` of a content part must be a string of at most {MAX_TEXT:,} bytes"
+            )
+        elif len(self.media_ids) == MAX_MEDIA_IDS:
+            self.media_id_error = f"at most {MAX_MEDIA_IDS:,} content parts may have a `uuid`"
+        else:
+            end = self._base_offset + self._offset
+            self.media_ids.append(MediaId(self._field, self._string_start, end, text))
+            self._media_id_memory += _MEDIA_ID_BYTES + len(text)
 
     def _enter_field(self, inner: _Container, name: bytes) -> None:
         """Begin a field.
@@ -501,6 +572,8 @@ class BodyReader:
             raise BadCall(detail, _pointer(self._field, 1))
         inner.name = name
         inner.child = child or PLAIN
+        is_part = len(self._open) > 1 and self._open[-2].lists_parts
+        inner.at_media_id = is_part and fold(name) == b"uuid"
         if child is not None and name in _FILES and layout.carriers is not None:
             inner.is_file = True  # vLLM accepts such a part without a type
 

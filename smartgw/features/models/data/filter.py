@@ -62,7 +62,12 @@ from smartgw.features.models.data.providers import (
     request_uncompressed,
 )
 from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
-from smartgw.features.models.data.salts import remove_client_salts, takes_salt, with_salt
+from smartgw.features.models.data.salts import (
+    remove_client_salts,
+    salted_media_id,
+    takes_salt,
+    with_salt,
+)
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.features.models.data.stored_responses import (
@@ -396,8 +401,7 @@ class CallMeter(CallHandler):
                 if reason is not None:
                     return reason
                 llm = self._catalogs.policy_for(exchange, catalog, llm)
-                if call.format is not None:
-                    remove_client_salts(body)
+                _isolate_caches(exchange, call, body)
             _allow_fallback(exchange, call, model_name)
             self._plan(exchange, call, llm)
         except BadCall as error:
@@ -816,6 +820,18 @@ def _decompress(refusal: HeldRefusal) -> bool:
     return True
 
 
+def _isolate_caches(exchange: Exchange, call: MeteredCall, body: HeldBody) -> None:
+    """Stop a call to a catalog from naming another catalog's cache entries. Raises BadCall."""
+    deployed = exchange.deployed
+    assert deployed is not None
+    assert exchange.vhost is not None
+    if call.format is not None:
+        remove_client_salts(body)
+    tenant = exchange.vhost.tenant or DEFAULT_TENANT
+    # Fixed-price calls need this too, because tokenizing a message also caches its media.
+    body.replace_media_ids(partial(salted_media_id, deployed.media_salt, tenant))
+
+
 def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
     changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
     if call.plan is not None:
@@ -827,7 +843,7 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
         if not changes:
             return with_model(body, call.renamed, add=takes_model(target))
         changes["model"] = call.renamed
-    return body.with_fields(changes) if changes else body.parts
+    return body.with_fields(changes)
 
 
 def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> CapKey:

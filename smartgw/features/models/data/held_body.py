@@ -3,10 +3,10 @@
 import json
 import math
 from collections import deque
-from collections.abc import Iterator, Mapping, MutableSequence
+from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from typing import Final
 
-from smartgw.features.models.data.body_reader import BadCall, BodyReader
+from smartgw.features.models.data.body_reader import BadCall, BodyReader, MediaId
 from smartgw.features.models.data.decompression import Coding, max_content_bytes
 from smartgw.features.models.data.layouts import PLAIN, BodyLayout
 from smartgw.routing.access_policy import LlmPolicy
@@ -39,6 +39,7 @@ class HeldBody:
         "_decoder_bytes",
         "_is_json",
         "_max_size",
+        "_new_media_ids",
         "_offset",
         "_reader",
         "_unread",
@@ -65,6 +66,7 @@ class HeldBody:
         self.size = 0
         self._is_json = is_json
         self._reader = BodyReader(layout)
+        self._new_media_ids: list[tuple[MediaId, bytes]] = []
         self._unread: deque[bytes] = deque()
         self._offset = 0  # offset in the first unread chunk
 
@@ -182,32 +184,66 @@ class HeldBody:
                 f"/{name}",
             ) from None
 
-    def with_fields(self, fields: Mapping[str, object]) -> list[bytes]:
-        """Return the body with new values for some fields, leaving all other bytes unchanged.
+    def replace_media_ids(self, derive: Callable[[bytes], str]) -> None:
+        """Make `with_fields` replace each media ID with the one that `derive` returns for it.
 
-        Fields that are not in the body are appended at the end.
+        `parts` keeps the client's IDs, because a peer that receives the call replaces them itself.
+
+        Raises:
+            BadCall: the body has a media ID that cannot be replaced.
+        """
+        if self._reader.media_id_error:
+            raise BadCall(self._reader.media_id_error)
+        self._new_media_ids = [
+            (found, json.dumps(derive(found.text)).encode()) for found in self._reader.media_ids
+        ]
+
+    def with_fields(self, fields: Mapping[str, object]) -> list[bytes]:
+        """Return the body with new values for some fields, and with any replaced media IDs.
+
+        Fields that are not in the body are appended at the end. All other bytes are unchanged.
         """
         known = self._reader.spans
-        position = 0
-        parts: list[bytes] = []
-        existing = [(known[name.encode()], name) for name in fields if name.encode() in known]
-        for (start, end), name in sorted(existing):
-            parts += [*self._slice(position, start), _to_json(fields[name]).encode()]
-            position = end
-        new = [name for name in fields if name.encode() not in known]
-        if new:
-            last = self._reader.end
-            added = ", ".join(f"{json.dumps(name)}: {_to_json(fields[name])}" for name in new)
-            parts += [
-                *self._slice(position, last),
-                (", " if known else "").encode() + added.encode(),
-            ]
-            position = last
-        return [*parts, *self._slice(position, self.size)]
+        edits: list[tuple[int, int, bytes]] = []
+        added: list[str] = []
+        for name, value in fields.items():
+            span = known.get(name.encode())
+            if span is None:
+                added.append(f"{json.dumps(name)}: {_to_json(value)}")
+            else:
+                edits.append((span[0], span[1], _to_json(value).encode()))
+        if added:
+            text = (", " if known else "") + ", ".join(added)
+            edits.append((self._reader.end, self._reader.end, text.encode()))
+        for found, new_id in self._new_media_ids:
+            is_field_kept = found.field in known and found.field.decode() not in fields
+            if is_field_kept:
+                edits.append((found.start, found.end, new_id))
+        return self.spliced(sorted(edits)) if edits else self.parts
 
-    def spliced(self, start: int, end: int, data: bytes) -> list[bytes]:
-        """Return the body with a byte range replaced by `data`."""
-        return [*self._slice(0, start), data, *self._slice(end, self.size)]
+    def spliced(self, edits: list[tuple[int, int, bytes]]) -> list[bytes]:
+        """Return the body with some byte ranges replaced, in a single pass over its chunks.
+
+        Args:
+            edits: the start, the end and the new content of each range, in order and disjoint.
+        """
+        result: list[bytes] = []
+        position = 0  # the next byte to copy
+        index = 0  # the current chunk
+        offset = 0  # the position of that chunk's first byte
+        for start, end, data in [*edits, (self.size, self.size, b"")]:
+            while position < start:
+                part = self.parts[index]
+                if position < offset + len(part):
+                    _append(result, part[position - offset : start - offset])
+                    position = min(start, offset + len(part))
+                else:
+                    offset += len(part)
+                    index += 1
+            if data:
+                _append(result, data)
+            position = end
+        return result
 
     def remove(self, names: list[str]) -> None:
         """Overwrite top-level fields with spaces, so that the other fields keep their positions."""

@@ -25,7 +25,10 @@ OPTION_GROUPS: Final = (
     "extra_body",
 )
 """Nested objects in which engines and other proxies also accept the fields above."""
+_CACHE_TRANSFERS: Final = ("kv_transfer_params", "ec_transfer_params")
+"""Fields that make vLLM load any caller's cache entries, from a server that the call names."""
 _ROUTING_FIELDS: Final = (
+    *_CACHE_TRANSFERS,
     # OpenRouter and Vercel
     "models",
     "route",
@@ -200,13 +203,30 @@ _BLOCK: Final = BodyLayout(
 _OPTIONS: Final = _plain((*OUTPUT_LIMITS, *OUTPUT_MINIMUMS, *ANSWER_COUNTS))
 _SETTINGS: Final = ("model", "stream", "store", "background")
 _STORED_STATE: Final = ("previous_response_id", "conversation", "request_id")
-_INPUTS: Final = ("input", "messages", "prompt", "prompt_embeds")
+_INPUTS: Final = (
+    "input",
+    "messages",
+    "prompt",
+    "prompt_embeds",
+    "previous_input_messages",
+    # Reranking and scoring
+    "query",
+    "queries",
+    "documents",
+    "items",
+    "text_1",
+    "text_2",
+    "data_1",
+    "data_2",
+)
 _ROUTING: Final = dict.fromkeys(_ROUTING_FIELDS, ROUTING)
+_VLLM_ARGUMENTS: Final = BodyLayout(dict.fromkeys(_CACHE_TRANSFERS, ROUTING))
 # Proxies such as LiteLLM merge this object into the top level, after the gateway has checked it.
 _EXTRA_BODY: Final = BodyLayout(
     {
         **_OPTIONS,
         **_ROUTING,
+        "vllm_xargs": _VLLM_ARGUMENTS,
         **dict.fromkeys(
             (*_SETTINGS, *_STORED_STATE, *_INPUTS, "stream_options", "extra_body"), TOP_LEVEL_ONLY
         ),
@@ -216,6 +236,7 @@ _EVERY_CALL: Final = {
     **_plain(_SETTINGS),
     **_ROUTING,
     "stream_options": BodyLayout(_plain(("include_usage",))),
+    "vllm_xargs": _VLLM_ARGUMENTS,
     "extra_body": _EXTRA_BODY,
 }
 _GENERATION: Final = {
@@ -225,7 +246,11 @@ _GENERATION: Final = {
 }
 _DOCUMENTS: Final = BodyLayout({"content": BodyLayout(item=_CHAT_PART)}, item=_content(_CHAT_PART))
 
-FIXED_COST: Final = BodyLayout({**_ROUTING, "extra_body": _EXTRA_BODY})
+FIXED_COST: Final = BodyLayout(
+    {**_ROUTING, "vllm_xargs": _VLLM_ARGUMENTS, "extra_body": _EXTRA_BODY}
+)
+FORBIDDEN_IN_FORMS: Final = frozenset(name.encode() for name in (*_ROUTING_FIELDS, "extra_body"))
+"""Names that a multipart form must not contain."""
 CHAT: Final = BodyLayout({**_GENERATION, "messages": _CHAT_MESSAGES})
 COMPLETIONS: Final = BodyLayout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
 RESPONSES: Final = BodyLayout(

@@ -251,6 +251,7 @@ class Catalogs:
             peer_line,
         )
         deployed.cache_salt = salts[0] if salts else ""
+        deployed.media_salt = salts[1] if len(salts) > 1 else ""
         return deployed
 
     def _standings(

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from smartgw.features.models.data.body_reader import BadCall, routing_error
 from smartgw.features.models.data.held_body import HeldBody
-from smartgw.features.models.data.layouts import FIXED_COST
+from smartgw.features.models.data.layouts import FORBIDDEN_IN_FORMS
 from smartgw_hosts.protocol.ids import check_text
 
 MAX_PARTS: Final = 1_000
@@ -65,17 +65,17 @@ def with_model(call: HeldBody, model: str, *, add: bool) -> list[bytes]:
         add: whether to add the field if the body does not have it.
     """
     if not is_form(call.content_type):
-        return call.with_fields({"model": model}) if add or "model" in call.names else call.parts
+        return call.with_fields({"model": model} if add or "model" in call.names else {})
     body = b"".join(call.parts)
     delimiter = _delimiter(call.content_type)
     for part in _parts(body, delimiter):
         if part.name == b"model":
-            return call.spliced(part.start, part.end, model.encode())
+            return call.spliced([(part.start, part.end, model.encode())])
     if not add:
         return call.parts
     first = body.find(delimiter)
     field = b'%b\r\nContent-Disposition: form-data; name="model"\r\n\r\n%b\r\n'
-    return call.spliced(first, first, field % (delimiter, model.encode()))
+    return call.spliced([(first, first, field % (delimiter, model.encode()))])
 
 
 def _delimiter(content_type: bytes) -> bytes:
@@ -94,7 +94,7 @@ def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str
     parts = list(_parts(body, _delimiter(content_type)))
     for part in parts:
         name = part.name.partition(b"[")[0].lower()
-        if name in FIXED_COST.fields:
+        if name in FORBIDDEN_IN_FORMS:
             raise routing_error(name)
     matches = [part for part in parts if part.name.lower() == b"model"]
     if not matches:

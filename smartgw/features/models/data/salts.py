@@ -1,5 +1,6 @@
-"""Derives the salts that isolate tenants' prompt caches, and adds them to calls."""
+"""Derives the salts that isolate tenants' prompt and media caches, and adds them to calls."""
 
+import hmac
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -29,6 +30,16 @@ def salts_of(identity: Identity, app_id: str) -> tuple[str, str]:
 def _salt(key: bytes, *parts: bytes) -> str:
     text = b"".join([len(part).to_bytes(4, "big") + part for part in parts])
     return encode64(blake2b(text, digest_size=32, key=key, person=_PERSON).digest())
+
+
+def salted_media_id(media_salt: str, tenant: str, media_id: bytes) -> str:
+    """Return the ID that servers get in place of a client's media ID.
+
+    Servers ignore the header with the media salt, so the ID itself must differ between catalogs.
+    It also depends on the tenant, because a catalog's ID and salts can pass to another tenant.
+    """
+    message = b"%b\0%b" % (tenant.encode(), media_id)
+    return encode64(hmac.digest(media_salt.encode(), message, "sha256"))
 
 
 def takes_salt(call_format: CallFormat) -> bool:

@@ -4,6 +4,7 @@ removal of account headers.
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
 import threading
@@ -139,6 +140,52 @@ def test_a_client_cannot_choose_its_salt(metered: BudgetGateway, host: Host) -> 
         assert request.header("x-smartgw-salt-length") != "1"
     nested = post(metered, app, {"extra_body": {"cacheSalt": "mine"}})
     assert "`extra_body` must not contain `cache_salt`" in message(nested)
+
+
+def with_media_ids(*media_ids: object) -> dict[str, Any]:
+    parts = [{"type": "image_url", "image_url": None, "uuid": item} for item in media_ids]
+    return {"messages": [{"role": "user", "content": parts}]}
+
+
+def received_media_ids(host: Host) -> list[object]:
+    parts = json.loads(host.upstream.requests[-1].body)["messages"][0]["content"]
+    return [part["uuid"] for part in parts]
+
+
+def test_each_catalog_has_its_own_media_ids(metered: BudgetGateway, host: Host) -> None:
+    """An ID is the same in all of a catalog's calls, so that the client's caching still works."""
+    call = with_media_ids("scan-1", "scan-2")
+    compressed = gzip.compress(json.dumps(call).encode())
+    seen: set[object] = {"scan-1", "scan-2"}
+    for app in (catalog(metered, host), catalog(metered, host)):
+        assert post(metered, app, compressed, "Content-Encoding: gzip").status == 200
+        media_ids = received_media_ids(host)
+        assert len(set(media_ids) - seen) == 2
+        seen.update(media_ids)
+        for path in (CHAT, "/v1/embeddings", "/v1/moderations", "/v1/tokenize"):
+            assert post(metered, app, call, path=path).status == 200
+            assert received_media_ids(host) == media_ids
+
+
+def test_a_catalog_leaves_its_media_behind_when_it_changes_tenant(
+    metered: BudgetGateway, host: Host
+) -> None:
+    app = catalog(metered, host)
+    assert post(metered, app, with_media_ids("scan-1")).status == 200
+    before = received_media_ids(host)
+    models = {"small": [{"id": "gpu", "app": host.app}]}
+    metered.put(app, catalog={"models": models, "default": "small"}, tenant="acme")
+    assert post(metered, app, with_media_ids("scan-1")).status == 200
+    assert received_media_ids(host) != before
+
+
+def test_only_catalogs_replace_or_reject_media_ids(metered: BudgetGateway, host: Host) -> None:
+    call = with_media_ids("scan-1", 2)
+    rejected = post(metered, catalog(metered, host), call)
+    assert rejected.status == 400
+    assert "the `uuid` of a content part must be a string" in message(rejected)
+    assert post(metered, host.app, call).status == 200
+    assert received_media_ids(host) == ["scan-1", 2]
 
 
 def test_error_messages_give_the_reason_with_actual_values(

@@ -626,6 +626,17 @@ def test_a_provider_is_called_after_every_cluster_has_failed(models: Models) -> 
         assert models.spent(hostname) == 2 * USED
 
 
+def test_a_media_id_is_replaced_once_wherever_the_call_goes(models: Models) -> None:
+    """A provider's URL may lead to a shared vLLM too."""
+    with closing(Upstream(partial(models.serve, "provider"))) as provider:
+        hostname = models.catalog("far", {"url": provider.address}, "a")
+        models.failing["far"] = models.failing["provider"] = refusing(503)
+        messages = [{"content": [{"image_url": None, "uuid": "scan-1"}]}]
+        assert models.route(hostname, messages=messages) == (200, ["far", "provider", "a"])
+    (media_id,) = {body["messages"][0]["content"][0]["uuid"] for _, body in models.received}
+    assert media_id != "scan-1"
+
+
 def test_settings_come_from_the_deployment_then_its_app_then_the_catalog(models: Models) -> None:
     """An app's setting counts even if it has the default value."""
     models.clusters.host("c2", "tuned", partial(models.serve, "tuned"))
