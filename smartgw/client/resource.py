@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlencode
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, print_list, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.names import check_existence, check_tenants, not_found
@@ -129,7 +130,9 @@ class Resource:
             if not before:
                 check_tenants(api, tenant)
             # The gateway checks the tenants of a token that is limited to some.
-            elif tenant and tenant != before["tenant"] and not api.is_tenant():
+            elif (
+                tenant and tenant not in (before["tenant"], DEFAULT_TENANT) and not api.is_tenant()
+            ):
                 exists = api.request("GET", f"/api/v3/tenants/{segment(tenant)}").status == 200
                 check_existence(api, args.action, "tenant", tenant, exists=exists)
             return change(before)

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport.headers import with_lines
 from smartgw_hosts.http.heads import RequestHead
@@ -47,10 +48,14 @@ def _find_vhost(
     if not tenant:
         if hostname_vhost is None or not app_id:
             return hostname_vhost
-        tenant = hostname_vhost.tenant
+        tenant = _tenant_of(hostname_vhost)
     elif not app_id:
-        if hostname_vhost is not None and hostname_vhost.tenant == tenant:
+        if hostname_vhost is not None and _tenant_of(hostname_vhost) == tenant:
             return hostname_vhost
         app_id = snapshot.tenants.get(tenant) or ""
     vhost = snapshot.public_app(app_id)
-    return vhost if vhost is not None and vhost.tenant == tenant else None
+    return vhost if vhost is not None and _tenant_of(vhost) == tenant else None
+
+
+def _tenant_of(vhost: VirtualHost) -> str:
+    return vhost.tenant or DEFAULT_TENANT

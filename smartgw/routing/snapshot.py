@@ -74,7 +74,7 @@ class VirtualHost:
         policy: the app's routing policy.
         drained: hosts that get no new callers.
         name: the app's label under each base domain, else its first hostname, or empty.
-        tenant: the app's tenant. Routes can only target apps in the same tenant.
+        tenant: as in `AppUpdate`. Routes can only target apps in the same tenant.
         dedicated: the hosts of one model deployment or path, which `hosts` and `drained` omit.
         upstream: the host subset or URL upstream that `hosts` represents; None for all hosts.
         deployment: the deployment whose dedicated hosts `hosts` represents, or empty.

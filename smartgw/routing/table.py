@@ -85,7 +85,7 @@ class AppUpdate:
         label: the app's label under each base domain, or None.
         hostnames: additional hostnames as keys from `hostname_key`, which are unique across apps.
         policy: the routing policy.
-        tenant: the app's tenant, or empty if it has none.
+        tenant: the app's tenant, which is always empty for the default tenant.
         rules: the rules as JSON; None if absent, empty if unreadable.
         secrets: the secrets that the rules refer to, still encrypted.
     """

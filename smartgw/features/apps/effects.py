@@ -52,7 +52,7 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
     yield from _catalog_effects(before, after, old, new)
     yield from spending_effects(before, after, [new.app_id])
     yield from cross_app_effects(before, after, new.app_id)
-    if old is None or (old.policy, old.tenant) != (new.policy, new.tenant):
+    if old is None or (old.policy, old.effective_tenant) != (new.policy, new.effective_tenant):
         yield from _policy_effects(before, after, new)
     if old is None:
         marker = get_marker(before, new.app_id)

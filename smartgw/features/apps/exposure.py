@@ -15,6 +15,7 @@ from pydantic import Field
 
 from smartgw.control.api.models import Model
 from smartgw.control.context import Context
+from smartgw.features.apps.guards import plugin_guards, route_guards
 from smartgw.features.apps.parsed import DocumentCache, parse_rules
 from smartgw.features.apps.queries import (
     SENDERS,
@@ -184,11 +185,18 @@ def new_bypasses(
     old, new = (_open_routes_by_target(state, sender, targets) for state in (before, after))
     for target in sorted(new):
         accepted: set[bytes] = set()
-        for route in _bypassing_routes(before, sender, target, old.get(target, [])):
-            accepted |= route.mappings
+        # Whoever let a route skip a blocked path has not agreed that it skips a later password.
+        if not _stops_being_public(before, after, target):
+            for route in _bypassing_routes(before, sender, target, old.get(target, [])):
+                accepted |= route.mappings
         bypassing = _bypassing_routes(after, sender, target, new[target])
         if names := {route.name for route in bypassing if not route.mappings <= accepted}:
             yield target, names
+
+
+def _stops_being_public(before: ConfigState, after: ConfigState, app_id: str) -> bool:
+    was_public = direct_access(before, app_id).level is AccessLevel.PUBLIC
+    return was_public and direct_access(after, app_id).level is not AccessLevel.PUBLIC
 
 
 def _open_routes_by_target(
@@ -217,10 +225,11 @@ def _bypassing_routes(
     if source.effective_tenant != app.effective_tenant or bypasses_policy(source, app):
         return []  # the gateway refuses these requests
     level = direct_access(state, target).level
+    if level is AccessLevel.INTERNAL:
+        return []
     if level is AccessLevel.PRIVATE:
         return open_routes
-    if level is not AccessLevel.PARTLY_PUBLIC:
-        return []
+    # Even a public app can have guards, such as a blocked path or a list of denied addresses.
     guards = {guard for route, _ in _reach_by_route(state, target) for guard in route.guards}
     return [route for route in open_routes if not guards <= route.guards_for_apps]
 
@@ -281,7 +290,7 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
         return
     table = RouteTable("", rules)
     shared = _reach(rules.plugins)
-    shared_guards = _guards(rules.plugins)
+    shared_guards = frozenset(guard.text for guard in plugin_guards(rules.plugins))
     shadowed = shadowed_routes(table)
     for route in rules.routes or (DEFAULT_ROUTE,):
         if route.name in shadowed:
@@ -291,7 +300,8 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
             reach = reach.then(_FIXED_ERROR)
         upstreams = (table.upstreams.get(name) for name, _ in route.to)
         apps = frozenset(each.app_id for each in upstreams if isinstance(each, AppUpstream))
-        summary = _Route(route.name, reach, shared_guards | _guards(route.plugins), apps)
+        guards = shared_guards | {guard.text for guard in route_guards(table, route)}
+        summary = _Route(route.name, reach, guards, apps)
         yield _with_path_changes(summary, route, rules.plugins) if apps else summary
 
 
@@ -306,11 +316,6 @@ def _with_path_changes(summary: _Route, route: Route, shared: Iterable[PluginEnt
     path_changes = _digest(route.strip_path, rewrites)
     mappings = frozenset(_digest(match, path_changes) for match in route.matches)
     return replace(summary, guards_for_apps=guards_for_apps, mappings=mappings)
-
-
-def _guards(plugins: Iterable[PluginEntry]) -> frozenset[str]:
-    restricting = (each for each in plugins if _reach_through(each).level is not AccessLevel.PUBLIC)
-    return frozenset(plugin.text for plugin in restricting)
 
 
 def _digest(*values: object) -> bytes:

@@ -10,20 +10,21 @@ new one that lacks the guard. For each such pair there are three possibilities:
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
 from smartgw.features.apps.exposure import DEFAULT_ROUTE
+from smartgw.features.apps.guards import Guard, plugin_guards, route_guards
 from smartgw.features.apps.overlap import Example, Overlap, is_single_path, overlap_of
 from smartgw.features.apps.parsed import DocumentCache, parse_rules
 from smartgw.features.apps.route_analysis import covers
 from smartgw.routing.rules.document import Route, Rules
 from smartgw.routing.rules.index import MatchRow, hostname_keys
 from smartgw.routing.rules.paths import folded, regex_input
-from smartgw.routing.rules.plugin_entry import NOBODY, Admits, PluginEntry
+from smartgw.routing.rules.plugin_entry import NOBODY
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw.state.effects import name_some
 from smartgw.state.review import MAX_WARNINGS
@@ -36,7 +37,6 @@ _MAX_EXAMPLES: Final = 48
 """The number of example requests that are tried for one pair of rows and one method."""
 _MAX_LOSSES: Final = MAX_WARNINGS + 1
 """One more than the API shows, so that it says that there are more."""
-_STATUS_UPSTREAM: Final = "status upstream"
 
 
 class GuardChange(NamedTuple):
@@ -74,19 +74,6 @@ def compare_rules(subject: str, old: Rules, new: Rules) -> list[GuardChange]:
     return _Comparison(subject, old, new).run()
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Guard:
-    """A plugin that keeps callers out. `route` is empty for a plugin of the whole app."""
-
-    name: str
-    text: str
-    admits: Admits
-    route: str
-
-    def is_as_strict_as(self, old: "_Guard") -> bool:
-        return self.text == old.text or self.admits.is_within(old.admits)
-
-
 class _Fate(Enum):
     """What becomes of a guard for some requests."""
 
@@ -100,7 +87,7 @@ class _Fate(Enum):
     LOST = auto()
 
 
-def _fate(guard: _Guard, old: Sequence[_Guard], new: Sequence[_Guard]) -> _Fate:
+def _fate(guard: Guard, old: Sequence[Guard], new: Sequence[Guard]) -> _Fate:
     """Return what becomes of one of the `old` guards of a request that now meets the `new` ones."""
     successors = [other for other in new if other.name == guard.name]
     if any(other.admits == NOBODY for other in new):
@@ -124,14 +111,6 @@ def _fate(guard: _Guard, old: Sequence[_Guard], new: Sequence[_Guard]) -> _Fate:
     return _Fate.OPENED if opens else _Fate.WIDENED
 
 
-def _guards(plugins: Sequence[PluginEntry], route: str = "") -> list[_Guard]:
-    return [
-        _Guard(plugin.name, plugin.text, admits, route)
-        for plugin in plugins
-        if (admits := plugin.admits()) is not None
-    ]
-
-
 class _Version:
     """The old or the new rules.
 
@@ -143,8 +122,10 @@ class _Version:
 
     def __init__(self, rules: Rules, match_ids: dict[object, int]) -> None:
         self.table = RouteTable("", replace(rules, routes=rules.routes or (DEFAULT_ROUTE,)))
-        self.shared = _guards(rules.plugins)
-        self.own = {route.name: self._guards_of(route) for route in self.table.rules.routes}
+        self.shared = plugin_guards(rules.plugins)
+        self.own = {
+            route.name: route_guards(self.table, route) for route in self.table.rules.routes
+        }
         self.rows: dict[tuple[int, bytes, bytes], MatchRow] = {}
         ids: dict[int, int] = {}
         for row in self.table.rows:
@@ -154,13 +135,7 @@ class _Version:
                 ids[id(match)] = match_ids.setdefault(condition, len(match_ids))
             self.rows.setdefault((ids[id(match)], row.host, row.sni), row)
 
-    def _guards_of(self, route: Route) -> list[_Guard]:
-        guards = _guards(route.plugins, route.name)
-        if self.table.is_blocked(route):
-            guards.append(_Guard(_STATUS_UPSTREAM, _STATUS_UPSTREAM, NOBODY, route.name))
-        return guards
-
-    def guards(self, route: Route) -> list[_Guard]:
+    def guards(self, route: Route) -> list[Guard]:
         return self.shared + self.own[route.name]
 
 
@@ -179,7 +154,7 @@ class _Comparison:
         self._work = 0
         regexes = len(self._old.table.index.by_regex) + len(self._new.table.index.by_regex)
         self._lookup_cost = _LOOKUP_COST + 2 * regexes
-        self._fates: dict[tuple[str, str], dict[_Guard, _Fate]] = {}
+        self._fates: dict[tuple[str, str], dict[Guard, _Fate]] = {}
         self._proven: dict[tuple[str, str], str] = {}
         self._uncertain: dict[tuple[str, str], str] = {}
         self._widened: dict[str, set[str]] = {}
@@ -213,7 +188,7 @@ class _Comparison:
 
     # ---- which guards and rows to compare ----
 
-    def _unsettled_shared_guards(self) -> list[_Guard]:
+    def _unsettled_shared_guards(self) -> list[Guard]:
         """Return the old guards of the whole app that no longer apply to the whole app."""
         unsettled = []
         for guard in self._old.shared:
@@ -224,7 +199,7 @@ class _Comparison:
                 unsettled.append(guard)
         return unsettled
 
-    def _at_risk(self, route: Route) -> list[_Guard]:
+    def _at_risk(self, route: Route) -> list[Guard]:
         return self._unsettled + self._old.own[route.name]
 
     def _pairs(self) -> Iterator[tuple[MatchRow, MatchRow]]:
@@ -248,7 +223,7 @@ class _Comparison:
                 if not was_earlier:
                     yield old_row, new_row
 
-    def _changed_guards(self, old: Route, new: Route) -> dict[_Guard, _Fate]:
+    def _changed_guards(self, old: Route, new: Route) -> dict[Guard, _Fate]:
         """Return the guards that a request does not keep if it moves between two routes."""
         key = old.name, new.name
         if key not in self._fates:
@@ -260,7 +235,7 @@ class _Comparison:
             }
         return self._fates[key]
 
-    def _unreported_losses(self, old: Route, new: Route) -> dict[_Guard, _Fate]:
+    def _unreported_losses(self, old: Route, new: Route) -> dict[Guard, _Fate]:
         return {
             guard: fate
             for guard, fate in self._changed_guards(old, new).items()
@@ -378,7 +353,7 @@ class _Comparison:
 
     # ---- messages ----
 
-    def _report_loss(self, losses: dict[_Guard, _Fate], new: Route, example: Example) -> None:
+    def _report_loss(self, losses: dict[Guard, _Fate], new: Route, example: Example) -> None:
         is_public = all(guard.admits.anyone for guard in self._new.guards(new))
         is_public &= not self._new.table.error_statuses(new)
         has_name = new is not DEFAULT_ROUTE
@@ -396,7 +371,7 @@ class _Comparison:
         if len(self._proven) >= _MAX_LOSSES:
             raise _Finished
 
-    def _describe(self, guard: _Guard, fate: _Fate) -> str:
+    def _describe(self, guard: Guard, fate: _Fate) -> str:
         subject = self._subject
         requests = f"requests for route {guard.route} of {subject}"
         if fate is _Fate.OPENED:
@@ -408,7 +383,7 @@ class _Comparison:
         return f"{loses} the guard {guard.name}"
 
     def _report_doubt(
-        self, losses: dict[_Guard, _Fate], old: Route, new: Route, overlap: Overlap
+        self, losses: dict[Guard, _Fate], old: Route, new: Route, overlap: Overlap
     ) -> None:
         reason = "because several routes share these requests"
         if overlap.has_regex or self._old.table.index.by_regex or self._new.table.index.by_regex:

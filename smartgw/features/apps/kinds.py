@@ -122,9 +122,10 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
     before, after = record_of(old), record_of(new)
     if app_id := after.app_id if isinstance(after, App) else app_of_key(key):
         draft.mark(ROUTING, app_id)
-    if isinstance(before, App) and isinstance(after, App) and before.tenant != after.tenant:
+    has_other_tenant = _tenant_of(before) != _tenant_of(after)
+    if isinstance(before, App) and isinstance(after, App) and has_other_tenant:
         draft.mark_later(ROUTING, _apps_under_wildcards_of, after.app_id)
-    if app_id and old is not None and (new is None or _tenant_of(before) != _tenant_of(after)):
+    if app_id and old is not None and (new is None or has_other_tenant):
         draft.mark(REASSIGNED, app_id)
     if isinstance(before, App) and isinstance(after, App) and before.policy != after.policy:
         draft.mark(POLICY_CHANGED, after.app_id)

@@ -70,7 +70,7 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
         if source is None:
             continue
         for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
-            if app_id not in public or public[app_id].tenant != source.tenant:
+            if app_id not in public or public[app_id].effective_tenant != source.effective_tenant:
                 continue
             if weakness := _missing_protection(desired, source, catalogs[app_id]):
                 description = f'has a route to "{app_id}" and {weakness}'

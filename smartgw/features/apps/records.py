@@ -170,6 +170,8 @@ class App:
     already be canonical, which is much faster to validate.
 
     Attributes:
+        tenant: The tenant as it is stored and shown, which is always None for the default tenant.
+            Use `effective_tenant` to compare tenants or to name one.
         owner_epoch: Incremented when a move starts and again when it ends.
         moving_to: The target of the move in progress, or None.
         unpinning: Whether that move was started to remove the pin. `moving_to` is then the cluster
@@ -284,7 +286,8 @@ class App:
         Writable(
             examples=["acme"],
             description=(
-                "The tenant that owns the app. Domains can move between apps of the same tenant."
+                "The tenant that owns the app, or null for `default`. Domains can move between "
+                "apps of the same tenant."
             ),
         ),
     ] = None
@@ -316,6 +319,11 @@ class App:
             ),
         ),
     ] = None
+
+    def __post_init__(self) -> None:
+        # Every request, stored record and copy passes here, so the default tenant has one spelling.
+        if self.tenant == DEFAULT_TENANT:
+            object.__setattr__(self, "tenant", None)
 
     @property
     def policy_key(self) -> str | None:

@@ -69,13 +69,23 @@ def cross_app_effects(before: ConfigState, after: ConfigState, app_id: str) -> I
     targets = {*upstream_apps(get_rules(after, app_id)).values()}
     for message in _describe_bypasses(before, after, app_id, targets):
         yield Effect(key, "exposed", message, needs_force=True)
+    old = get_app(before, app_id)
+    lost_policy = None if old is None or old.policy_key == app.policy_key else old.policy
     for sender in apps_routing_to(after, app_id):
         source = get_app(after, sender)
         if source is None or source.effective_tenant != app.effective_tenant:
             continue  # a tenant must not learn the names of other tenants' apps
-        was_refused = bypasses_policy(get_app(before, sender), get_app(before, app_id))
-        if bypasses_policy(source, app) and not was_refused:
+        was_refused = bypasses_policy(get_app(before, sender), old)
+        is_refused = bypasses_policy(source, app)
+        if is_refused and not was_refused:
             yield bypass_effect(sender, app_id)
+        # Giving the sender this app's policy also opens the route, but that policy still applies.
+        if lost_policy and was_refused and not is_refused:
+            message = (
+                f"app {sender} can now send requests to app {app_id}, because {app_id} loses "
+                f"policy {lost_policy}"
+            )
+            yield Effect(key, "exposed", message, needs_force=True)
         # Adding a guard never needs force, even if it leaves a way in.
         for message in _describe_bypasses(before, after, sender, {app_id}):
             yield Effect(key, "exposed", message)

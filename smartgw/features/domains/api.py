@@ -656,7 +656,7 @@ def moved_claims(
     """
     old = get_app(state, source)
     new = written.get(app_key(app_id), get_app(state, app_id))
-    if old is None or not isinstance(new, App) or old.tenant is None or old.tenant != new.tenant:
+    if old is None or not isinstance(new, App) or old.effective_tenant != new.effective_tenant:
         raise _name_taken(f"{source} and {app_id} do not belong to the same tenant")
     held = get_claim(state, domain, source)
     if held is None or not held.served:

@@ -287,7 +287,7 @@ def _plan_policy(
     if app is None or app.policy is not None or required_policy.host_error(state, app):
         return {}
     if is_tenant_suspended(state, app.effective_tenant):
-        raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
+        raise ChangeRefused("not_allowed", f"tenant {app.effective_tenant} is suspended")
     if not host_grant(host.granted).covers(app_id, app.effective_tenant):
         return {}
     return {app_key(app_id): required_policy.attach(app)}
@@ -794,7 +794,7 @@ class Registrar(BackgroundService):
         enrolled_apps = self._trust.enrolled_apps()
         for app in for_tenants:
             if is_tenant_suspended(state, app.effective_tenant):
-                raise ChangeRefused("not_allowed", f"tenant {app.tenant} is suspended")
+                raise ChangeRefused("not_allowed", f"tenant {app.effective_tenant} is suspended")
             # A tenant must not capture the hosts or the model requests that are meant for this ID.
             is_in_catalog = app.app_id in state.index(DEPLOYED)
             if app.app_id in enrolled_apps or is_in_catalog:

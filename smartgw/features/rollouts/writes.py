@@ -246,7 +246,7 @@ def _conflicts_with(desired: ConfigState, pinned: Pinned, key: str, record: Reco
         )
     if not isinstance(before, App) or before.app_id not in pinned.required_apps:
         return False
-    if not isinstance(record, App) or record.tenant != before.tenant:
+    if not isinstance(record, App) or record.effective_tenant != before.effective_tenant:
         return True
     # This change would grant access to another tenant's hosts, which was not considered when the
     # pinned rules were authorized.

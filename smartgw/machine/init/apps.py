@@ -13,7 +13,6 @@ from datetime import datetime
 from typing import Any, Final, Self
 
 from smartgw.base.hostnames import canonical_hostname
-from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.client.client import ApiClient, segment
 from smartgw.client.errors import CommandError
@@ -159,7 +158,7 @@ def connect_app(
                 api.result(response)
         if response.status != 412:
             is_guarded = "policy" in body
-        elif (tenant := api.get(path)["tenant"]) not in (None, DEFAULT_TENANT):
+        elif tenant := api.get(path)["tenant"]:
             _warn(
                 f"{app.name} was not connected, because it belongs to tenant {tenant}; choose "
                 f"another name, or connect it with `smartgw invite host --app {app.name}`"

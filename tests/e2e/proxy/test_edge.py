@@ -15,7 +15,7 @@ from tests.support.upstreams import Connection, Script
 pytestmark = pytest.mark.smoke
 
 EDGE_ADDRESS = "127.0.0.2"
-TENANTS = {"shop": "t1", "blog": "t1", "solo": "t2"}
+TENANTS = {"shop": "t1", "blog": "t1", "solo": "t2", "home": None, "wiki": "default"}
 PORT = free_port()
 
 
@@ -67,6 +67,12 @@ def send_from_edge(target: str, hostname: str, *fields: str) -> RawResponse:
         ("edge.example", None, "shop", None),
         ("edge.example", "t2", "shop", None),
         ("edge.example", "t1", "nobody", None),
+        ("edge.example", "default", "home", "home"),
+        ("edge.example", "default", "wiki", "wiki"),
+        (f"home.{BASE_DOMAIN}", "default", None, "home"),
+        (f"home.{BASE_DOMAIN}", None, "wiki", "wiki"),
+        ("edge.example", "default", "shop", None),
+        ("edge.example", "t1", "home", None),
     ],
 )
 def test_edge_headers_select_the_app(

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import get_claim
@@ -48,6 +50,20 @@ async def test_a_domain_moves_and_moves_back(gateways: StoreGroup) -> None:
     assert writes.state.generation == generation
     assert await writes.roll_back("acme", generation) == OK
     assert writes.serving(DOMAIN) == {"old"}
+
+
+@pytest.mark.parametrize("tenant", [None, "default"])
+async def test_a_domain_moves_within_the_default_tenant(
+    gateways: StoreGroup, tenant: str | None
+) -> None:
+    writes = TenantWrites(await gateways.add())
+    apps = {"old": {}, "new": {"tenant": tenant}}
+    assert await writes.apply(OPERATOR, {"apps": apps, "domains": {DOMAIN: {"app": "old"}}}) == OK
+    writes.proofs.add((DOMAIN, "old"))
+    await writes.check_domains()
+    assert writes.serving(DOMAIN) == {"old"}
+    assert await writes.apply(OPERATOR, {"domains": {DOMAIN: {"app": "new", "from": "old"}}}) == OK
+    assert writes.serving(DOMAIN) == {"new"}
 
 
 async def test_a_domain_cannot_be_taken(gateways: StoreGroup) -> None:

@@ -205,7 +205,7 @@ class AppsApi(Endpoints, tag="apps"):
             names = body.hostnames
             return f"/hostnames/{names.index(name)}" if name in names else "/label"
 
-        app = replace(app, tenant=resolve_tenant(call.service.permissions, app.tenant))
+        app = replace(app, tenant=resolve_tenant(call.service.permissions, body.tenant))
         state = self._context.state
         if app_key(app_id) not in state.records:
             for effect in likely_typos(state, app_id):

@@ -429,7 +429,7 @@ def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
     for name, upstream in rules.upstreams:
         if isinstance(upstream, AppUpstream):
             other = get_app(desired, upstream.app_id)
-            if other is None or other.tenant != app.tenant:
+            if other is None or other.effective_tenant != app.effective_tenant:
                 message = f"app {upstream.app_id} is not registered in the same tenant"
                 faults.append(RulesViolation(f"/upstreams/{name}/app", message))
     if faults:

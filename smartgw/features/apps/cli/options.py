@@ -140,7 +140,7 @@ OPTIONS: Final = (
     Option(
         "max_body", "BYTES", 'request body limit, or "default"', or_unset(int_in_range(1, 1 << 40))
     ),
-    Option("tenant", "ID", 'tenant that owns the app, or "" for none'),
+    Option("tenant", "ID", 'tenant that owns the app, or "" for the default one'),
     Option(
         "owner",
         "CLUSTER",

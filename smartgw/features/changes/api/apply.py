@@ -224,8 +224,9 @@ def authorize(
         return
     if document.zones:
         call.allow(None)
+    named_tenants = document.app_tenants
     apps = {
-        key: replace(app, tenant=resolve_tenant(permissions, app.tenant))
+        key: replace(app, tenant=resolve_tenant(permissions, named_tenants.get(key, app.tenant)))
         for key, app in document.contents.items()
         if isinstance(app, App)
     }

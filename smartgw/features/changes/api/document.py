@@ -251,6 +251,8 @@ class ChangeDocument:
         invalid: The keys of the records that have such errors.
         stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
         app_fields: The fields that each app specifies, by key. A rollback has none.
+        app_tenants: The tenant that each app names, by key. An `App` does not show whether it
+            named `default` or left the choice to the caller's token.
         sources: Maps the key of each new domain claim to the app that the domain is moving from.
         expected: The ETag that each record must have, by key, or None if it must not exist.
         zones: The zones by origin. They are stored separately from `contents`.
@@ -266,6 +268,7 @@ class ChangeDocument:
     invalid: set[str] = field(default_factory=set)
     stateless: set[str] = field(default_factory=set)
     app_fields: dict[str, set[str]] = field(default_factory=dict)
+    app_tenants: dict[str, str | None] = field(default_factory=dict)
     undone: dict[str, Content] = field(default_factory=dict)
     undone_at: float = 0.0
     sources: dict[str, str] = field(default_factory=dict)
@@ -427,7 +430,7 @@ class ChangeDocument:
                 continue
             for name, other_id in upstream_apps(content).items():
                 other = app(other_id)
-                is_valid = other is not None and other.tenant == owner.tenant
+                is_valid = other is not None and other.effective_tenant == owner.effective_tenant
                 if not is_valid and app_key(other_id) not in self.invalid:
                     message = f"app {other_id} is not registered in the same tenant"
                     yield f"{pointer_to(key)}/upstreams/{name}/app", message
@@ -567,7 +570,9 @@ def _content(
     data = json.dumps(value).encode()
     record: Record
     if section == "apps":
-        record = app_of(name, validated(AppWrite, data))
+        app = validated(AppWrite, data)
+        record = app_of(name, app)
+        document.app_tenants[app_key(name)] = app.tenant
         if "state" not in value:
             document.stateless.add(app_key(name))
         document.app_fields[app_key(name)] = set(value)

@@ -345,6 +345,12 @@ def test_tenant_cannot_claim_unregistered_app(platform: Platform) -> None:
     platform.call_ok("PUT", f"apps/{app}", {}, token(tenants=["default"]))
 
 
+def test_only_the_platform_can_name_the_default_tenant(platform: Platform) -> None:
+    named = {"tenant": "default"}
+    assert platform.call("PUT", "apps/ordinary", named, ACME).outcome == (404, "unknown_tenant")
+    assert platform.call_ok("PUT", "apps/ordinary", named)["tenant"] is None
+
+
 def test_hostnames_and_python_plugins_require_platform_grant(platform: Platform) -> None:
     """Hostnames and Python plugins require a grant from the platform.
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.guard_changes import GuardChange, compare_rules
-from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
+from smartgw.features.apps.records import App, Policy, RulesHead, app_key, rules_key
 from smartgw.features.apps.rule_effects import rule_effects
 from smartgw.proxy.app_rules import read
 from smartgw.proxy.plugins.plugin import Plugin
@@ -40,6 +40,8 @@ def route(name: str, *, plugins: Any = (), priority: int = 0, **match: Any) -> J
 ADMIN = route("admin", prefix="/admin", plugins=GUARD)
 ORGS = route("admin", prefix="/orgs/{org}/admin", plugins=GUARD)
 DENIED = {"denied": {"status": 403}}
+DENY_LIST = [{"ip_filter": {"deny": ["192.0.2.0/24"]}}]
+TO_DENIED = {**ADMIN, "plugins": [], "to": "denied"}
 
 
 def with_blocked(prefix: str) -> Json:
@@ -169,7 +171,7 @@ def test_a_public_app_is_not_said_to_become_public() -> None:
 
 
 def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
-    head = RulesHead(app_id, json.dumps(rules).encode())
+    head = RulesHead(app_id, json.dumps(rules, separators=(",", ":")).encode())
     return state.with_change({app_key(app_id): App(app_id), rules_key(app_id): head})[0]
 
 
@@ -189,6 +191,7 @@ def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
         ({"plugins": EXEMPT_HOOKS}, EXEMPT_HOOKS, False),
         ({"plugins": EXEMPT_HOOKS}, [{"sign_in": {"users": USERS, "exempt": ["/admin"]}}], True),
         ({"routes": [REST]}, [], False),
+        ({"plugins": DENY_LIST}, DENY_LIST, False),
     ],
 )
 def test_a_route_past_another_apps_guard_is_reported(
@@ -201,6 +204,26 @@ def test_a_route_past_another_apps_guard_is_reported(
     assert [(effect.message, effect.needs_force) for effect in effects] == (
         [(BYPASS, True)] if warns else []
     )
+
+
+@pytest.mark.parametrize(
+    ("target", "is_guard"),
+    [
+        ({"routes": [{**ADMIN, "plugins": [{"respond": {"status": 403}}]}, REST]}, True),
+        ({"routes": [TO_DENIED, REST], "upstreams": DENIED}, True),
+        ({"routes": [TO_DENIED, REST], "upstreams": {"denied": {"status": 401}}}, True),
+        ({"plugins": DENY_LIST}, True),
+        ({"routes": [TO_DENIED, REST], "upstreams": {"denied": {"status": 503}}}, False),
+        ({"routes": [{**ADMIN, "plugins": [{"respond": {"status": 200}}]}, REST]}, False),
+        ({"plugins": [{"rate_limit": {"requests": 10, "window": 1}}]}, False),
+    ],
+)
+def test_skipping_a_guard_needs_force_if_removing_it_does(target: Json, is_guard: bool) -> None:
+    before = with_rules(ConfigState(), "shop", target)
+    assert direct_access(before, "shop").level is AccessLevel.PUBLIC
+    for app_id, rules in (("shop", {}), ("blog", TO_SHOP)):
+        effects = rule_effects(before, with_rules(before, app_id, rules), rules_key(app_id))
+        assert any(effect.needs_force for effect in effects) == is_guard, app_id
 
 
 def test_each_new_way_past_another_apps_guard_needs_force() -> None:
@@ -239,10 +262,14 @@ def test_an_exempt_path_that_is_stripped_skips_the_same_guard() -> None:
     assert (effect.message, effect.needs_force) == (BYPASS, True)
 
 
-@pytest.mark.parametrize("plugins", [PASSWORD, GUARD])
-def test_a_new_guard_that_an_existing_route_skips_is_reported(plugins: list[Json]) -> None:
-    before = with_rules(with_rules(ConfigState(), "shop", {}), "blog", TO_SHOP)
-    after = with_rules(before, "shop", {"plugins": plugins})
+@pytest.mark.parametrize(
+    ("old", "added"), [([], PASSWORD), ([], GUARD), ([], DENY_LIST), (DENY_LIST, PASSWORD)]
+)
+def test_a_new_guard_that_an_existing_route_skips_is_reported(
+    old: list[Json], added: list[Json]
+) -> None:
+    before = with_rules(with_rules(ConfigState(), "shop", {"plugins": old}), "blog", TO_SHOP)
+    after = with_rules(before, "shop", {"plugins": old + added})
     (effect,) = rule_effects(before, after, rules_key("shop"))
     assert (effect.message, effect.needs_force) == (BYPASS, False)
 
@@ -254,6 +281,36 @@ def test_a_policy_that_closes_or_reopens_another_apps_route_is_reported() -> Non
     closed = "app blog cannot send requests to app shop unless it has the same policy"
     assert closed in [effect.message for effect in app_effects(without, with_policy, key)]
     assert BYPASS in [effect.message for effect in app_effects(with_policy, without, key)]
+
+
+@pytest.mark.parametrize(
+    ("blog_policy", "change", "needs_force"),
+    [
+        (None, [App("shop")], True),
+        (None, [App("shop", access=AccessPolicy(internal=True))], True),
+        ("office", [App("shop", policy="office")], True),
+        (None, [App("shop", policy="office")], False),
+        ("staff", [App("shop")], False),
+        (None, [App("blog", policy="staff"), App("shop", policy="staff", limit=5)], False),
+    ],
+    ids=["removed", "internal", "replaced", "still refused", "never refused", "given to sender"],
+)
+def test_losing_a_policy_that_refused_a_route_needs_force(
+    blog_policy: str | None, change: list[App], needs_force: bool
+) -> None:
+    """The rules of `shop` also name its policy, so its own requests lose no guard."""
+    state = with_rules(ConfigState(), "shop", {"plugins": [{"policy": "staff"}]})
+    content = json.dumps({"plugins": PASSWORD}).encode()
+    policies = [Policy("default", name, content) for name in ("staff", "office")]
+    state, _ = with_rules(state, "blog", TO_SHOP).with_change({it.key: it for it in policies})
+    apps = (App("shop", policy="staff"), App("blog", policy=blog_policy))
+    before, _ = state.with_change({app_key(app.app_id): app for app in apps})
+    after, _ = before.with_change({app_key(app.app_id): app for app in change})
+    effects = app_effects(before, after, app_key("shop"))
+    message = "app blog can now send requests to app shop, because shop loses policy staff"
+    assert [effect.message for effect in effects if effect.needs_force] == (
+        [message] if needs_force else []
+    )
 
 
 def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
