@@ -127,7 +127,7 @@ def create_features(context: Context) -> Features:
         MovesFeature(context),
         ListenersFeature(context),
         StatusFeature(context, hosts, domains, certificates, probes),
-        GatewaysFeature(context, tunnels, certificates),
+        GatewaysFeature(context, hosts, tunnels, certificates),
         TrafficFeature(context, hosts, domains),
         WebhooksFeature(context, models.budget_events),
         DashboardFeature(context),

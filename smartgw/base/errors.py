@@ -317,7 +317,7 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         phrase="Service Unavailable",
         source=_INTERNAL,
         error="proxy_internal_error",
-        text="The gateway cannot determine this app's access policy right now.",
+        text="The gateway cannot determine this app's access settings right now.",
     ),
     Reason.UNKNOWN_OPERATION: ErrorSpec(
         status=404,

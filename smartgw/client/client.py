@@ -524,12 +524,15 @@ class ApiClient:
         return self.result(self.request("PUT", path, body), name=name)
 
     def delete(self, path: str, *, name: str | None = None, force: bool = False) -> Any:
+        return self.result(self.send_delete(path, force=force), name=name)
+
+    def send_delete(self, path: str, *, force: bool = False) -> ApiResponse:
         """Delete a resource. If that needs confirmation, ask on the terminal unless forced."""
         forced_path = f"{path}{'&' if '?' in path else '?'}force=true"
         answer = self.request("DELETE", forced_path if force else path)
         if answer.detail("reason") == "needs_force" and _is_confirmed():
             answer = self.request("DELETE", forced_path)
-        return self.result(answer, name=name)
+        return answer
 
     def create(self, path: str, body: Body) -> ApiResponse:
         """Create a resource. The response status is 412 if it already exists."""

@@ -27,6 +27,7 @@ COMMON_OPTIONS = (*_LEADING_OPTIONS, "--help")
 T = TypeVar("T")
 
 _ADVICE = {
+    "apps rename": "an app keeps its ID; to change its URL, run: smartgw apps set APP --label NAME",
     "expose": "to publish an app, run: smartgw host PORT",
     "http": "to publish an app, run: smartgw host PORT",
     "logs": "for requests, run `smartgw requests`; for the gateway's log: journalctl -u smartgw",
@@ -36,7 +37,7 @@ _ADVICE = {
     "/opt/smartgw/install --uninstall",
     "users": "people and their passwords belong to policies; see smartgw policies --help",
 }
-"""What to do instead of the top-level commands that people know from other tools."""
+"""What to do instead of the commands that people know from other tools."""
 _DESTRUCTIVE = frozenset(
     {"abort", "delete", "drain", "leave", "remove", "restore", "retire", "revoke", "rollback"}
     | {"rotate", "suspend", "unset"}
@@ -224,8 +225,9 @@ class Parser(argparse.ArgumentParser):
 
     def _advice(self, word: str) -> str:
         """Say what to type instead of an unknown command."""
-        if self is self._root and word in _ADVICE:
-            return _ADVICE[word]
+        typed = f"{self.prog} {word}".removeprefix(f"{self._root.prog} ")
+        if typed in _ADVICE:
+            return _ADVICE[typed]
         others = self.walk() if self is self._root else self._root.subcommands.values()
         places = [
             other.prog for other in others if other.listed and other.prog.endswith(f" {word}")

@@ -166,10 +166,13 @@ class Resource:
 
         return action(text, self.name, run=run)
 
-    def delete_action(self, text: str, *options: Argument, done: str = "deleted") -> Command:
+    def delete_action(
+        self, text: str, *options: Argument, done: str = "deleted", can_roll_back: bool = False
+    ) -> Command:
         """Return `delete`, or `revoke` if `done` is "revoked".
 
         `options` may include `WAIT_OPTIONS`. All others, such as `--force`, set query parameters.
+        With `can_roll_back`, the output includes the command that undoes the deletion.
         """
         parameters = [option for option in options if not option[0][0].startswith("--wait")]
 
@@ -177,8 +180,12 @@ class Resource:
             api, query = connect_for_write(args)
             if encoded := urlencode(query_parameters(args, parameters)):
                 query += ("&" if query else "?") + encoded
-            result = api.delete(self.item_path(api, args.name) + query, name=args.name) or {}
+            answer = api.send_delete(self.item_path(api, args.name) + query)
+            result = api.result(answer, name=args.name) or {}
             summary = f"{done.capitalize()} {self.noun} {args.name}."
+            if can_roll_back and (generation := answer.headers.get("smartgw-generation")):
+                result["generation"] = int(generation)
+                summary += f" To undo this, run: smartgw rollback {generation}"
             return print_write_result(args, {**result, done: args.name}, [summary])
 
         return action(text, self.name, *options, run=run)

@@ -15,9 +15,6 @@ _INDENT = " " * 10
 def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     """Yield the output lines for the unresolved problems, in the API's order."""
     ordered = [problem for problem in problems if problem["resolved_at"] is None]
-    if not ordered:
-        yield "Nothing is wrong."
-        return
     counts = Counter(problem["id"] for problem in ordered)
     for position, problem in enumerate(ordered[:MAX_ROWS]):
         message = problem["message"]

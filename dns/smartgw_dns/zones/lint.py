@@ -100,10 +100,11 @@ def _check_alias(catalog: ZoneCatalog, entry: Entry) -> Iterator[Finding]:
             Advice.LEADS_NOWHERE, entry, f"points to {text_of(target)}, which does not exist"
         )
         return
-    last = answer.answer[-1].rrset
-    if last.rdtype == CNAME and any(
-        last.rdatas[0].lower() == step.name.lower() for step in answer.steps
-    ):
+    last = answer.answer[-1]
+    names = [step.name.lower() for step in answer.steps]
+    # A chain can also end at a name without records in the answer, such as a delegation.
+    ends_at_alias = last.rrset.rdtype == CNAME and last.owner.lower() == names[-1]
+    if ends_at_alias and last.rrset.rdatas[0].lower() in names:
         yield _finding(Advice.LOOP, entry, "is part of a CNAME loop")
 
 

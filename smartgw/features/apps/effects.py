@@ -7,6 +7,7 @@ from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.deleted import get_marker
+from smartgw.features.apps.double_passwords import double_password_effects
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.queries import (
     app_names,
@@ -76,6 +77,7 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
 def _policy_effects(before: ConfigState, after: ConfigState, app: App) -> Iterator[Effect]:
     if policy_keys_of(before, app.app_id) or policy_keys_of(after, app.app_id):
         yield from guard_effects(before, after, app_key(app.app_id), app.app_id)
+        yield from double_password_effects(before, after, app_key(app.app_id), app.app_id)
 
 
 def _exposures(before: ConfigState, after: ConfigState, old: App, new: App) -> Iterator[str]:

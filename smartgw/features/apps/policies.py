@@ -33,11 +33,22 @@ from smartgw.state.kinds import describe_key, kind_of
 from smartgw_hosts.containers.labels import POLICY_LABEL
 
 
-def require_policy(state: ConfigState, tenant: str, name: str, *, prefix: str = "") -> None:
-    """Raise ChangeRefused unless a tenant has a policy. The message starts with `prefix`."""
-    if state.get(policy_key(tenant, name), Policy) is None:
-        fix = f"correct the name, or run: {create_policy_command(tenant, name)}"
-        raise ChangeRefused("unknown_policy", f"{prefix}policy {name} does not exist; {fix}")
+def require_policy(
+    state: ConfigState, tenant: str, name: str, *, prefix: str = "", for_one_app: bool = False
+) -> None:
+    """Raise ChangeRefused unless a tenant has a policy.
+
+    Args:
+        prefix: The start of the message.
+        for_one_app: Whether the name is the policy of a single app, so that it may be a username
+            that lacks its `user:`.
+    """
+    if state.get(policy_key(tenant, name), Policy) is not None:
+        return
+    fix = f"correct the name, or run: {create_policy_command(tenant, name)}"
+    if for_one_app:
+        fix = f"if {name} is a person, pass --policy user:{name}; otherwise, {fix}"
+    raise ChangeRefused("unknown_policy", f"{prefix}policy {name} does not exist; {fix}")
 
 
 def policy_users(state: ConfigState, key: str, now: float) -> Iterator[str]:
@@ -108,4 +119,10 @@ def _require_added_policies(before: ConfigState, after: ConfigState, app_id: str
     known = policy_keys_of(before, app_id)
     for name in sorted(names):
         if policy_key(app.effective_tenant, name) not in known:
-            require_policy(after, app.effective_tenant, name, prefix=f"app {app_id}: ")
+            require_policy(
+                after,
+                app.effective_tenant,
+                name,
+                prefix=f"app {app_id}: ",
+                for_one_app=name == app.policy,
+            )

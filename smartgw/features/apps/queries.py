@@ -305,7 +305,7 @@ def _check_secrets(app: App, policy: Policy) -> None:
 def create_policy_command(tenant: str, name: str) -> str:
     """Return the command that creates a missing policy."""
     option = "" if tenant == DEFAULT_TENANT else f" --tenant {tenant}"
-    return f"smartgw policies create {name}{option} --allow-domain DOMAIN"
+    return f"smartgw policies create {name}{option} --user NAME"
 
 
 def policy_keys_of(desired: ConfigState, app_id: str) -> set[str]:

@@ -254,7 +254,10 @@ class App:
             Labels,
             default={},
             examples=[{"tier": "gold"}],
-            description="Arbitrary key-value metadata. The gateway does not interpret it.",
+            description=(
+                "Key-value metadata. Keys that start with `smartgw/` or `k8s/` are reserved for "
+                "the gateway and its Kubernetes controller. The gateway ignores all others."
+            ),
         ),
     ] = ()
     timeouts: Annotated[

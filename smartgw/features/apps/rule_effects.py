@@ -6,6 +6,7 @@ Losing a guard needs `force`. Admitting more callers, such as a new colleague, i
 from collections.abc import Iterable, Iterator
 
 from smartgw.base.secrets import Secret, split_secret_reference
+from smartgw.features.apps.double_passwords import double_password_effects, policy_password_effects
 from smartgw.features.apps.exposure import AccessLevel, apps_routing_to, direct_access, new_bypasses
 from smartgw.features.apps.guard_changes import guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
@@ -46,6 +47,7 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
         return
     old, new = get_rules(before, app_id), get_rules(after, app_id)
     yield from guard_effects(before, after, key, app_id)
+    yield from double_password_effects(before, after, key, app_id)
     listed = (app.app_id for app in after.listed_records(APPS, App))
     yield from spending_effects(before, after, listed if app_id == PLATFORM else [app_id])
     yield from cross_app_effects(before, after, app_id)
@@ -143,7 +145,8 @@ def guard_effects(
 
 
 def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
-    """Yield the effects of creating or changing a policy that apps use."""
+    """Yield the effects of creating or changing a policy."""
+    yield from policy_password_effects(before, after, key)
     old, new = before.get(key, Policy), after.get(key, Policy)
     if new is None or not (users := apps_with_policies(before, {key})):
         return

@@ -108,7 +108,10 @@ class CertificateOptions(Model):
         default=None,
         description="The named listener that uses the certificate, or null for `listen.https`.",
     )
-    labels: Labels = Field(default={}, description="Metadata that the gateway does not interpret.")
+    labels: Labels = Field(
+        default={},
+        description="Key-value metadata. Keys that start with `k8s/` are reserved for Kubernetes.",
+    )
     tenant: Id | None = Field(
         default=None, description="The tenant whose `supplied_certificates` quota it counts toward."
     )

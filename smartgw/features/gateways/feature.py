@@ -41,6 +41,7 @@ from smartgw.features.gateways.records import KINDS
 from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
 from smartgw.features.gateways.service import check_installation_names, membership_of
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -66,9 +67,14 @@ class GatewaysFeature(Feature):
     api_tags = (Tag("gateways", "The gateways of an installation, and their keys and bundles."),)
 
     def __init__(
-        self, context: Context, tunnels: TunnelsFeature, certificates: CertificatesFeature
+        self,
+        context: Context,
+        hosts: HostsFeature,
+        tunnels: TunnelsFeature,
+        certificates: CertificatesFeature,
     ) -> None:
         super().__init__(context)
+        self._known_hosts = hosts.known
         # The supervisor sets this variable for the gateway that it runs.
         root = os.environ.get(DIRECTORY_VARIABLE)
         self._directory = MachineDirectory(Path(root)) if root else None
@@ -92,7 +98,7 @@ class GatewaysFeature(Feature):
         yield from self._gateways.routes()
         yield from MembershipApi(self.context).routes()
         yield from JoinApi(self.context, self._directory).routes()
-        yield from MachinesApi(self.context).routes()
+        yield from MachinesApi(self.context, self._known_hosts).routes()
         yield from RotationApi(self.context, self._rotations).routes()
 
     async def start(self) -> None:

@@ -188,10 +188,15 @@ def removal(state: ConfigState, machine: Machine) -> StateChange:
     return {**_token_revocation(state, machine), **_put(replace(machine, state="removed"))}
 
 
+def local_tokens(state: ConfigState, machine: Machine) -> list[EnrollmentToken]:
+    """Return the join tokens of the hosts that a machine runs for `init --app`."""
+    tokens = state.listed_records(TOKENS, EnrollmentToken)
+    return [token for token in tokens if token.local_to == machine.id]
+
+
 def _token_revocation(state: ConfigState, machine: Machine) -> StateChange:
     """Revoke all gateway tokens, and the hosts that a machine runs for `init --app`."""
-    tokens = state.listed_records(TOKENS, EnrollmentToken)
-    local = {token_key(token.token_id): None for token in tokens if token.local_to == machine.id}
+    local = {token_key(token.token_id): None for token in local_tokens(state, machine)}
     return {**gateway_token_revocation(state), **local}
 
 

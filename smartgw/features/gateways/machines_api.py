@@ -1,5 +1,6 @@
 """The API that takes the machine of a gateway out of the installation."""
 
+import shlex
 from collections.abc import Set
 from dataclasses import replace
 from typing import Final
@@ -13,9 +14,10 @@ from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, Respons
 from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import unknown
 from smartgw.control.context import Context
+from smartgw.features.apps.records import app_key
 from smartgw.features.gateways import changes
 from smartgw.features.gateways.clusters.forecast import Move
-from smartgw.features.gateways.lifecycle import Placement, current_membership, removal
+from smartgw.features.gateways.lifecycle import Placement, current_membership, local_tokens, removal
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.ownership import (
     apps_to_place,
@@ -28,8 +30,11 @@ from smartgw.features.gateways.ownership import (
 )
 from smartgw.features.gateways.records import MACHINES, Machine
 from smartgw.features.gateways.takeover import TakeoverPlan
+from smartgw.features.hosts.known_hosts import KnownHosts
+from smartgw.features.hosts.registry.records import HostState
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.effects import Effect
+from smartgw.state.interface import ChangeRefused, warn
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 MAX_AFFECTED_APPS: Final = 1_000
@@ -104,8 +109,9 @@ _ERRORS: Final = (
 class MachinesApi(Endpoints, tag="gateways"):
     """Starts the departures of machines, which `MachineLifecycle` completes."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, hosts: KnownHosts) -> None:
         self._context = context
+        self._hosts = hosts
 
     @endpoint(
         "POST",
@@ -118,7 +124,8 @@ class MachinesApi(Endpoints, tag="gateways"):
         """Take a running machine out of the installation.
 
         The machine's gateway drains, and its record is deleted once its data has moved to the other
-        machines. This operation is idempotent.
+        machines. The warnings name the apps whose only host runs on the machine. This operation is
+        idempotent.
         """
         state = store_of(self._context).state
 
@@ -138,6 +145,7 @@ class MachinesApi(Endpoints, tag="gateways"):
         owned = [move.app_id for move in moving if move.owner == machine.cluster]
         if owned and body.placement == "pin":
             raise still_owns_apps(machine.cluster, owned, pinned=False)
+        await self._warn_about_local_apps(state, machine)
         if not body.dry_run:
             store = store_of(self._context)
             await pin_apps(store, moving)
@@ -190,6 +198,44 @@ class MachinesApi(Endpoints, tag="gateways"):
         if (await store.commit(plan)).change:
             await self._audit(call, "machine.remove", effects.model_dump(exclude={"apps"}))
         return Reply(effects)
+
+    async def _warn_about_local_apps(self, state: ConfigState, machine: Machine) -> None:
+        """Warn about each app of `init --app` that no other host can serve.
+
+        The machine's hosts are revoked only when its record is deleted, long after this call.
+        """
+        context = self._context
+        tokens = local_tokens(state, machine)
+        local_apps = {app_id for token in tokens for app_id in token.apps}
+        local_hosts = {host_id for token in tokens for host_id, _ in token.hosts}
+        served_here: set[str] = set()
+        async for host in slices.sliced(self._hosts.all()):
+            if host.state is HostState.HEALTHY and host.host_id not in local_hosts:
+                served_here |= local_apps.intersection(host.apps)
+
+        def has_other_host(app_id: str, cluster: str) -> bool:
+            if cluster == context.settings.cluster:
+                return app_id in served_here
+            # Another cluster's report does not tell the machine's hosts from the others.
+            is_known = cluster != machine.cluster
+            return is_known and context.extensions.statuses.has_standby(app_id, cluster)
+
+        remaining = changes.serving_clusters(current_membership(state), without=machine.id)
+        for app_id in filter(context.apps.is_active, local_apps):
+            owner = context.apps.owner(app_id)
+            clusters = {owner} if owner is not None and owner in remaining else remaining
+            if any(has_other_host(app_id, cluster) for cluster in clusters):
+                continue
+            is_tied = len(clusters) < len(remaining)
+            where = f", and has no other in its owner cluster {owner}" if is_tied else ""
+            lost = "a host" if is_tied else "its only host"
+            option = f" --cluster {owner}" if is_tied else ""
+            message = (
+                f"app {app_id} loses {lost} when {machine.id} leaves{where}; to serve it "
+                "from another machine, run: "
+                f"smartgw invite host --app {shlex.quote(app_id)}{option}"
+            )
+            warn(state, Effect(app_key(app_id), "removed", message))
 
     def _check_removable(
         self, membership: Membership, names: Set[str], *, must_be_down: Set[str]

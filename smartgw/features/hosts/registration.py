@@ -129,8 +129,9 @@ class _FailedWrite(NamedTuple):
 
 _DELETED: Final = AppRefusal(
     "app_deleted",
-    "{app} was deleted and is not served; undo that with `smartgw rollback`, or create it again "
-    "with default settings: smartgw apps create {app} (add --policy NAME to keep it private)",
+    "{app} was deleted and is not served; undo that with `smartgw rollback GENERATION` (see "
+    "`smartgw history {app}`), or create it again with default settings: smartgw apps create {app} "
+    "(add --policy NAME to keep it private)",
 )
 _OTHER_TENANT: Final = AppRefusal(
     "other_tenant",
@@ -216,8 +217,9 @@ def guard_invited(
     Raises:
         ChangeRefused: The policy does not exist, or an app cannot get it.
     """
+    for_one_app = len(token.apps) == 1 and not _is_wildcard(token.apps[0])
     for tenant in token_tenants(state, token):
-        require_policy(state, tenant, policy)
+        require_policy(state, tenant, policy, for_one_app=for_one_app)
     required_policy = RequiredPolicy(policy)
     reserved = reserved_names(settings)
     enabled = may_register_apps(settings)

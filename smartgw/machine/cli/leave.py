@@ -126,7 +126,8 @@ def _leave(
                 lambda: api.post("/api/v3/drain", {})["phase"] == "drained",
                 _DRAIN_TIMEOUT_SECONDS,
             )
-            api.post(path, {"placement": placement})
+            # The dry run has already named the apps that lose their hosts.
+            api.result(api.request("POST", path, {"placement": placement}, intended="removed"))
         except (CommandError, KeyboardInterrupt):
             # If the request was stored after all, the gateway drains again by itself.
             with suppress(CommandError):

@@ -136,9 +136,10 @@ def connect_app(
         is_guarded = exists and host.policy_option == policy and _is_in_foreground(directory)
     elif host is not None and not exists:
         _warn(
-            f"{app.name} was deleted and is not served; undo that with `smartgw rollback`, or "
-            f"create it again with `smartgw apps create {app.name}` (add --policy NAME to keep it "
-            "private); then repeat this command while the gateway is running"
+            f"{app.name} was deleted and is not served; undo that with `smartgw rollback "
+            f"GENERATION` (see `smartgw history {app.name}`), or create it again with `smartgw "
+            f"apps create {app.name}` (add --policy NAME to keep it private); then repeat this "
+            "command while the gateway is running"
         )
         return []
     elif host is not None and _is_in_foreground(directory):

@@ -94,6 +94,8 @@ class SignInPlugin(Plugin):
                 "cannot be combined with emails, domains or groups: people sign in either with "
                 "a password or through the identity provider",
             )
+        if settings.strict:
+            _refuse_case_variants(settings, self.users)
         if not (self.users or self.needs_provider or settings.errors):
             settings.refuse(
                 "", "must specify who may sign in: set users, emails, domains or groups"
@@ -161,6 +163,20 @@ def account_id(name: bytes, hashed: str) -> str:
     The hash has a random salt, so the ID cannot be used to guess the password.
     """
     return sha256(name + b":" + hashed.encode()).hexdigest()[:32]
+
+
+def _refuse_case_variants(settings: PluginSettings, users: dict[bytes, str]) -> None:
+    """Refuse a second spelling of a name, because it was meant to replace the first's password."""
+    spellings: dict[str, str] = {}
+    for encoded in users:
+        name = encoded.decode()
+        first = spellings.setdefault(name.casefold(), name)
+        if first != name:
+            settings.refuse(
+                "users",
+                f"{format_value(first)} and {format_value(name)} differ only in case; use the "
+                "existing spelling to change a password, or another name for another person",
+            )
 
 
 def _read(

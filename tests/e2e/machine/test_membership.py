@@ -203,6 +203,23 @@ def test_growing_to_three_and_shrinking_back_loses_nothing(
     assert third.run("gateways", "leave")[0] == 0
 
 
+def test_leaving_names_the_apps_that_lose_their_only_host(tmp_path: Path) -> None:
+    with (
+        closing(Upstream(serve)) as upstream,
+        InstalledMachine(tmp_path) as first,
+        InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
+    ):
+        # The local server of blog is down, so a response shows that its other host is connected.
+        first.init(f"--app=shop={upstream.address}", "--app=blog=http://127.0.0.1:9")
+        second.set_up("join", first.invite())
+        with serving(first, "blog"):
+            wait_until(lambda: first.api.get("/api/v3/apps/shop")["status"]["live"])
+            code, _, errors = first.run("gateways", "leave")
+    assert code == 0, errors
+    (warning,) = (line for line in errors.splitlines() if "loses its only host" in line)
+    assert warning.endswith("run: smartgw invite host --app shop")
+
+
 def test_join_can_be_killed_at_every_step(machines: list[InstalledMachine]) -> None:
     first, second, third = machines
     token = first.invite()

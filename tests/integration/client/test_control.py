@@ -203,7 +203,11 @@ async def test_an_app_is_registered_updated_and_deleted(run: Run) -> None:
     await run("apps", "set", "shop", "--callers", "keys")
     code, out, _ = await run("apps", "list")
     assert " private " in out
-    assert await run("apps", "delete", "shop") == (0, "Deleted app shop.\n", "")
+    assert "max_body: null -> 100 bytes" in (await run("apps", "set", "shop", "--max-body=100"))[1]
+    out = (await run("apps", "show", "shop"))[1]
+    assert ["max_body", "100", "bytes"] in map(str.split, out.splitlines())
+    code, out, err = await run("apps", "delete", "shop")
+    assert (code, out.startswith("Deleted app shop."), err) == (0, True, "")
     code, _, err = await run("apps", "show", "shop")
     assert (code, err) == (1, "smartgw apps: app shop not found; see: smartgw apps list\n")
 

@@ -92,6 +92,11 @@ def test_examples_can_be_copied() -> None:
         ("host dokcer", "unknown command dokcer; did you mean docker?"),
         ("init --port web=80", "http, https, peers, nats, nats_routes, redis, internal, dns"),
         ("expose 3000", "unknown command expose; to publish an app, run: smartgw host PORT"),
+        (
+            "apps rename shop store",
+            "unknown command rename; an app keeps its ID; to change its URL, run: "
+            "smartgw apps set APP --label NAME",
+        ),
         ("xyz", "unknown command xyz; see smartgw --help"),
         ("help statsu", "unknown command statsu; did you mean status?"),
         ("apps set --to http://a", "--to; see smartgw apps set --help"),

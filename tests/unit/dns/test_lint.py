@@ -13,6 +13,9 @@ from tests.support.dns.zones import zone, zones
     [
         ("a A 192.0.2.1\nm MX 1 a\ns NS ns.s\nns.s A 192.0.2.1\nc CNAME a\no CNAME y.\n", []),
         ("a CNAME b\nb CNAME a\nc CNAME a\n", ["a.z. loop", "b.z. loop", "c.z. loop"]),
+        ("a CNAME a\n", ["a.z. loop"]),
+        ("link CNAME target.child\nchild NS ns1.child\nns1.child A 192.0.2.1\n", []),
+        ("a CNAME b\nb TXT x\n", []),
         ("a CNAME b\n", ["a.z. leads_nowhere"]),
         ("s NS ns.y.\nx.s TXT x\ng.s A 192.0.2.1\n", ["x.s.z. hidden"]),
         ("d DNAME y.\nx.d A 192.0.2.1\n", ["x.d.z. hidden"]),

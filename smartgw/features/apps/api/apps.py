@@ -59,8 +59,8 @@ class AppWrite(request_model(App), AccessPolicySpec):  # type: ignore[misc]
     """The settings of an app. Omitted fields are set to their defaults."""
 
 
-class PolicyResource(Model):
-    """The routing policy of an app."""
+class RoutingSettings(Model):
+    """The routing settings of an app."""
 
     state: AppStateName | Literal["unreadable"] = Field(examples=["active"])
     origins: list[str] = Field(examples=[["https://app.example"]])
@@ -73,7 +73,7 @@ class PolicyResource(Model):
 
 # A response includes every `AppWrite` field. Fields are redeclared here so that they are documented
 # as required.
-class AppResource(StoredObject, PolicyResource, AppWrite):
+class AppResource(StoredObject, RoutingSettings, AppWrite):
     """A registered app, as currently applied on this gateway."""
 
     app_id: str = Field(examples=["shop"])

@@ -1,6 +1,7 @@
 """`smartgw apps`: shows and changes registered apps."""
 
 import argparse
+import re
 from contextlib import ExitStack
 from functools import cache
 from typing import Any
@@ -109,6 +110,8 @@ def _show(args: argparse.Namespace) -> int:
         "rules": rules and f"{routes}: smartgw apps rules show {args.name}",
     }
     shown = {name: value for name, value in facts.items() if value} | _changed_settings(app)
+    if "max_body" in shown:
+        shown["max_body"] = plural(app["max_body"], "bytes")
     lines = (
         *field_lines(shown, _NAME_WIDTH),
         *traffic.traffic_lines(live, _NAME_WIDTH),
@@ -125,6 +128,11 @@ def _changed_settings(app: Item) -> dict[str, Any]:
         if name not in ("callers", "hostnames", "owner", "state")
         and cell_text(app[name]) not in ("-", cell_text(defaults.get(name, False)))
     }
+
+
+def _with_unit(change: str) -> str:
+    """Add the unit to a changed body limit, which people may have meant as megabytes."""
+    return re.sub(r"^max_body: .*\d$", r"\g<0> bytes", change)
 
 
 def _write(args: argparse.Namespace) -> int:
@@ -165,7 +173,7 @@ def _write(args: argparse.Namespace) -> int:
         summary += " (internal: not reachable from outside)"
     if response.status == 201 and app["owner"]:
         summary += f"; its owner is pinned to {app['owner']}"
-    lines = [summary, *(response.changes if args.action == "set" else ())]
+    lines = [summary, *map(_with_unit, response.changes if args.action == "set" else ())]
     if app["status"]["reason"] in ("tenant_suspended", "app_moving"):
         lines.append(app["status"]["message"])
     if args.action == "create":
@@ -194,6 +202,7 @@ COMMAND = Command(
             "stop serving an app, and delete its settings, rules and domains",
             argument("--force", action="store_true", help="also delete its domains without asking"),
             *WAIT_OPTIONS,
+            can_roll_back=True,
         ),
         "suspend": action("suspend an app, so that requests get 503 app_suspended", *_WRITE),
         "retire": action("retire an app, so that requests get 503 app_retired", *_WRITE),

@@ -148,7 +148,8 @@ def _edit_sign_in(plugins: list[Any], args: argparse.Namespace) -> tuple[list[An
     lines.append(_admitted(new))
     if old:
         return [{"sign_in": new} if "sign_in" in entry else entry for entry in plugins], lines
-    if any("basic_auth" in entry for entry in plugins):
+    # With passwords, the gateway gives its own warning.
+    if "users" not in new and any("basic_auth" in entry for entry in plugins):
         warning = "visitors must also pass the policy's basic_auth; to remove it, use --file"
         report([f"warning: {warning}"], sys.stderr)
     position = _sign_in_position(plugins)

@@ -33,7 +33,7 @@ class ListenerWrite(Model):
     labels: Labels = Field(
         default={},
         examples=[{"team": "shop"}],
-        description="Arbitrary key-value metadata. The gateway does not interpret it.",
+        description="Key-value metadata. Keys that start with `k8s/` are reserved for Kubernetes.",
     )
     tenant: Id | None = Field(
         default=None,

@@ -5,6 +5,7 @@ registration status, and the reasons why some of its hosts receive no requests.
 """
 
 import asyncio
+import shlex
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -30,7 +31,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, bad_parameter
 from smartgw.control.context import Context
-from smartgw.features.apps.api.apps import PolicyResource
+from smartgw.features.apps.api.apps import RoutingSettings
 from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.queries import ORPHANS, get_app, name_holder, serving_app
 from smartgw.features.domains.api import Domains
@@ -247,7 +248,7 @@ class RouteExplanation(Model):
         description="Whether the app is registered, or null if that is unknown.",
     )
     owner: str | None = Field(examples=["eu-1"])
-    policy: PolicyResource | None
+    policy: RoutingSettings | None
     route: ExplainedRoute | None = Field(
         description="The selected route, or null if the app has no routes."
     )
@@ -348,7 +349,10 @@ class ExplainApi(Endpoints, tag="gateway"):
         marker = get_marker(state, app_id)
         if marker is None or not can_access(marker.tenant):
             return []
-        message = f"app {app_id} was deleted; to undo that, use `smartgw rollback`"
+        message = (
+            f"app {app_id} was deleted; to undo that, use `smartgw rollback GENERATION` "
+            f"(see `smartgw history {shlex.quote(app_id)}`)"
+        )
         return [{"step": "deleted", "result": message}]
 
     def _app_named(self, hostname: str) -> str | None:

@@ -55,7 +55,7 @@ _TRAFFIC_COLUMNS: Final[Mapping[str, Callable[[Tally], float | None]]] = {
 }
 _ROWS_PER_QUERY: Final = 200
 """This many IDs or requests fit in one NATS message."""
-_URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.LIVE, LiveState.PENDING)
+_URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.PENDING, LiveState.LIVE)
 _DEGRADED_RATIO: Final = 0.25
 """A reachable deployment is degraded if this share of its recent calls failed."""
 _NO_TRAFFIC: Final = Tally()
@@ -247,10 +247,13 @@ class View:
         }
 
     def _urgency(self, app: AppEntry) -> int:
-        """Rank the apps that are down first, unless they were turned off."""
+        """Rank the apps that are not live first, unless they were turned off."""
         if not self._context.apps.is_active(app.app_id):
             return len(_URGENCY)
-        return _URGENCY.index(self._context.extensions.statuses.app(app.app_id).state)
+        status = self._context.extensions.statuses.app(app.app_id)
+        if status.reason == "tenant_suspended":
+            return len(_URGENCY)
+        return _URGENCY.index(status.state)
 
     def _tenant_of(self, app_id: str) -> str | None:
         record = get_app(self._state, app_id)

@@ -67,7 +67,12 @@ def test_three_clusters_by_default(demo: Demo) -> None:
     for index in range(3):
         for app in ("shop", "blog", "wiki"):
             assert demo_request(facts, "/echo", "POST", app=app, cluster_index=index)[0] == 200
-    assert "Nothing is wrong." in demo.type("smartgw status")[1]
+
+    def status() -> str:
+        return demo.type("smartgw status")[1]
+
+    # An app is live only once the other clusters have reported their hosts.
+    wait_until(lambda: "Nothing is wrong." in status(), description=status)
 
 
 def test_every_gateway_reports_the_same_clusters(demo: Demo) -> None:

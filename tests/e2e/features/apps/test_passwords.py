@@ -98,7 +98,8 @@ def test_the_advice_for_a_public_app_works(cli: Cli) -> None:
     ("options", "stdin", "error"),
     [
         ("--app none --policy user:anna", "", "no password for anna"),
-        ("--app none --policy anna", "secret\n", "policy anna does not exist"),
+        ("--app none --policy anna", "secret\n", "is a person, pass --policy user:anna"),
+        ("--app 'none*' --policy anna", "secret\n", "policy anna does not exist; correct"),
         ("--app none --app other --policy user:anna", "secret\n", "policies create POLICY --user"),
         ("--app 'none*' --policy user:anna", "secret\n", "policies create POLICY --user"),
     ],
@@ -148,6 +149,14 @@ def test_a_refused_command_leaves_no_policy(cli: Cli, command: str) -> None:
         cli("apps create kept --policy office")
     assert "Created" not in cli(f"{command} --policy user:anna", "secret\n", code=1)
     assert "kept" not in cli("policies")
+
+
+def test_a_mistyped_user_is_refused(cli: Cli) -> None:
+    assert "pass --policy user:anna" in cli("apps create notes --policy anna", code=1)
+    cli("apps create notes --policy user:anna", "secret\n")
+    refusal = cli("policies set notes --user Anna", "other\n", code=1)
+    assert '"anna" and "Anna" differ only in case' in refusal
+    assert "sign in: Anna" in cli("policies set notes --user Anna --remove-user anna", "other\n")
 
 
 def test_sign_in_goes_after_filters_and_before_responses(cli: Cli) -> None:

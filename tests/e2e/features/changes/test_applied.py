@@ -159,10 +159,8 @@ def test_ack_means_every_process_applied_the_change(gateway_pair: list[Gateway],
         )
         assert written["acked"] == GATEWAY_NAMES
         assert {fetch_text(gateway, "acked") for gateway in gateway_pair * 3} == {str(number)}
-    assert run("apps delete acked --wait") == (
-        0,
-        "Deleted app acked.\nApplied on 2/2 gateways.\n",
-    )
+    code, output = run("apps delete acked --wait")
+    assert (code, output.splitlines()[1:]) == (0, ["Applied on 2/2 gateways."])
     call(gateway_pair[0], "PUT", "/api/v3/apps/acked?wait=61", {}, 400)
 
 

@@ -44,6 +44,14 @@ def patch(api: ApiClient, path: str, body: object, etag: str = "*") -> ApiRespon
     return api.request("PATCH", f"{V3}/{path}", json.dumps(body).encode(), headers)
 
 
+def test_the_advice_after_a_deletion_restores_the_app(api: ApiClient, cli: Cli) -> None:
+    api.put(f"{V3}/apps/restored", {"limit": 7})
+    undo = cli("apps delete restored").partition("To undo this, run: smartgw ")[2]
+    assert f"{undo.removeprefix('rollback ')} " in cli("history restored")
+    cli(undo)
+    assert api.get(f"{V3}/apps/restored")["limit"] == 7
+
+
 def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> None:
     path = f"{V3}/apps/vault"
     settings = {"callers": ["keys"], "hostnames": ["vault.example"], "budget": {"day": 9}}
