@@ -114,7 +114,7 @@ def _secret_resolver(encryptor: Encryptor | None, secrets: Sequence[Secret]) -> 
 
 
 def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -> AppUpdate:
-    """Return the app update with its rules compiled into its policy."""
+    """Return the app update with its rules compiled into its config."""
     if update.rules is None:
         return update
     try:
@@ -127,7 +127,7 @@ def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -
         # blocked.
         _log.error("failed to load the rules of app %r: %r", update.app_id, error)
         table = RouteTable(update.app_id, None)
-    return replace(update, policy=replace(update.policy, rules=table), rules=None)
+    return replace(update, config=replace(update.config, rules=table), rules=None)
 
 
 def platform_plugins(

@@ -8,7 +8,7 @@ An `Attempt` is a request's turn at one cluster. These attributes of `Exchange` 
 
 - `target`: the app, or the part of it, whose hosts should serve the request.
 - `pool`: where the current attempt was sent.
-- `forward`: set while we send the request to another gateway, and None for a local host.
+- `to_peer`: set while we send the request to another gateway, and None for a local host.
 - `forward_token`: set if another gateway sent the request to us. It is not forwarded again.
 - `attempts`: the retry history, with the local hosts (`tried`) and the URLs of the `siblings` that
   have failed the request. It is None until `track_attempts` creates it.
@@ -81,9 +81,9 @@ class Chooser:
         """Return the next pool in the cluster of `attempt`, or None if none is left there.
 
         An `attempt` of None means this cluster, where hosts come before siblings. The caller has
-        already set `exchange.forward` if `attempt` is at another cluster.
+        already set `exchange.to_peer` if `attempt` is at another cluster.
         """
-        to_other_cluster = exchange.forward is not None
+        to_other_cluster = exchange.to_peer is not None
         if to_other_cluster:
             assert attempt is not None
             peer = None if self._peers is None else self._peers.get(attempt.cluster)
@@ -119,7 +119,7 @@ class Chooser:
             return pool if self._still_serves(exchange, pool) else None
         if failure is AttemptFailure.CLOSED:
             # One closed connection is no reason to take a caller away from its session.
-            is_sticky = exchange.target is not None and exchange.target.policy.sticky is not None
+            is_sticky = exchange.target is not None and exchange.target.config.sticky is not None
             if is_sticky and self._still_serves(exchange, pool):
                 return None
             return self._other_host(exchange, pool)
@@ -132,10 +132,10 @@ class Chooser:
 
     def retry_sibling(self, exchange: Exchange) -> ConnectionPool | None:
         """Return the pool of siblings for a retry after a tunnel or a sibling failed, or None."""
-        if exchange.forward is TokenKind.SIBLING:
+        if exchange.to_peer is TokenKind.SIBLING:
             attempts = exchange.track_attempts()
             attempts.siblings |= {attempts.peer_url}  # do not choose this sibling again
-        elif exchange.forward is not None or exchange.forward_token is not None:
+        elif exchange.to_peer is not None or exchange.forward_token is not None:
             return None  # the request is at another cluster, or has already had its one hop
         return self._sibling_pool(exchange)
 
@@ -217,7 +217,7 @@ class Chooser:
         Only a host or a peer's gateway that has responded recently is worth the retry.
         """
         since = self._pools.recent_cutoff(self._loop.time())
-        at_peer = exchange.forward is not None
+        at_peer = exchange.to_peer is not None
         if at_peer:
             # A peer's gateways share one pool, so the same pool can reach another of them.
             return silent if silent.has_other_endpoint(since) else None
@@ -290,7 +290,7 @@ class Chooser:
         self.end_attempt(exchange, outcome if peer_at_fault else None, peer_replied=peer_replied)
         if attempts.failure is None:
             # Remember the first failure for the error response.
-            peer_itself_failed = exchange.forward is not None and not peer_replied
+            peer_itself_failed = exchange.to_peer is not None and not peer_replied
             attempts.failure = PEER_REASONS.get(reason, reason) if peer_itself_failed else reason
             if reason is Reason.NO_UPSTREAM:
                 exchange.detail = _no_host_detail(exchange, plan, peer_replied=peer_replied)
@@ -379,7 +379,7 @@ def _no_host_detail(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) 
     """
     attempt = plan.attempt
     view = exchange.view
-    pinned_owner = None if exchange.target is None else exchange.target.policy.owner
+    pinned_owner = None if exchange.target is None else exchange.target.config.owner
     if attempt is None or view is None:
         return ""
     # An app's record can name its owner. With affinity on, the directory assigns one to the rest.

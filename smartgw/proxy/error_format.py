@@ -23,7 +23,7 @@ def prefers_html(exchange: Exchange) -> bool:
 
 def is_model_api(exchange: Exchange) -> bool:
     """Return whether the client expects errors in the format of the OpenAI API."""
-    access = None if exchange.vhost is None else exchange.vhost.policy.access
+    access = None if exchange.vhost is None else exchange.vhost.config.access
     return access is not None and access.llm is not None
 
 

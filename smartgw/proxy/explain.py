@@ -25,6 +25,7 @@ from smartgw.proxy.sticky import explain_affinity
 from smartgw.proxy.targets import new_plan
 from smartgw.proxy.write_fence import is_write
 from smartgw.routing import cors
+from smartgw.routing.app_config import write_sticky
 from smartgw.routing.clusters.failover import (
     AttemptOutcome,
     AttemptTarget,
@@ -32,7 +33,6 @@ from smartgw.routing.clusters.failover import (
     owner_elsewhere,
 )
 from smartgw.routing.clusters.placement import BEHIND_DETAIL, write_refusal
-from smartgw.routing.policy import write_sticky
 from smartgw.routing.rules.describe import match_text, target_text
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import DeployedCall, Routed
@@ -267,7 +267,7 @@ class Explanation:
         elif result is not None:
             self._recorder.refuse("callers", result.reason, result.detail)
             return False
-        elif exchange.vhost.policy.access is not None:
+        elif exchange.vhost.config.access is not None:
             self._recorder.step("callers", f"{exchange.caller} is allowed to call the app")
         if reaches_tenant(exchange.vhost):
             self._filters.callers.strip_credentials(exchange)
@@ -339,25 +339,25 @@ class Explanation:
         return False
 
     def _describe_app(self, vhost: VirtualHost) -> None:
-        policy = vhost.policy
+        config = vhost.config
         self._result["app_id"] = vhost.app_id
         self._result["policy"] = {
-            "state": policy.state.value,
-            "origins": sorted(origin.decode() for origin in policy.origins),
-            "cors_passthrough": policy.cors_passthrough,
-            "limit": policy.limit,
-            "timeouts": {"response_headers": policy.response_timeout, "idle": policy.idle_timeout},
-            "sticky": write_sticky(policy.sticky),
-            "plain_http": policy.plain_http,
+            "state": config.state.value,
+            "origins": sorted(origin.decode() for origin in config.origins),
+            "cors_passthrough": config.cors_passthrough,
+            "limit": config.limit,
+            "timeouts": {"response_headers": config.response_timeout, "idle": config.idle_timeout},
+            "sticky": write_sticky(config.sticky),
+            "plain_http": config.plain_http,
         }
         if self._query.origin:
-            allowed = cors.allows(policy, self._query.origin.encode())
+            allowed = cors.allows(config, self._query.origin.encode())
             self._result["cors"] = {"origin": self._query.origin, "allowed": allowed}
-        self._recorder.step("match", f"app {vhost.app_id}, {policy.state.value}")
+        self._recorder.step("match", f"app {vhost.app_id}, {config.state.value}")
 
     def _list_routes(self, vhost: VirtualHost) -> None:
         """Report the routes that the app has, in the order in which they are tried."""
-        rows = () if vhost.policy.rules is None else vhost.policy.rules.rows
+        rows = () if vhost.config.rules is None else vhost.config.rules.rows
         for row in rows[:MAX_ROUTES]:
             self._recorder.step("has route", f"{row.route.name}: {match_text(row)[:200]}")
         if len(rows) > MAX_ROUTES:
@@ -385,7 +385,7 @@ class Explanation:
     def _passes_write_fence(self, exchange: Exchange, vhost: VirtualHost) -> bool:
         """Report a move, or doubt about the owner. Return False if this request would wait."""
         exchange.target = vhost
-        moving_to = vhost.policy.moving_to
+        moving_to = vhost.config.moving_to
         if moving_to is None:
             doubt = self._proxy.targets.fence.doubt(exchange) if is_write(exchange) else None
             if doubt is not None:
@@ -457,7 +457,7 @@ class Explanation:
         view = self._proxy.targets.view
         return (
             bool(view.peers)
-            and owner_elsewhere(view, target.app_id, target.policy.owner) is not None
+            and owner_elsewhere(view, target.app_id, target.config.owner) is not None
         )
 
     def _plan(self, exchange: Exchange, vhost: VirtualHost) -> None:
@@ -470,8 +470,8 @@ class Explanation:
         local = here[0] if here else local
         local_only = not view.peers or vhost.external
         owned = upstreams.is_owned(exchange)
-        pinned = vhost.policy.owner if owned else None
-        refusal = write_refusal(view, vhost.app_id, vhost.policy, None, only_here=False)
+        pinned = vhost.config.owner if owned else None
+        refusal = write_refusal(view, vhost.app_id, vhost.config, None, only_here=False)
         if refusal is not None and owned and exchange.request.method not in SAFE_METHODS:
             self._recorder.refuse("plan", *refusal)
             return
@@ -514,7 +514,7 @@ class Explanation:
             return
         forwarded = attempts[0]["role"] != "local"
         self._result["outcome"] = "forwarded" if forwarded else "served"
-        if vhost.policy.sticky is not None:
+        if vhost.config.sticky is not None:
             self._describe_sticky_host(
                 exchange, vhost, attempts[0]["cluster"] if forwarded else None
             )

@@ -45,9 +45,9 @@ from smartgw.proxy.plugins.sign_in_cookies import without_sign_in_cookies
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import INACTIVE_REASONS
 from smartgw.routing import cors
+from smartgw.routing.app_config import AppState
 from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.policy import AppState
 from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import Routed
@@ -416,14 +416,14 @@ class Filters:
         if request.method != b"OPTIONS" or exchange.forward_token is not None:
             return
         assert exchange.vhost is not None
-        policy = exchange.vhost.policy
+        config = exchange.vhost.config
         captured = request.captured
         origin = captured.get(headers.ORIGIN)
         method = captured.get(headers.PREFLIGHT_METHOD)
-        if origin is None or method is None or cors.app_handles_cors(policy):
+        if origin is None or method is None or cors.app_handles_cors(config):
             return
         requested_headers = captured.get(headers.PREFLIGHT_HEADERS, b"")
-        exchange.preflight = cors.preflight(policy, origin, method, requested_headers)
+        exchange.preflight = cors.preflight(config, origin, method, requested_headers)
 
     def limit(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Charge the request to the caller's rate limit.
@@ -481,8 +481,8 @@ class Filters:
 
         `other_requests` counts all requests in flight in this process, except the new one.
         """
-        if vhost.policy.state is not _ACTIVE:
-            return INACTIVE_REASONS[vhost.policy.state]
+        if vhost.config.state is not _ACTIVE:
+            return INACTIVE_REASONS[vhost.config.state]
         has_room = self._reached_limit(vhost, tenant, other_requests) is None
         return None if has_room else Reason.OVERLOADED
 
@@ -532,7 +532,7 @@ class Filters:
         """
         vhost = exchange.vhost
         assert vhost is not None
-        rules = vhost.policy.rules
+        rules = vhost.config.rules
         platform = self.platform if exchange.variant is None else exchange.variant.platform
         if rules is None and platform == _NO_PLUGINS:
             return None
@@ -590,21 +590,21 @@ class Filters:
             return _NO_PLUGINS
         if exchange.forward_token is not None:
             return _NO_PLUGINS  # the first gateway runs the plugins
-        rules = vhost.policy.rules
+        rules = vhost.config.rules
         if platform is None or rules is None or not rules.readable:
             # The app has no rules, or they or the platform's plugins have failed to load.
             return platform or _NO_PLUGINS
         return platform + rules.rules.plugins
 
     def authenticate(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Authenticate the caller if the app's policy or a plugin requires it.
+        """Authenticate the caller if the app's config or a plugin requires it.
 
         Forwarded requests were authenticated by the first gateway. API keys are always stripped so
         that they never reach a host.
         """
         assert exchange.vhost is not None
-        access = exchange.vhost.policy.access
-        # Without an access policy, a forward token or rules, nothing asks who the caller is.
+        access = exchange.vhost.config.access
+        # Without an access config, a forward token or rules, nothing asks who the caller is.
         is_open = access is None and exchange.forward_token is None and exchange.routed is None
         result: Reason | FilterAction | None = None
         # A credential is handled even on an open app, so that it does not reach the host.
@@ -634,14 +634,14 @@ class Filters:
 
 def _reads_budgets(exchange: Exchange, vhost: VirtualHost) -> bool:
     """Return whether the request asks for the caller's budgets, which the gateway reports."""
-    if vhost.policy.access is None:
-        return False  # without an access policy, the app has no budgets
+    if vhost.config.access is None:
+        return False  # without an access config, the app has no budgets
     return exchange.request.target == BUDGETS_PATH and exchange.request.method == b"GET"
 
 
 def _bypasses_catalog(exchange: Exchange, vhost: VirtualHost) -> bool:
     """Return whether the app accepts only calls through a model catalog, and this is not one."""
-    return vhost.policy.catalog_only and exchange.deployed is None
+    return vhost.config.catalog_only and exchange.deployed is None
 
 
 def _connection_share(limit: int, busy: int) -> int:

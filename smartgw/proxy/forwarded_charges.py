@@ -8,7 +8,7 @@ neither shows what the client originally called, so the sender adds `x-smartgw-c
 from typing import Final
 from urllib.parse import quote, unquote
 
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport.exchange import Exchange
@@ -31,7 +31,7 @@ def charge_line(exchange: Exchange) -> bytes | None:
     target = None if routed is None else routed.target
     same_app = target_vhost.app_id == vhost.app_id
     if call is None:
-        if same_app or target_vhost.policy.access is None:
+        if same_app or target_vhost.config.access is None:
             return None
         operation = ""
     elif call.paid:
@@ -59,6 +59,6 @@ def charged_app(routed: Routed, serving: VirtualHost, snapshot: Snapshot) -> Vir
         it would otherwise be free.
     """
     app_id = routed.charged_app if routed.deployed is None else routed.deployed.catalog_id
-    if not app_id or serving.policy.state is not AppState.ACTIVE:
+    if not app_id or serving.config.state is not AppState.ACTIVE:
         return serving  # an inactive app refuses the request with its own reason
     return snapshot.app(app_id)

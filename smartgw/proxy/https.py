@@ -97,7 +97,7 @@ class HttpsRules:
         """
         request, vhost = exchange.request, exchange.vhost
         client = exchange.downstream.client_address
-        https_only = vhost is not None and vhost.policy.https_only
+        https_only = vhost is not None and vhost.config.https_only
         redirects = self._redirect
         port = self._port
         if client.listener:
@@ -107,13 +107,13 @@ class HttpsRules:
         if (
             not redirects
             or exchange.forward_token is not None
-            or (vhost is not None and vhost.policy.plain_http)
+            or (vhost is not None and vhost.config.plain_http)
             or client.caller_scheme(request) == b"https"
             or exchange.preflight is not None
             or request.target == b"*"
         ):
             return None
-        rules = None if vhost is None else vhost.policy.rules
+        rules = None if vhost is None else vhost.config.rules
         # Without a certificate, the redirect leads to an error. That is better than a login page
         # that sends a password unencrypted. A name that will never get a certificate keeps plain
         # HTTP, unless the gateway itself would ask for the password.
@@ -136,7 +136,7 @@ def _route_prompts(exchange: Exchange) -> bool:
 
     An ACME client such as cert-manager adds an open route for its challenge to a private app.
     """
-    rules = None if exchange.vhost is None else exchange.vhost.policy.rules
+    rules = None if exchange.vhost is None else exchange.vhost.config.rules
     if rules is None or not rules.prompts:
         return False
     request, sni = exchange.request, exchange.downstream.client_address.server_name

@@ -16,10 +16,10 @@ from smartgw.proxy.error_format import (
     proxy_status,
 )
 from smartgw.routing import cors
+from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.clusters import forward_status
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.routing.policy import DEFAULT_POLICY
 from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, Exchange, ResponseState, Sent
 from smartgw_hosts.http.heads import HTTP_2, ResponseHead
@@ -61,7 +61,7 @@ ALL_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 
 def error_response_for(exchange: Exchange, reason: Reason) -> ErrorSpec:
     """Return the error response for a reason. Saturated catalogs return 429."""
-    access = None if exchange.vhost is None else exchange.vhost.policy.access
+    access = None if exchange.vhost is None else exchange.vhost.config.access
     if reason is Reason.SATURATED and access is not None and access.catalog is not None:
         return _CATALOG_SATURATED
     return ERROR_SPECS[reason]
@@ -118,8 +118,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         )
     if grpc_errors.media_type(request) is not None:
         lines += grpc_errors.status_lines(reason, answer, detail)
-    policy = DEFAULT_POLICY if vhost is None else vhost.policy
-    lines += cors.gateway_error_headers(policy, request.captured.get(headers.ORIGIN))
+    config = DEFAULT_CONFIG if vhost is None else vhost.config
+    lines += cors.gateway_error_headers(config, request.captured.get(headers.ORIGIN))
     return lines, body
 
 
@@ -145,7 +145,7 @@ def lacks_http2(exchange: Exchange, head: ResponseHead) -> bool:
 
 def _is_grpc_over_http1(exchange: Exchange) -> bool:
     target = exchange.target
-    if target is None or target.external or exchange.forward is not None:
+    if target is None or target.external or exchange.to_peer is not None:
         return False
     if grpc_errors.media_type(exchange.request) != grpc_errors.GRPC:
         return False

@@ -54,7 +54,7 @@ Entry = tuple[
     int,  # number of clusters tried, including this one
     str | None,  # the matched route
     str | None,  # the upstream of that route
-    CallCost | None,  # None if the app has no access policy
+    CallCost | None,  # None if the app has no access config
     str,  # `Exchange.tenant`, which is counted but not logged
     str,  # why a guard or plugin failed the request, for `explain` and `status`; else empty
     CallReport | None,  # for calls of `llm` apps; counted but not logged
@@ -184,7 +184,7 @@ def build_log_entry(exchange: Exchange, duration: float, own_cluster: str) -> En
         None if reason is None else reason.value,
         request.lines[marked[0]][_AGENT:_AGENT_END].strip() if marked else None,
         cluster,
-        exchange.forward,
+        exchange.to_peer,
         None if forward_token is None else forward_token.sender,
         int(pool is not None) if plan is None else plan.attempt_count,
         route,

@@ -432,7 +432,7 @@ class Proxy(ExchangeHandler):
             self._headers.remove_host_limits(exchange, head)
             self._headers.strip_wide_cookie_domains(exchange, head)
             assert exchange.vhost is not None
-            cors.remove(exchange.vhost.policy, head.lines, head.marked)
+            cors.remove(exchange.vhost.config, head.lines, head.marked)
         if exchange.downstream.send_interim(head) and not exchange.ended:
             # The client has now seen a part of a response, which rules out a retry.
             exchange.response_state = ResponseState.INTERIM

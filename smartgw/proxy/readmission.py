@@ -39,12 +39,12 @@ class AdmittedRequest:
     """An open request, and the configuration that last admitted it."""
 
     __slots__ = (
+        "_config",
         "_consumer",
         "_destinations",
         "_exchange",
         "_filters",
         "_platform",
-        "_policy",
         "_targets",
     )
 
@@ -54,7 +54,7 @@ class AdmittedRequest:
         self._filters = filters
         self._targets = targets
         self._consumer = exchange.consumer
-        self._policy = exchange.vhost.policy
+        self._config = exchange.vhost.config
         self._destinations: _Destinations | None = None  # None until the configuration changes
         self._platform: object = tuple(each for each in _plugins(exchange) if each.is_platform)
 
@@ -90,11 +90,11 @@ class AdmittedRequest:
                 return CallerRefusal(Reason.UNRESOLVED_UPSTREAM)
             refusal = _state_refusal(target)
         platform = filters.platform if probe.variant is None else probe.variant.platform
-        is_unchanged = app.policy is self._policy and platform == self._platform
+        is_unchanged = app.config is self._config and platform == self._platform
         if refusal is not None or (is_unchanged and exchange.consumer is self._consumer):
             return refusal or self._destination_refusal()
         self._consumer = exchange.consumer
-        self._policy = app.policy
+        self._config = app.config
         self._platform = platform
         if (reason := filters.match_route(probe)) is not None:
             return CallerRefusal(reason)
@@ -133,7 +133,7 @@ def _upstream_destinations(app: VirtualHost, name: str) -> _Destinations:
     """Return where one of an app's upstreams leads. All subsets of its hosts are the same app."""
     if name == HOSTS:
         return {app.app_id}
-    rules = app.policy.rules
+    rules = app.config.rules
     upstream = None if rules is None else rules.upstreams.get(name)
     if upstream is None or isinstance(upstream, StatusUpstream):
         return set()
@@ -159,12 +159,12 @@ def _plugins(exchange: Exchange) -> Sequence[Plugin]:
 
 
 def _state_refusal(app: VirtualHost) -> CallerRefusal | None:
-    reason = INACTIVE_REASONS.get(app.policy.state)
+    reason = INACTIVE_REASONS.get(app.config.state)
     return None if reason is None else CallerRefusal(reason)
 
 
 def _caller_refusal(probe: Exchange, app: VirtualHost) -> CallerRefusal | None:
-    access, consumer = app.policy.access, probe.consumer
+    access, consumer = app.config.access, probe.consumer
     if access is None or probe.private or accepts_consumer(access, consumer):
         return None
     if consumer is None:

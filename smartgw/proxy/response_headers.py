@@ -3,7 +3,7 @@
 A response head's `marked` holds the indexes of the lines that may need editing: rate limits,
 cookies and CORS. These attributes of `Exchange` recur:
 
-- `forward`: set if we sent the request to another gateway, and None for a local host.
+- `to_peer`: set if we sent the request to another gateway, and None for a local host.
 - `forward_token`: set if another gateway sent the request to us.
 - `vhost`: the app that the client called. `target` is the app whose host has responded.
 - `routed`: what routes and plugins have decided for the request, or None if none apply.
@@ -59,21 +59,21 @@ class ResponseHeaders:
         lines = head.lines
         vhost = exchange.vhost
         assert vhost is not None
-        from_local_host = exchange.forward is None
+        from_local_host = exchange.to_peer is None
         if from_local_host:
             # A forwarded response already has the serving cluster's rate limit headers.
             if exchange.limits is not None:
                 exchange.limits.add_to(lines)
-            if exchange.target is not None and exchange.target.policy.sticky is not None:
+            if exchange.target is not None and exchange.target.config.sticky is not None:
                 self._targets.sticky.add_headers(exchange, self._cluster, lines)
         if exchange.forward_token is None:  # the response goes straight to the client
             if exchange.routed is not None or exchange.variant is not None:
                 # These cookies keep the caller on one side of a traffic split or staged rollout.
                 lines += upstreams.caller_cookie_headers(exchange, head.status, lines)
-            # The app's CORS policy applies unless a plugin has opened the route to all origins.
+            # The app's CORS config applies unless a plugin has opened the route to all origins.
             if exchange.routed is None or not exchange.routed.public_cors:
                 origin = exchange.request.captured.get(headers.ORIGIN)
-                cors.apply_policy(vhost.policy, origin, lines, head.marked)
+                cors.apply_config(vhost.config, origin, lines, head.marked)
             if is_identified(exchange):
                 # Shared caches must not store a response that may be for this caller alone.
                 lines[:] = made_private(lines)
@@ -115,7 +115,7 @@ class ResponseHeaders:
         covers_other_tenants = partial(snapshot.covers_other_tenants, tenant)
         # An app can opt in to cookies for a base domain, but only while no tenant has a name there.
         may_cover_base_domains = (
-            vhost is not None and vhost.policy.wide_cookies and not snapshot.parents.tenant_labels
+            vhost is not None and vhost.config.wide_cookies and not snapshot.parents.tenant_labels
         )
         forbidden_domains = () if may_cover_base_domains else self._targets.base_domains
         narrowed = headers.without_wide_domain(line, forbidden_domains, covers_other_tenants)

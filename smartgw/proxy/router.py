@@ -11,7 +11,7 @@ the router offers it each failure. These attributes of `Exchange` recur:
 - `pool`, `upstream`: the pool of the current attempt, and its stream once there is one.
 - `sent`: how much of the request the current attempt has sent.
 - `pending`: the request body that is buffered for a connection or, if `replayable`, for a retry.
-- `forward`: set while we send the request to another gateway, and None for a local host.
+- `to_peer`: set while we send the request to another gateway, and None for a local host.
 - `forward_token`: set if another gateway sent the request to us. It is not forwarded again.
 - `call`: set if the request is metered, as calls to models are.
 - `attempts`: the retry history, which is None until `track_attempts` creates it. It has the local
@@ -141,11 +141,11 @@ class Router:
         while True:
             if attempt is not None:
                 exchange.track_attempts().tried = None  # each cluster begins with no failed hosts
-                exchange.forward = _TOKEN_KINDS[attempt.target]
+                exchange.to_peer = _TOKEN_KINDS[attempt.target]
             pool = self._chooser.next_pool(exchange, attempt)
             if pool is not None:
-                if exchange.forward is not None:  # the attempt goes to another cluster
-                    self._counters.peer_requests_sent[exchange.forward] += 1
+                if exchange.to_peer is not None:  # the attempt goes to another cluster
+                    self._counters.peer_requests_sent[exchange.to_peer] += 1
                     self._assign(exchange, pool)
                 elif pool.is_sibling:
                     self._forward_to_sibling(exchange, pool)
@@ -157,7 +157,7 @@ class Router:
                         self._assign(exchange, pool)
                 return
             # Nothing is left in this cluster, so try the route's next upstream or another cluster.
-            in_own_cluster = exchange.forward is None
+            in_own_cluster = exchange.to_peer is None
             if in_own_cluster:
                 reason = exchange.track_attempts().local_failure or Reason.NO_UPSTREAM
                 self._waiter.note_failure(exchange, reason)
@@ -188,7 +188,7 @@ class Router:
         pool = exchange.pool
         assert pool is not None
         self.cancel_attempt(exchange)
-        at_local_host = exchange.forward is None
+        at_local_host = exchange.to_peer is None
         if at_local_host:
             self._exclude(exchange, pool, Reason.NO_UPSTREAM)
             self.dispatch(exchange)
@@ -210,7 +210,7 @@ class Router:
         # Forget earlier failures. Reporting one would suggest that no host got the request,
         # although the sibling may deliver it.
         exchange.track_attempts().failure = None
-        exchange.forward = _SIBLING
+        exchange.to_peer = _SIBLING
         self._counters.peer_requests_sent[_SIBLING] += 1
         self._assign(exchange, pool)
 
@@ -221,7 +221,7 @@ class Router:
         attempts.failure = reason
         attempts.local_failure = reason
         self.cancel_attempt(exchange)
-        exchange.forward = None
+        exchange.to_peer = None
         self.dispatch(exchange)
 
     def _retry_at_sibling(self, exchange: Exchange) -> bool:
@@ -276,7 +276,7 @@ class Router:
                 # Resume first, because a write that fills the host's buffer pauses reading again.
                 exchange.downstream.resume_reading()
             request = self._targets.request_head(exchange)
-            if call is not None and exchange.forward is None:
+            if call is not None and exchange.to_peer is None:
                 # A metered call is adapted only for a local host. A peer adapts it for its own.
                 request, pending = call.handler.for_host(exchange, request, pending)
             if exchange.trace is not None:
@@ -331,12 +331,12 @@ class Router:
         """Try the next host or cluster, because no connection was made and nothing was sent."""
         if exchange.ended:
             return
-        if exchange.forward is _SIBLING:
+        if exchange.to_peer is _SIBLING:
             # The pool has already tried each of its gateways.
             self._chooser.exclude_siblings(exchange)
             self._leave_sibling(exchange, Reason.NO_UPSTREAM)
             return
-        at_other_cluster = exchange.forward is not None
+        at_other_cluster = exchange.to_peer is not None
         if at_other_cluster:
             self.failed(exchange, reason)
             return
@@ -371,7 +371,7 @@ class Router:
             return
         if selector.dropped(exchange, reason, peer_replied=False):
             return
-        at_local_host = exchange.forward is None
+        at_local_host = exchange.to_peer is None
         if at_local_host:
             if exchange.sent is not _NONE:
                 # Count this, because the request itself may be what crashes the app.
@@ -480,7 +480,7 @@ class Router:
         pool = exchange.pool
         attempts = exchange.track_attempts()
         assert pool is not None
-        at_local_host = exchange.forward is None
+        at_local_host = exchange.to_peer is None
         other_pool = self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
         if other_pool is None and self._retry_at_sibling(exchange):
             return
@@ -515,7 +515,7 @@ class Router:
         another cluster than the intended one.
         """
         plan = exchange.plan
-        from_local_host = exchange.forward is None
+        from_local_host = exchange.to_peer is None
         if from_local_host:
             pool = exchange.pool
             target = exchange.target
@@ -539,7 +539,7 @@ class Router:
             self._chooser.end_attempt(exchange, AttemptOutcome.ANSWERED, peer_replied=True)
         elif not self._accept_peer_response(exchange, head):
             return False
-        elif exchange.forward is _SIBLING and head.status < 500:
+        elif exchange.to_peer is _SIBLING and head.status < 500:
             # One of this cluster's hosts has served the request, so the app's outage is over.
             self._outages.pop(exchange.app_id, None)
         if plan is None or plan.seeks_hosts:
@@ -600,7 +600,7 @@ class Router:
         peer_is_full = reason in (Reason.OVERLOADED, Reason.SATURATED)
         if peer_is_full and self._handle_peer_limit(exchange, head, report.sent):
             return False
-        if report.restarting and attempts.restarting is None and exchange.forward is not _SIBLING:
+        if report.restarting and attempts.restarting is None and exchange.to_peer is not _SIBLING:
             # The request may come back to wait for this peer's host if nothing else serves it.
             attempts.restarting = AttemptDestination(exchange)
         if report.other_epoch:
@@ -695,7 +695,7 @@ class Router:
         Returns:
             Whether the request was sent elsewhere.
         """
-        if exchange.forward is _SIBLING:
+        if exchange.to_peer is _SIBLING:
             unserved = unsent and reason in _SIBLING_DECLINED
             if unserved and exchange.may_retry(AttemptFailure.UNPROCESSED):
                 self._leave_sibling(exchange, reason)
@@ -764,7 +764,7 @@ class Router:
         if not is_write(exchange) or not exchange.may_retry(AttemptFailure.UNPROCESSED):
             return False
         if not self._fence.blocks(exchange):
-            if exchange.target is None or reported_epoch <= exchange.target.policy.owner_epoch:
+            if exchange.target is None or reported_epoch <= exchange.target.config.owner_epoch:
                 return False
             attempts = exchange.track_attempts()
             attempts.min_epoch = reported_epoch
@@ -780,7 +780,7 @@ class Router:
 
     def leave_upstream(self, exchange: Exchange) -> None:
         """Cancel the current attempt and start over with the route's next upstream."""
-        at_peer = exchange.forward is not None
+        at_peer = exchange.to_peer is not None
         self._chooser.end_attempt(exchange, outcome=None, peer_replied=at_peer)
         self._start_over(exchange)
         self._targets.route_to_next(exchange)
@@ -789,7 +789,7 @@ class Router:
         """Cancel the current attempt, and forget which hosts and clusters have been tried."""
         self.cancel_attempt(exchange)
         attempts = exchange.track_attempts()
-        exchange.forward = None
+        exchange.to_peer = None
         attempts.plan = None
         attempts.tried = None
         attempts.failure = None
@@ -849,7 +849,7 @@ class Router:
             first_failure is not None and not response_started and not self._may_have_run(exchange)
         ):
             return first_failure
-        at_peer = exchange.forward is not None
+        at_peer = exchange.to_peer is not None
         return PEER_REASONS.get(reason, reason) if at_peer else reason
 
     def _may_have_run(self, exchange: Exchange) -> bool:
@@ -878,12 +878,12 @@ def _outcome(exchange: Exchange, reason: Reason, *, unsent: bool = False) -> Att
 def _peer_epoch(exchange: Exchange, report: ForwardStatus) -> int:
     """Return the ownership epoch that a peer must at least have to report this failure, or 0."""
     assert exchange.target is not None
-    policy = exchange.target.policy
+    config = exchange.target.config
     # A mismatch can also come from the directory, or from a response stored at a former owner.
     needs_one_host = exchange.call is not None and exchange.call.pinned_host is not None
-    followed_pin = policy.owner is not None and not needs_one_host
+    followed_pin = config.owner is not None and not needs_one_host
     has_moved = report.failed is Reason.OWNER_MISMATCH and followed_pin
-    return policy.owner_epoch + 1 if has_moved or report.failed is Reason.APP_MOVING else 0
+    return config.owner_epoch + 1 if has_moved or report.failed is Reason.APP_MOVING else 0
 
 
 def _sent_owned_write(exchange: Exchange) -> bool:
@@ -894,5 +894,5 @@ def _sent_owned_write(exchange: Exchange) -> bool:
 
 def _refund_attempt(exchange: Exchange) -> None:
     """Undo a metered call's count of a local host that turns out not to have processed it."""
-    if exchange.call is not None and exchange.forward is None:
+    if exchange.call is not None and exchange.to_peer is None:
         exchange.call.attempts -= 1

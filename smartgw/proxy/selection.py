@@ -203,11 +203,11 @@ class StickySelector(Selector):
         if forward_token is not None and forward_token.kind is TokenKind.SIBLING:
             # A sibling's token does not say why the request is in this cluster.
             assert exchange.view is not None
-            is_owner = owner_elsewhere(exchange.view, target.app_id, target.policy.owner) is None
+            is_owner = owner_elsewhere(exchange.view, target.app_id, target.config.owner) is None
         elif forward_token is not None:
             # A peer sends an affinity token to the owner, and a failover token to a stand-in.
             is_owner = (
-                forward_token.kind is TokenKind.AFFINITY or target.policy.owner == ANY_CLUSTER
+                forward_token.kind is TokenKind.AFFINITY or target.config.owner == ANY_CLUSTER
             )
         else:
             # A request has a plan only once other clusters have been considered for it.
@@ -226,7 +226,7 @@ class StickySelector(Selector):
         # With routes, the caller's other requests may go to other upstreams.
         has_routes = (
             exchange.routed is not None
-            or target.policy.rules is not None
+            or target.config.rules is not None
             or (forward_token is not None and forward_token.hosts is not None)  # the sender's route
         )
         lines += self.sessions.response_headers(

@@ -9,7 +9,7 @@ from itertools import islice
 
 from smartgw.base.client_ip import client_ip_key
 from smartgw.proxy.load_balancer import pick_by_hash
-from smartgw.routing.policy import CALLER_COOKIE, STICKY_COOKIE, Sticky, StickyBy
+from smartgw.routing.app_config import CALLER_COOKIE, STICKY_COOKIE, Sticky, StickyBy
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.identity import PublicKey
@@ -49,7 +49,7 @@ class StickySessions:
 
     def host(self, vhost: VirtualHost, request: RequestHead, client: str) -> HostEntry | None:
         """Return the caller's host, or None if any host will do."""
-        sticky = vhost.policy.sticky
+        sticky = vhost.config.sticky
         assert sticky is not None
         if sticky.by is StickyBy.COOKIE:
             return self._host_from_cookie(vhost, sticky, request)
@@ -90,7 +90,7 @@ class StickySessions:
 
         With cookie affinity, the response sets a cookie for the new host.
         """
-        sticky = vhost.policy.sticky
+        sticky = vhost.config.sticky
         if sticky is None or sticky.by is StickyBy.COOKIE:
             return None
         caller = affinity_key(sticky, request, client)
@@ -124,7 +124,7 @@ class StickySessions:
             scheme: b"http" or b"https", as used by the client.
             routed: whether the caller's other requests may go to other upstreams.
         """
-        sticky = vhost.policy.sticky
+        sticky = vhost.config.sticky
         if sticky is None or sticky.by is not StickyBy.COOKIE:
             return []
         gateway_cookie = b"Set-Cookie: %b=%b" % (
@@ -223,7 +223,7 @@ def tag_session(
 
     A client-chosen value that the host merely echoes is left unchanged.
     """
-    sticky = vhost.policy.sticky
+    sticky = vhost.config.sticky
     if sticky is None or sticky.by is not StickyBy.HEADER:
         return
     start = len(sticky.name) + 1
@@ -284,7 +284,7 @@ def explain_affinity(
     vhost: VirtualHost, request: RequestHead, client: str, host: HostEntry | None
 ) -> str:
     """Explain why a caller is assigned this host, or no particular host."""
-    sticky = vhost.policy.sticky
+    sticky = vhost.config.sticky
     assert sticky is not None
     if sticky.by is StickyBy.ADDRESS:
         return f"selected by the client address {client_ip_key(client)}"

@@ -1,6 +1,6 @@
 """Chooses each request's target and first cluster, and then hands the request to the router.
 
-An app is pinned if its record names an owner (`policy.owner`). Each move to another owner raises
+An app is pinned if its record names an owner (`config.owner`). Each move to another owner raises
 the app's ownership epoch. These attributes of `Exchange` recur:
 
 - `vhost`: the app that the client called.
@@ -8,7 +8,7 @@ the app's ownership epoch. These attributes of `Exchange` recur:
 - `routed`: what routes and plugins have decided for the request, or None if none apply.
 - `view`: the list of clusters by which the request is routed.
 - `forward_token`: set if another gateway sent the request to us. It is not forwarded again.
-- `forward`: set while we send the request to another gateway, and None for a local host.
+- `to_peer`: set while we send the request to another gateway, and None for a local host.
 - `attempts`: the retry history, which is None before the first failure or forward.
 - `call`: set if the request is metered, as calls to models are. Its `pinned_host` is set if it
   refers to a response that only one host has stored.
@@ -94,11 +94,11 @@ class Targets(TargetSource):
             exchange.stop_buffering()
             self.router.dispatch(exchange)
             return
-        policy = vhost.policy
+        config = vhost.config
         routed = exchange.routed
         forward_token = exchange.forward_token
-        if policy.idle_timeout is not None:
-            exchange.idle_timeout = policy.idle_timeout
+        if config.idle_timeout is not None:
+            exchange.idle_timeout = config.idle_timeout
         if routed is not None and routed.deployed is not None:
             # Each call of a model catalog adds to the retry budget of that catalog.
             self.chooser.failover.budget(vhost.app_id).count(exchange.started)
@@ -118,7 +118,7 @@ class Targets(TargetSource):
             # The sender's route may have chosen some hosts. A model call's deployment does instead.
             hosts = forward_token.hosts if exchange.deployed is None else None
             target = vhost if hosts is None else vhost.for_upstream(hosts)
-            if is_behind(target.policy, forward_token.owner_epoch):
+            if is_behind(target.config, forward_token.owner_epoch):
                 # Gateways apply a move milliseconds apart, and the sender was first.
                 exchange.target = target
                 self._hold(exchange)
@@ -126,7 +126,7 @@ class Targets(TargetSource):
                 self._route_to(exchange, target)
             return
         route_timeout = None if routed is None else routed.timeout
-        timeout = route_timeout or policy.response_timeout
+        timeout = route_timeout or config.response_timeout
         if timeout is not None:
             exchange.set_timeout(timeout)
         if routed is None:
@@ -180,7 +180,7 @@ class Targets(TargetSource):
                 self._handler.fail(exchange, Reason.NO_UPSTREAM)
                 return
             target = current
-        elif target.policy.named_policy is not None and _skipped_policy(exchange, target):
+        elif target.config.named_policy is not None and _skipped_policy(exchange, target):
             # `refresh` makes the same check in the branch above.
             self._handler.fail(exchange, Reason.NO_UPSTREAM)
             return
@@ -208,7 +208,7 @@ class Targets(TargetSource):
         if (is_pinned_or_moved or view.peers) and upstreams.is_owned(exchange):
             if is_pinned_or_moved and exchange.request.method not in SAFE_METHODS:
                 refusal = write_refusal(
-                    view, target.app_id, target.policy, token, only_here=only_here
+                    view, target.app_id, target.config, token, only_here=only_here
                 )
                 if refusal is not None:
                     reason, detail = refusal
@@ -219,7 +219,7 @@ class Targets(TargetSource):
             # A request that was forwarded to us has had its one hop between clusters.
             may_forward = token is None and not only_here
             if may_forward:
-                owning_peer = self.chooser.failover.owner(view, target.app_id, target.policy.owner)
+                owning_peer = self.chooser.failover.owner(view, target.app_id, target.config.owner)
         if owning_peer is None:
             self.router.dispatch(exchange)
             return
@@ -265,8 +265,8 @@ class Targets(TargetSource):
         view_is_unchanged = view is self.view
         if view is None or view_is_unchanged or target is None or not is_write(exchange):
             return False
-        old_peer = owner_elsewhere(view, target.app_id, target.policy.owner)
-        new_peer = owner_elsewhere(self.view, target.app_id, target.policy.owner)
+        old_peer = owner_elsewhere(view, target.app_id, target.config.owner)
+        new_peer = owner_elsewhere(self.view, target.app_id, target.config.owner)
         return new_peer is not None and new_peer != old_peer
 
     def follow_owner(self, exchange: Exchange) -> None:
@@ -284,7 +284,7 @@ class Targets(TargetSource):
         target = self.refresh(exchange)
         if not self.admit(exchange):
             return
-        pinned_owner = None if target is None else target.policy.owner
+        pinned_owner = None if target is None else target.config.owner
         attempt = plan.follow(
             self.view, exchange.response_deadline, self.pools.loop.time(), pinned_owner
         )
@@ -335,7 +335,7 @@ class Targets(TargetSource):
         target = self.table_of(exchange).app(previous.app_id)
         if target is None or target.tenant != previous.tenant:
             return None
-        if target.policy.named_policy is not None and _skipped_policy(exchange, target):
+        if target.config.named_policy is not None and _skipped_policy(exchange, target):
             return None
         if previous.upstream is None:
             # This is the app itself, unless a model call has chosen one of its deployments.
@@ -371,11 +371,11 @@ class Targets(TargetSource):
         assert target is not None
         if exchange.routed is not None:
             request = upstreams.build_upstream_request(exchange, exchange.routed, self.base_domains)
-        to_local_host = exchange.forward is None
+        to_local_host = exchange.to_peer is None
         if to_local_host:
-            if target.policy.sticky is not None:
+            if target.config.sticky is not None:
                 # The host must not see what the gateway has added to keep the session there.
-                return sticky.for_host(target.policy.sticky, request)
+                return sticky.for_host(target.config.sticky, request)
             return request
         # Another gateway needs to know whom to charge, and whether to wait for a restarting host.
         lines = request.lines
@@ -397,8 +397,8 @@ def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:
     if exchange.forward_token is not None:
         passed_policy = exchange.forward_token.policy
     else:
-        passed_policy = None if exchange.vhost is None else exchange.vhost.policy.named_policy
-    return passed_policy != target.policy.named_policy and target.requires_policy()
+        passed_policy = None if exchange.vhost is None else exchange.vhost.config.named_policy
+    return passed_policy != target.config.named_policy and target.requires_policy()
 
 
 def new_plan(
@@ -413,7 +413,7 @@ def new_plan(
     deployed = exchange.deployed
     # An app opts out of having an owner with `ANY_CLUSTER`. A catalog call ignores that setting,
     # because the catalog decides where it may go.
-    any_cluster_may_serve = deployed is None and target.policy.owner == ANY_CLUSTER
+    any_cluster_may_serve = deployed is None and target.config.owner == ANY_CLUSTER
     can_have_owner = upstreams.is_owned(exchange)  # false for external URLs and catalog calls
     return RetryPlan(
         failover,

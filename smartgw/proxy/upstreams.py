@@ -12,7 +12,7 @@ from smartgw.proxy import sticky
 from smartgw.proxy.plugins.header_syntax import escape_path
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.rewrite import placeholder_value
-from smartgw.routing.policy import AppState, StickyBy
+from smartgw.routing.app_config import AppState, StickyBy
 from smartgw.routing.rules.document import HOSTS, AppUpstream, StatusUpstream
 from smartgw.routing.rules.paths import path_after
 from smartgw.routing.rules.routed import PluginAnswer, Routed
@@ -69,7 +69,7 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
         else:
             caller, routed.caller = split_identity(exchange, vhost)
             routed.fallbacks = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
-        rules = vhost.policy.rules
+        rules = vhost.config.rules
         if rules is not None and routed.target is not None:
             routed.target = rules.safe_rewrite(exchange.request.target, routed.target)
         if rules is not None and rules.statuses is not None:
@@ -157,7 +157,7 @@ def _resolve_upstream(
             return vhost.for_upstream(routed.deployed.provider)
         deployed = snapshot.app(routed.deployed.app_id)
         return Reason.NO_UPSTREAM if deployed is None or skips_policy(vhost, deployed) else deployed
-    name, rules, match = routed.upstream, vhost.policy.rules, routed.found
+    name, rules, match = routed.upstream, vhost.config.rules, routed.found
     if name == HOSTS:
         if rules is None or match is None or match.route.name not in rules.others:
             return vhost
@@ -173,20 +173,20 @@ def _resolve_upstream(
     if (
         other is None
         or other.tenant != vhost.tenant
-        or other.policy.catalog_only
+        or other.config.catalog_only
         or skips_policy(vhost, other)
     ):
         return Reason.UNRESOLVED_UPSTREAM
-    return INACTIVE_REASONS.get(other.policy.state, other)
+    return INACTIVE_REASONS.get(other.config.state, other)
 
 
 def skips_policy(source: VirtualHost, target: VirtualHost) -> bool:
     """Return whether `target` has a policy that the requests of `source` have not passed."""
-    name = target.policy.named_policy
+    name = target.config.named_policy
     if name is None:
         return False
     same_tenant = (source.tenant or DEFAULT_TENANT) == (target.tenant or DEFAULT_TENANT)
-    return not same_tenant or name != source.policy.named_policy
+    return not same_tenant or name != source.config.named_policy
 
 
 def is_owned(exchange: Exchange) -> bool:
@@ -209,7 +209,7 @@ def build_upstream_request(
             # `CallHandler.for_host` adds the provider's URL and key.
             path = b"/" + (request.target if routed.target is None else routed.target).lstrip(b"/")
             return request.copy(request.method, path, request.authority, request.lines)
-        deployment_lines = deployed.lines if exchange.forward is None else [deployed.link_line]
+        deployment_lines = deployed.lines if exchange.to_peer is None else [deployed.link_line]
         lines = [*request.lines, *deployment_lines]
         request = request.copy(request.method, request.target, request.authority, lines)
     url = cast("HostPool", exchange.pool).url if target_vhost.external else None
@@ -221,7 +221,7 @@ def build_upstream_request(
             target = url.path.encode() + target
         if not preserve_host:
             host = (cast("HostPool", exchange.pool).host_header or url.authority).encode()
-        if target_vhost.policy.networks_for((url,)) is not None:
+        if target_vhost.config.networks_for((url,)) is not None:
             lines = [*request.lines, cast("HostPool", exchange.pool).pools.dialer.tenant_via]
             request = request.copy(request.method, request.target, request.authority, lines)
     elif preserve_host is False:
@@ -252,7 +252,7 @@ def caller_cookie_headers(exchange: Exchange, status: int, lines: list[bytes]) -
 
 def split_identity(exchange: Exchange, vhost: VirtualHost) -> tuple[str, bytes | None]:
     """Return the caller key for traffic splits and rollouts, and any new cookie."""
-    affinity = vhost.policy.sticky
+    affinity = vhost.config.sticky
     if affinity is not None and exchange.consumer is None:
         identity = sticky.identity_of(affinity, exchange.request)
         cookie: bytes | None = None

@@ -113,7 +113,7 @@ class RestartWaiter:
     def keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
         """Return whether a caller waits for its host to come back, so that its session lasts."""
         target = exchange.target
-        if target is None or target.policy.sticky is None:
+        if target is None or target.config.sticky is None:
             return False
         # A silent host may still be running, so a write does not move to another one yet.
         holds_write = exchange.request.method not in SAFE_METHODS and pool.is_silent()
@@ -185,7 +185,7 @@ class RestartWaiter:
         target = self._targets.refresh(exchange)
         if target is None:
             self._handler.fail(exchange, Reason.NO_UPSTREAM)
-        elif (inactive := upstreams.INACTIVE_REASONS.get(target.policy.state)) is not None:
+        elif (inactive := upstreams.INACTIVE_REASONS.get(target.config.state)) is not None:
             self._handler.fail(exchange, inactive)
         elif exchange.track_attempts().waits_for_owner:
             if self._fence.doubt(exchange) is None:

@@ -68,14 +68,14 @@ class WriteFence:
         target = exchange.target
         token = exchange.forward_token
         assert target is not None
-        policy = target.policy
-        if token is not None and is_behind(policy, token.owner_epoch):
+        config = target.config
+        if token is not None and is_behind(config, token.owner_epoch):
             return Reason.NOT_READY
-        if target.app_id in self._epochs or policy.moving_to is not None:
+        if target.app_id in self._epochs or config.moving_to is not None:
             return Reason.APP_MOVING
-        if exchange.attempts is not None and policy.owner_epoch < exchange.attempts.min_epoch:
+        if exchange.attempts is not None and config.owner_epoch < exchange.attempts.min_epoch:
             return exchange.attempts.move_reason
-        if policy.owner_epoch < self._missed.epoch_of(target.app_id):
+        if config.owner_epoch < self._missed.epoch_of(target.app_id):
             return Reason.OWNER_MISMATCH
         return Reason.NOT_READY if self._missed.is_incomplete else None
 
@@ -93,7 +93,7 @@ class WriteFence:
         """Return whether a move has ended since a write was sent. A mere pause lets it finish."""
         if exchange.target is None or not is_write(exchange):
             return False
-        steps = self._missed.epoch_of(exchange.app_id) - exchange.target.policy.owner_epoch
+        steps = self._missed.epoch_of(exchange.app_id) - exchange.target.config.owner_epoch
         return steps >= STEPS_PER_MOVE
 
     def is_paused(self, app_id: str) -> bool:
@@ -176,7 +176,7 @@ class WriteFence:
         No response will tell when the host has finished a canceled write, so the write counts as
         in flight until its response deadline.
         """
-        if exchange.sent is not Sent.FULL or exchange.status or exchange.forward is not None:
+        if exchange.sent is not Sent.FULL or exchange.status or exchange.to_peer is not None:
             return
         if not is_write(exchange) or (exchange.call is not None and exchange.call.repeatable):
             return

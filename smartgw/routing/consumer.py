@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 from smartgw.base.errors import Reason
-from smartgw.routing.access_policy import AccessPolicy, IssuerRule, UnitBudgets
+from smartgw.routing.access_config import AppAccessConfig, IssuerRule, UnitBudgets
 from smartgw_hosts.protocol.enrollment import allows
 
 _ALL_MODELS: Final = ("*",)
@@ -118,7 +118,7 @@ def may_use_model(consumer: Consumer | None, model: str) -> bool:
     return consumer is None or allows(consumer.models, model)
 
 
-def accepts_consumer(access: AccessPolicy, consumer: Consumer | None) -> bool:
+def accepts_consumer(access: AppAccessConfig, consumer: Consumer | None) -> bool:
     """Return whether an app accepts a consumer that another gateway has authenticated."""
     if access.anyone or consumer is None:
         return access.anyone

@@ -4,7 +4,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from smartgw.routing.policy import AppPolicy
+from smartgw.routing.app_config import AppConfig
 from smartgw_hosts.http.syntax import is_token, split_header_list
 
 MAX_AGE: Final = 600
@@ -49,21 +49,21 @@ _V: Final = 0x76
 _NAMES = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+(?:[ \t]*,[ \t]*[!#$%&'*+.^_`|~0-9A-Za-z-]+)*\Z")
 
 
-def app_handles_cors(policy: AppPolicy) -> bool:
-    """Return whether the app handles CORS itself. It does so unless its policy lists origins."""
-    return policy.cors_passthrough or not policy.origins
+def app_handles_cors(config: AppConfig) -> bool:
+    """Return whether the app handles CORS itself. It does so unless its config lists origins."""
+    return config.cors_passthrough or not config.origins
 
 
-def allows(policy: AppPolicy, origin: bytes | None) -> bool:
+def allows(config: AppConfig, origin: bytes | None) -> bool:
     """Return whether pages from this origin may read the app's responses.
 
     `origin` is the value of the Origin header. `null` is never allowed, because any page can obtain
     it with a sandboxed frame or a local file.
     """
-    return origin in policy.origins and origin != b"null"
+    return origin in config.origins and origin != b"null"
 
 
-def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> list[bytes]:
+def preflight(config: AppConfig, origin: bytes, method: bytes, names: bytes) -> list[bytes]:
     """Return the header lines of the 204 response to a preflight.
 
     Args:
@@ -72,7 +72,7 @@ def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> 
     """
     # Vary only needs Origin, because responses to OPTIONS are not cacheable (RFC 9110 9.3.7).
     lines = [VARY, b"Access-Control-Max-Age: %d" % MAX_AGE]
-    if allows(policy, origin) and is_token(method):
+    if allows(config, origin) and is_token(method):
         lines += [b"Access-Control-Allow-Origin: " + origin, _CREDENTIALS]
         # Echo the request, because browsers treat `*` literally with credentials (Fetch 4.9).
         lines.append(b"Access-Control-Allow-Methods: " + method)
@@ -81,13 +81,13 @@ def preflight(policy: AppPolicy, origin: bytes, method: bytes, names: bytes) -> 
     return lines
 
 
-def gateway_error_headers(policy: AppPolicy, origin: bytes | None) -> list[bytes]:
+def gateway_error_headers(config: AppConfig, origin: bytes | None) -> list[bytes]:
     """Return the CORS headers for a gateway error response.
 
-    The policy's origins apply even if the app handles CORS itself, because the app does not see
+    The config's origins apply even if the app handles CORS itself, because the app does not see
     these responses.
     """
-    return [VARY, *_allow_headers(policy, origin)]
+    return [VARY, *_allow_headers(config, origin)]
 
 
 def access_control_lines(lines: list[bytes]) -> list[bytes]:
@@ -95,16 +95,16 @@ def access_control_lines(lines: list[bytes]) -> list[bytes]:
     return [line for line in lines if line.lower().startswith(b"access-control-")]
 
 
-def apply_policy(
-    policy: AppPolicy, origin: bytes | None, lines: list[bytes], marked: list[int]
+def apply_config(
+    config: AppConfig, origin: bytes | None, lines: list[bytes], marked: list[int]
 ) -> None:
-    """Replace the CORS headers of an app's response with those from its policy.
+    """Replace the CORS headers of an app's response with those from its config.
 
     Args:
         lines: the response's header lines, modified in place.
         marked: ascending indexes that include all Vary and Access-Control-* lines.
     """
-    if app_handles_cors(policy):
+    if app_handles_cors(config):
         return
     if not marked or not _extend_vary(lines, marked):
         lines.append(VARY)
@@ -112,13 +112,13 @@ def apply_policy(
     if marked:
         if origin is not None:
             exposed = _exposed(lines, marked)
-        remove(policy, lines, marked)
-    lines += _allow_headers(policy, origin, exposed)
+        remove(config, lines, marked)
+    lines += _allow_headers(config, origin, exposed)
 
 
-def _allow_headers(policy: AppPolicy, origin: bytes | None, exposed: bytes = b"") -> list[bytes]:
+def _allow_headers(config: AppConfig, origin: bytes | None, exposed: bytes = b"") -> list[bytes]:
     """Return the headers that let this origin read a response, if it is allowed to."""
-    if origin is None or not allows(policy, origin):
+    if origin is None or not allows(config, origin):
         return []
     return [b"Access-Control-Allow-Origin: " + origin, _CREDENTIALS, _EXPOSED + exposed]
 
@@ -138,12 +138,12 @@ def _exposed(lines: list[bytes], marked: list[int]) -> bytes:
     return names
 
 
-def remove(policy: AppPolicy, lines: list[bytes], marked: list[int]) -> None:
+def remove(config: AppConfig, lines: list[bytes], marked: list[int]) -> None:
     """Remove an app's Access-Control-* headers, unless the app handles CORS itself.
 
-    See `apply_policy` for `marked`.
+    See `apply_config` for `marked`.
     """
-    if app_handles_cors(policy):
+    if app_handles_cors(config):
         return
     for index in reversed(marked):
         line = lines[index]

@@ -54,7 +54,7 @@ class Deployment:
         weight: the share of requests among deployments of the same priority; 0 disables it.
         priority: deployments with a higher number are used only if those with lower numbers fail.
         llm: the `llm` settings that this deployment overrides, as JSON.
-        overrides: the same settings as `LlmPolicy` attribute values.
+        overrides: the same settings as `LlmConfig` attribute values.
     """
 
     deployment_id: str

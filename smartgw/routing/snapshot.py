@@ -12,8 +12,8 @@ from typing import Final
 from smartgw.base.hostnames import hostname_of
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.persistent_map import PersistentMap
+from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig
 from smartgw.routing.cookie_domains import ParentDomains
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
 from smartgw.routing.rules.document import HostSubset, UpstreamUrl, UrlUpstream, glob_matches
 from smartgw.routing.rules.egress import Networks
 from smartgw_hosts.protocol.identity import PublicKey
@@ -42,7 +42,7 @@ class HostEntry:
         deployment: the only model deployment or `path_group` that the host serves, or empty.
         url, urls: for a URL upstream, the URL and its upstream. `address` is then a unique
             key for the entry.
-        networks: the networks that `url` may reach; see `AppPolicy`.
+        networks: the networks that `url` may reach; see `AppConfig`.
         tenant: the tenant whose rules contain `url`.
         policy: the named policy that every request to the host must have passed, or empty.
     """
@@ -65,13 +65,13 @@ class HostEntry:
 
 @dataclass(frozen=True, eq=False)
 class VirtualHost:
-    """An app with its hosts and its policy.
+    """An app with its hosts and its config.
 
     A request uses the same virtual host until it completes.
 
     Attributes:
         shares: running sums of the hosts' weights; empty if all weights are equal.
-        policy: the app's routing policy.
+        config: the app's routing config.
         drained: hosts that get no new callers.
         name: the app's label under each base domain, else its first hostname, or empty.
         tenant: as in `AppUpdate`. Routes can only target apps in the same tenant.
@@ -89,7 +89,7 @@ class VirtualHost:
     app_id: str
     hosts: tuple[HostEntry, ...]
     shares: tuple[int, ...] = ()
-    policy: AppPolicy = DEFAULT_POLICY
+    config: AppConfig = DEFAULT_CONFIG
     drained: tuple[HostEntry, ...] = ()
     name: bytes = b""
     tenant: str = ""
@@ -108,8 +108,8 @@ class VirtualHost:
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
         object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
-        object.__setattr__(self, "selector", BALANCED if self.policy.sticky is None else STICKY)
-        placement = self.policy.placement
+        object.__setattr__(self, "selector", BALANCED if self.config.sticky is None else STICKY)
+        placement = self.config.placement
         line = None if placement is None else b"X-Smartgw-Placement: " + placement.text.encode()
         object.__setattr__(self, "placement_line", line)
         app = self.app_id
@@ -129,7 +129,7 @@ class VirtualHost:
                 self.app_id,
                 hosts,
                 shares,
-                self.policy,
+                self.config,
                 drained,
                 self.name,
                 self.tenant,
@@ -166,7 +166,7 @@ class VirtualHost:
         if found is None:
             drained: tuple[HostEntry, ...] = ()
             if isinstance(upstream, UrlUpstream):
-                hosts = entries_of(upstream, self.tenant, self.policy.networks_for(upstream.urls))
+                hosts = entries_of(upstream, self.tenant, self.config.networks_for(upstream.urls))
             else:
                 pool = (self.deployments or {}).get(upstream.group) if upstream.group else self
                 hosts = () if pool is None else _select_hosts(pool.hosts, upstream)
@@ -175,7 +175,7 @@ class VirtualHost:
                 self.app_id,
                 hosts,
                 shares_of(hosts),
-                self.policy,
+                self.config,
                 drained,
                 self.name,
                 self.tenant,
@@ -194,7 +194,7 @@ def reaches_tenant(vhost: VirtualHost) -> bool:
 
 def has_catalog(vhost: VirtualHost | None) -> bool:
     """Return whether an app is a model catalog."""
-    access = None if vhost is None else vhost.policy.access
+    access = None if vhost is None else vhost.config.access
     return access is not None and access.catalog is not None
 
 
@@ -483,7 +483,7 @@ class Snapshot:
             return vhost
         hosts, shares, drained, dedicated = group_hosts(after)
         return VirtualHost(
-            vhost.app_id, hosts, shares, vhost.policy, drained, vhost.name, vhost.tenant, dedicated
+            vhost.app_id, hosts, shares, vhost.config, drained, vhost.name, vhost.tenant, dedicated
         )
 
     def _entry(self, host: HostEntry, app_id: str) -> HostEntry | None:

@@ -17,8 +17,8 @@ from typing import Final
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret
+from smartgw.routing.app_config import AppConfig, AppState
 from smartgw.routing.grants import EVERY_APP, HostGrant, host_grant
-from smartgw.routing.policy import AppPolicy, AppState
 from smartgw.routing.snapshot import (
     ORPHAN_PREFIX,
     HostEntry,
@@ -84,7 +84,7 @@ class AppUpdate:
     Attributes:
         label: the app's label under each base domain, or None.
         hostnames: additional hostnames as keys from `hostname_key`, which are unique across apps.
-        policy: the routing policy.
+        config: the routing config.
         tenant: the app's tenant, which is always empty for the default tenant.
         rules: the rules as JSON; None if absent, empty if unreadable.
         secrets: the secrets that the rules refer to, still encrypted.
@@ -93,7 +93,7 @@ class AppUpdate:
     app_id: str
     label: bytes | None
     hostnames: tuple[bytes, ...]
-    policy: AppPolicy
+    config: AppConfig
     rules: bytes | None = None
     tenant: str = ""
     secrets: tuple[Secret, ...] = ()
@@ -304,7 +304,7 @@ class RoutingTable:
     def is_suspended(self, app_id: str) -> bool:
         """Return whether an app is suspended by its registration or by `force_suspended`."""
         app = self._registered.get(app_id)
-        registered = app is not None and app.policy.state is AppState.SUSPENDED
+        registered = app is not None and app.config.state is AppState.SUSPENDED
         return registered or app_id in self._forced_suspended
 
     def variant(self, updates: Collection[AppUpdate], removed: Collection[str]) -> Snapshot:
@@ -542,10 +542,10 @@ class RoutingTable:
             draft.apps.drop(app_id)
             draft.internal.drop(app_id)
             return
-        policy, tenant = registered.policy, registered.tenant
+        config, tenant = registered.config, registered.tenant
         # Decided here, so that an app's owner, policy and hosts change in the same snapshot.
         hosts = self.hosts_of(app_id, tenant)
-        accepted = ("", policy.named_policy, *policy.overridden_policies)
+        accepted = ("", config.named_policy, *config.overridden_policies)
         serving = self._serving.get((hosts, accepted))
         if serving is None:
             found = [self._placed[host_id].entry for host_id in hosts]
@@ -554,9 +554,9 @@ class RoutingTable:
         entries, shares, drained, dedicated = serving
         name = registered.label or _first_exact(registered.hostnames)
         if app_id in self._forced_suspended:
-            policy = replace(policy, state=AppState.SUSPENDED)
-        vhost = VirtualHost(app_id, entries, shares, policy, drained, name, tenant, dedicated)
-        internal = policy.access is not None and policy.access.internal
+            config = replace(config, state=AppState.SUSPENDED)
+        vhost = VirtualHost(app_id, entries, shares, config, drained, name, tenant, dedicated)
+        internal = config.access is not None and config.access.internal
         (draft.internal if internal else draft.apps).put(app_id, vhost)
         (draft.apps if internal else draft.internal).drop(app_id)
 

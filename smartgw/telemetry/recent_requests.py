@@ -37,7 +37,7 @@ MESSAGES: Final = {
     OK: "The request was answered.",
     DISCONNECTED: "The client disconnected before the response.",
     APP_REFUSED: "The app itself returned this status. The gateway let the request through.",
-    RULE_REFUSED: "The app's rules or access policy returned this status.",
+    RULE_REFUSED: "The app's rules or access settings returned this status.",
     API_REFUSED: "The credential is missing or invalid, or does not permit this API call.",
     "app_error": "The app returned this error.",
     "slow": "The response took more than a second.",

@@ -624,7 +624,7 @@ class AttemptDestination:
     __slots__ = ("attempt", "deployed", "is_local", "plan", "target", "upstream")
 
     def __init__(self, exchange: "Exchange") -> None:
-        self.is_local: bool = exchange.forward is None
+        self.is_local: bool = exchange.to_peer is None
         self.target: VirtualHost | None = exchange.target
         self.upstream: str = "" if exchange.routed is None else exchange.routed.upstream
         self.deployed: DeployedCall | None = exchange.deployed
@@ -634,7 +634,7 @@ class AttemptDestination:
     def restore(self, exchange: "Exchange") -> None:
         """Point the request at this upstream again, and forget which hosts have failed it."""
         exchange.target = self.target
-        exchange.forward = None
+        exchange.to_peer = None
         if exchange.routed is not None:
             exchange.routed.upstream = self.upstream
             exchange.routed.deployed = self.deployed
@@ -730,7 +730,7 @@ class Exchange:
             choose a different one than `vhost`, which the client requested.
         view: the cluster list that this request is routed by, None until needed.
         forward_token: the token of the peer gateway that sent the request, None for a client.
-        forward: why the current attempt goes to a peer, None for a local host.
+        to_peer: why the current attempt goes to a peer, None for a local host.
         attempts: the state of retries and failover, None before a failure or a forward.
         response_deadline: monotonic deadline for the response head. For a write, each part of the
             body extends it to `timeout` seconds later.
@@ -773,7 +773,6 @@ class Exchange:
         "detail",
         "downstream",
         "exceeded_limit",
-        "forward",
         "forward_token",
         "forwarding",
         "hostname",
@@ -804,6 +803,7 @@ class Exchange:
         "target",
         "tenant",
         "timeout",
+        "to_peer",
         "trace",
         "trailers",
         "upgrade",
@@ -827,7 +827,7 @@ class Exchange:
         self.subprotocol = b""
         self.view: ClusterView | None = None
         self.forward_token: ForwardToken | None = None
-        self.forward: TokenKind | None = None
+        self.to_peer: TokenKind | None = None
         self.attempts: Attempts | None = None
         self.timeout = timeout
         self.response_deadline = started + timeout

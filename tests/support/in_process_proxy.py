@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import register
 from smartgw.features.models.data.extension import Metering
 from smartgw.proxy.app_rules import with_compiled_rules
@@ -77,9 +77,9 @@ class InProcessProxy:
         self, app_id: str, tenant: str | None = None, rules: object = None, **terms: Any
     ) -> None:
         """Register or replace an app that has one host."""
-        app = register(app_id=app_id, tenant=tenant, access=read_access_policy(terms))
+        app = register(app_id=app_id, tenant=tenant, access=read_access_config(terms))
         document = None if rules is None else json.dumps(rules).encode()
-        update = AppUpdate(app_id, app_id.encode(), (), app.routing_policy, document, tenant or "")
+        update = AppUpdate(app_id, app_id.encode(), (), app.routing_config, document, tenant or "")
         self._table.register([with_compiled_rules(update)], ())
         self._table.publish()
         key = identity_of(app_id).public_key

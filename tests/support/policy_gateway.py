@@ -20,7 +20,7 @@ if __name__ == "__main__":
 from smartgw.base.hostnames import canonical_origin
 from smartgw.cli import main as cli
 from smartgw.routing import table
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState, read_sticky
+from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig, AppState, read_sticky
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from tests.support.gateway import Cluster, Config, Gateway
 
@@ -29,7 +29,7 @@ class PolicyGateway(Gateway):
     """A gateway with fixed app policies.
 
     Args:
-        policies: Maps an app ID to the JSON fields of its `AppPolicy`.
+        policies: Maps an app ID to the JSON fields of its `AppConfig`.
         hostnames: Maps an alias hostname to the hostname of its app.
     """
 
@@ -50,10 +50,10 @@ class PolicyGateway(Gateway):
         return [sys.executable, "-m", "tests.support.policy_gateway", str(self.policies), *rest]
 
 
-def parse_policies(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppPolicy]:
+def parse_policies(apps: Mapping[str, Mapping[str, Any]]) -> dict[str, AppConfig]:
     """Parse JSON policies, keyed by app ID."""
     return {
-        app: AppPolicy(
+        app: AppConfig(
             state=AppState(policy.get("state", "active")),
             origins=frozenset(
                 canonical_origin(text).encode() for text in policy.get("origins", ())
@@ -79,12 +79,12 @@ def main(path: str, *argv: str) -> int:
         app_id: str,
         hosts: tuple[HostEntry, ...],
         shares: tuple[int, ...],
-        _: AppPolicy,
+        _: AppConfig,
         drained: tuple[HostEntry, ...],
         *rest: Any,
     ) -> VirtualHost:
-        policy = policies.get(app_id, DEFAULT_POLICY)
-        return VirtualHost(app_id, hosts, shares, policy, drained, *rest)
+        config = policies.get(app_id, DEFAULT_CONFIG)
+        return VirtualHost(app_id, hosts, shares, config, drained, *rest)
 
     def snapshot(**kwargs: Any) -> Snapshot:
         if not kwargs:

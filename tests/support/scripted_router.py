@@ -9,10 +9,10 @@ from typing import Any
 from smartgw.base.errors import Reason
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.proxy.targets import Targets
+from smartgw.routing.app_config import AppConfig, Sticky, StickyBy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.labels import TokenKind
@@ -196,9 +196,9 @@ class Script:
     def publish(self, owner: str | None, epoch: int = 0, tenant: str = "") -> VirtualHost:
         """Replace the routing table."""
         sticky = Sticky(StickyBy.ADDRESS) if self.scenario.sticky else None
-        policy = AppPolicy(owner=owner, owner_epoch=epoch, sticky=sticky)
+        config = AppConfig(owner=owner, owner_epoch=epoch, sticky=sticky)
         hosts = tuple(host for host in self._hosts if host.host_id in self.enrolled)
-        vhost = VirtualHost("shop", hosts, policy=policy, tenant=tenant)
+        vhost = VirtualHost("shop", hosts, config=config, tenant=tenant)
         self._owner = owner
         apps = PersistentMap[str, VirtualHost]().edit()
         apps.put("shop", vhost)
@@ -224,7 +224,7 @@ class Script:
                 events[f"resume_at_{owner}"] = partial(self._end_move, owner)
         else:
             events["pause"] = self._begin_move
-        if self.exchange.upstream is not None and self.exchange.forward is None:
+        if self.exchange.upstream is not None and self.exchange.to_peer is None:
             events["moving"] = partial(self._misdirected, b"c1; epoch=%d" % (self._epoch | 1))
         elif self.exchange.upstream is not None:
             events["moving"] = partial(self._report, 503, b"app_moving", b"none")
@@ -247,7 +247,7 @@ class Script:
             events["silent"] = partial(router.on_unresponsive, exchange)
             events["app_refused"] = partial(self._report, 502, b"upstream_refused", b"none")
             events["app_reset"] = partial(self._report, 502, b"upstream_reset", b"full")
-            if exchange.forward is None:
+            if exchange.to_peer is None:
                 events["unprocessed"] = self._unprocessed
                 events["421"] = self._misdirected
             else:

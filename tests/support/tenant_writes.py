@@ -40,7 +40,7 @@ from smartgw.features.rollouts.service import advance, build_canary, finish, rea
 from smartgw.features.rollouts.writes import check_pins, pending_changes
 from smartgw.features.tenants.feature import tenant_checks
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -219,7 +219,7 @@ class TenantWrites:
     def serving(self, hostname: str) -> set[str]:
         """Return the active apps that get requests for a name, in any variant."""
         routed = self.routes([hostname])[hostname]
-        return {vhost.app_id for vhost in routed if vhost.policy.state is AppState.ACTIVE}
+        return {vhost.app_id for vhost in routed if vhost.config.state is AppState.ACTIVE}
 
     def _canaries(self) -> Iterator[tuple[Rollout, Any, ConfigState]]:
         for rollout, pinned in active_rollouts(self.state):

@@ -9,7 +9,7 @@ from smartgw.base.secrets import secret_key
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
     SENDERS,
-    TENANT_POLICIES,
+    TENANT_CONFIGS,
     bypasses_policy,
     get_app,
     get_rules,
@@ -108,8 +108,8 @@ def _address_refusal(
         address = ip_address("127.0.0.1" if url.host == "localhost" else url.host)
     except ValueError:
         return None
-    policy = state.index(TENANT_POLICIES).get(tenant)
-    granted = () if policy is None else tuple(map(ip_network, policy.networks))
+    config = state.index(TENANT_CONFIGS).get(tenant)
+    granted = () if config is None else tuple(map(ip_network, config.networks))
     try:
         allowed(url, [str(address)], None if tenant == DEFAULT_TENANT else granted)
     except AddressRefused as refusal:

@@ -25,7 +25,7 @@ from smartgw.features.apps.rule_effects import (
     guard_effects,
     spending_effects,
 )
-from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
+from smartgw.routing.access_config import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import warn

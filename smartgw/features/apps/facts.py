@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.features.apps.records import App
-from smartgw.routing.access_policy import CALLER_KINDS, OPEN_ACCESS, AccessPolicy
-from smartgw.routing.policy import AppState
+from smartgw.routing.access_config import CALLER_KINDS, OPEN_ACCESS, AppAccessConfig
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import links_at
 from smartgw.state.kinds import Record
 
@@ -46,7 +46,7 @@ def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None
     if not isinstance(old, App) or not isinstance(new, App):
         return old
     old_access, new_access = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
-    common = AccessPolicy(
+    common = AppAccessConfig(
         anyone=False,
         keys=old_access.keys and new_access.keys,
         sessions=old_access.sessions and new_access.sessions,

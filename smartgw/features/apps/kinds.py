@@ -204,7 +204,7 @@ def _count_registration(draft: Draft, app: Record | None, step: int) -> None:
 
 def _index_placement(draft: Draft, before: Record | None, after: Record | None) -> None:
     if isinstance(after, App) and after.has_placement:
-        app_id, placement = after.app_id, after.routing_policy.placement
+        app_id, placement = after.app_id, after.routing_config.placement
         if placement is not None and draft.index(PLACEMENTS).get(app_id) != placement:
             draft.index(PLACEMENTS).put(app_id, placement)
             draft.mark(PLACED, app_id)

@@ -26,8 +26,8 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import APPS, App, RulesHead, app_key
 from smartgw.features.apps.references import upstream_apps
-from smartgw.routing.access_policy import OPEN_ACCESS
-from smartgw.routing.policy import AppState
+from smartgw.routing.access_config import OPEN_ACCESS
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import key_of
 from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Subject, SubjectKind

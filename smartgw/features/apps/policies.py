@@ -24,7 +24,7 @@ from smartgw.features.apps.records import (
     rules_key,
 )
 from smartgw.features.apps.references import policy_names
-from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credentials_in
 from smartgw.state.effects import name_some

@@ -34,8 +34,8 @@ from smartgw.features.apps.records import (
     tenant_of_policy_key,
 )
 from smartgw.features.apps.references import missing_file_in, policy_names, restricted_hosts
+from smartgw.routing.app_config import UNREADABLE_CONFIG, AppConfig, AppState
 from smartgw.routing.model_catalog import ModelProvider
-from smartgw.routing.policy import UNREADABLE_POLICY, AppPolicy, AppState
 from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
 from smartgw.state.config_state import (
@@ -50,7 +50,7 @@ from smartgw.state.config_state import (
 from smartgw.state.kinds import HasFile, Record, kind_at, kind_of
 
 
-class TenantPolicy(NamedTuple):
+class TenantConfig(NamedTuple):
     """The tenant-level settings that affect how a tenant's apps are routed."""
 
     suspended: bool = False
@@ -73,13 +73,13 @@ MOVING: Final = Index[int]()
 """The ownership epoch of each app that is moving."""
 DISAGREEMENTS: Final = Index[Disagreement]()
 """The sites whose Kubernetes controllers want different content, by app ID."""
-TENANT_POLICIES: Final = Index[TenantPolicy]()
+TENANT_CONFIGS: Final = Index[TenantConfig]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
 APP_POLICIES: Final = Index[str]()
 """The `App.policy_key` of each app that has one."""
 ORPHANS: Final = Index[str]()
 """The former tenant of each name that wildcard apps don't get, because its app was deleted."""
-_DEFAULT_POLICY: Final = TenantPolicy()
+_DEFAULT_TENANT_CONFIG: Final = TenantConfig()
 _NO_APPS: Final[frozenset[str]] = frozenset()
 
 
@@ -130,7 +130,7 @@ def is_internal_app(desired: ConfigState, app_id: str) -> bool:
 
 def is_tenant_suspended(desired: ConfigState, tenant: str) -> bool:
     """Return whether the operator has suspended a tenant."""
-    return (desired.index(TENANT_POLICIES).get(tenant) or _DEFAULT_POLICY).suspended
+    return (desired.index(TENANT_CONFIGS).get(tenant) or _DEFAULT_TENANT_CONFIG).suspended
 
 
 def referenced_apps(desired: ConfigState, key: str) -> frozenset[str]:
@@ -467,28 +467,30 @@ def routing_update(
         return _closed_update(desired, app_id)
     label, hostnames = app_names(desired, app)
     rules = effective_rules(desired, app_id)
-    policy = _catalog_only_policy(app) if is_catalog_only(desired, app_id) else app.routing_policy
-    tenant_policy = desired.index(TENANT_POLICIES).get(app.effective_tenant) or _DEFAULT_POLICY
-    if tenant_policy.suspended:
-        policy = replace(policy, state=AppState.SUSPENDED)
+    config = _catalog_only_config(app) if is_catalog_only(desired, app_id) else app.routing_config
+    tenant_config = (
+        desired.index(TENANT_CONFIGS).get(app.effective_tenant) or _DEFAULT_TENANT_CONFIG
+    )
+    if tenant_config.suspended:
+        config = replace(config, state=AppState.SUSPENDED)
     if overridden := get_history(desired, app_id).overridden:
-        policy = replace(policy, overridden_policies=overridden)
+        config = replace(config, overridden_policies=overridden)
     has_providers = bool(providers_of(app))
     secrets = app_secrets(desired, app_id) if rules or has_providers else ()
     if has_providers:
-        policy = replace(policy, provider_secrets={secret.name: secret for secret in secrets})
+        config = replace(config, provider_secrets={secret.name: secret for secret in secrets})
     # A site's URLs come from a Kubernetes namespace, even in the platform's own tenant.
     is_restricted = app.effective_tenant != DEFAULT_TENANT or app_id.startswith(SITE_PREFIX)
-    networks = tuple(map(ip_network, tenant_policy.networks)) if rules or has_providers else ()
+    networks = tuple(map(ip_network, tenant_config.networks)) if rules or has_providers else ()
     if is_restricted and (rules or has_providers):
-        policy = replace(policy, networks=networks)
+        config = replace(config, networks=networks)
     if hosts := restricted_hosts(rules):
-        policy = replace(policy, restricted=dict.fromkeys(hosts, networks))
+        config = replace(config, restricted=dict.fromkeys(hosts, networks))
     return AppUpdate(
         app_id,
         label=None if label is None else label.encode(),
         hostnames=tuple(hostname_key(name, app.listener).encode() for name in hostnames),
-        policy=policy,
+        config=config,
         rules=rules,
         tenant=app.tenant or "",
         secrets=secrets,
@@ -501,9 +503,9 @@ def _closed_update(desired: ConfigState, app_id: str) -> AppUpdate | None:
         label, hostnames = salvage_names(app_id, entry.value)
         free = tuple(name.encode() for name in hostnames if name not in desired.claims)
         served = label.encode() if label is not None and label not in desired.claims else None
-        return AppUpdate(app_id, served, free, UNREADABLE_POLICY)
+        return AppUpdate(app_id, served, free, UNREADABLE_CONFIG)
     return None
 
 
-def _catalog_only_policy(app: App) -> AppPolicy:
-    return replace(app.as_internal().routing_policy, catalog_only=True)
+def _catalog_only_config(app: App) -> AppConfig:
+    return replace(app.as_internal().routing_config, catalog_only=True)

@@ -32,27 +32,27 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import default_label
 from smartgw.base.secrets import find_secret_references
 from smartgw.control.api.models import AppId, Id, Model, Writable, checked_by, request_model
-from smartgw.features.apps.access_policy import (
-    ACCESS_POLICY_FIELDS,
-    read_access_policy,
-    write_access_policy,
+from smartgw.features.apps.access_config import (
+    ACCESS_CONFIG_FIELDS,
+    read_access_config,
+    write_access_config,
 )
 from smartgw.features.apps.holders import LABELED_POLICY, SITE_PREFIX, is_controller_app
-from smartgw.routing.access_policy import (
+from smartgw.routing.access_config import (
     LLM_IDLE_TIMEOUT,
     LLM_RESPONSE_TIMEOUT,
     OPEN_ACCESS,
-    AccessPolicy,
+    AppAccessConfig,
 )
-from smartgw.routing.model_catalog import Deployment
-from smartgw.routing.policy import (
-    DEFAULT_POLICY,
-    AppPolicy,
+from smartgw.routing.app_config import (
+    DEFAULT_CONFIG,
+    AppConfig,
     AppState,
     Sticky,
     read_sticky,
     write_sticky,
 )
+from smartgw.routing.model_catalog import Deployment
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.kinds import MAX_BYTES, MAX_VALUES
 from smartgw.state.parts import PartContent, PartName, PartNames
@@ -176,7 +176,7 @@ class App:
         moving_to: The target of the move in progress, or None.
         unpinning: Whether that move was started to remove the pin. `moving_to` is then the cluster
             that the hash chose at the start.
-        access: The access policy, or None if the app is open to everyone and has no budget.
+        access: The access config, or None if the app is open to everyone and has no budget.
     """
 
     app_id: AppId
@@ -294,7 +294,7 @@ class App:
             ),
         ),
     ] = None
-    access: AccessPolicy | None = None
+    access: AppAccessConfig | None = None
     owner: Annotated[
         Id | None, OPTIONAL, Writable(examples=["eu-1"], description=OWNER_DESCRIPTION)
     ] = None
@@ -421,18 +421,18 @@ class App:
         return self.hostname_keys if label is None else (label, *self.hostname_keys)
 
     @property
-    def routing_policy(self) -> AppPolicy:
-        """The routing policy of the app. Apps with the default policy share one object."""
+    def routing_config(self) -> AppConfig:
+        """The routing config of the app. Apps with the default config share one object."""
         in_kubernetes = is_controller_app(self.app_id)
         # Most apps set nothing, and building a policy for each would slow down loading.
         if not in_kubernetes and _settings_of(self) == _DEFAULT_SETTINGS:
-            return DEFAULT_POLICY
+            return DEFAULT_CONFIG
         is_site = self.app_id.startswith(SITE_PREFIX)
         response, idle = self.timeouts.response_headers, self.timeouts.idle
         origins = frozenset(origin.encode() for origin in self.origins)
         if self.access is not None and self.access.llm is not None:
             response, idle = response or LLM_RESPONSE_TIMEOUT, idle or LLM_IDLE_TIMEOUT
-        policy = AppPolicy(
+        config = AppConfig(
             self.state,
             origins,
             self.cors_passthrough,
@@ -453,11 +453,11 @@ class App:
             # Backends need it too, because a forwarded request names only its backend.
             wide_cookies=in_kubernetes and self.effective_tenant == DEFAULT_TENANT,
         )
-        return DEFAULT_POLICY if policy == DEFAULT_POLICY else policy
+        return DEFAULT_CONFIG if config == DEFAULT_CONFIG else config
 
 
 _IDENTITY_FIELDS: Final = ("app_id", "label", "hostnames", "labels", "tenant")
-"""The fields that say which app this is. Any other field may affect the routing policy."""
+"""The fields that say which app this is. Any other field may affect the routing config."""
 _settings_of: Final = attrgetter(
     *(field.name for field in dataclasses.fields(App) if field.name not in _IDENTITY_FIELDS)
 )
@@ -547,8 +547,8 @@ def salvage_deployments(value: bytes) -> frozenset[str]:
 def read_app(stored: Mapping[str, object]) -> App:
     """Parse a stored app. Raises ValueError."""
     fields = dict(stored)
-    access = read_access_policy(
-        {name: fields.pop(name) for name in ACCESS_POLICY_FIELDS if name in fields}
+    access = read_access_config(
+        {name: fields.pop(name) for name in ACCESS_CONFIG_FIELDS if name in fields}
     )
     return APP_CODEC.load(fields, access=access)
 
@@ -557,7 +557,7 @@ def app_fields(app: App, *, by_alias: bool = False) -> dict[str, Any]:
     """Return an app as JSON values, without optional fields that have their default value."""
     fields = APP_CODEC.dump(app, by_alias=by_alias)
     if app.access is not None:
-        fields |= write_access_policy(app.access)
+        fields |= write_access_config(app.access)
         if fields["exposure"] == "auto":
             del fields["exposure"]
     return fields

@@ -59,7 +59,7 @@ from smartgw.features.certificates.supplied.records import (
     supplied_key,
 )
 from smartgw.features.domains.records import get_claim
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeOwners, Conflict
 from smartgw.state.kinds import Record

@@ -20,7 +20,7 @@ from smartgw.features.apps.records import app_key
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw_certs.admission import ChallengeType
 

@@ -28,7 +28,7 @@ from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGESTS, BUDGET_GROUPS
-from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 
 

@@ -25,7 +25,7 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import APPS, Labels, app_key
 from smartgw.features.domains.lifecycle import ENDED_STATES, SERVED, ClaimLifecycle, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, record_of
 from smartgw.state.effects import Effect

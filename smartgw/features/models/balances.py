@@ -10,7 +10,7 @@ from smartgw.features.credentials.keys.records import api_key_record_key
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.limits.window import last_day_of_month
-from smartgw.routing.access_policy import BudgetGroup, UnitBudgets
+from smartgw.routing.access_config import BudgetGroup, UnitBudgets
 from smartgw.state.config_state import ConfigState
 
 DAY_SECONDS: Final = 86_400

@@ -26,7 +26,7 @@ from smartgw.features.models.balances import (
 )
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.spending import SpendingTracker
-from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import ConfigState
 
 

@@ -16,7 +16,7 @@ from smartgw.features.models.remote_api import RemoteUsageApi
 from smartgw.features.models.service import UsageLedger
 from smartgw.features.models.spending import SpendingTracker
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import Record

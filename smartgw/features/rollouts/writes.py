@@ -48,7 +48,7 @@ from smartgw.features.rollouts.records import (
     rollouts_in,
 )
 from smartgw.features.tenants.grants import Grant, rewrites_paths, shared_deployments
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken
 from smartgw.state.kinds import Record, claims_of, describe_key, key_of, kind_of

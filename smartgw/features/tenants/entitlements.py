@@ -48,7 +48,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.domains.records import DomainClaim
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.plugins.registry import PLUGINS
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record, describe_key, encode, kind_for, kind_of

@@ -23,9 +23,9 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import APPS, App, app_key, app_of_key, app_of_rules_key
 from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim, suspended_holder
-from smartgw.routing.access_policy import LlmPolicy
+from smartgw.routing.access_config import LlmConfig
+from smartgw.routing.app_config import AppState
 from smartgw.routing.model_catalog import ModelCatalog
-from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
@@ -260,7 +260,7 @@ def _check_catalog(
         raise _platform_only_error(app_id, "change rules that use rewrite, strip_path or python")
 
 
-def _discount(old_llm: LlmPolicy, new_llm: LlmPolicy) -> str | None:
+def _discount(old_llm: LlmConfig, new_llm: LlmConfig) -> str | None:
     """Describe an edit that lowers the cost or reservation of calls, or return None."""
     old = old_llm.weights
     new = new_llm.weights
@@ -345,7 +345,7 @@ def _fallback_on(catalog: App | None, model: str) -> set[int]:
     return set(_catalog(catalog).fallback_on.get(model, ()))
 
 
-def _llm(catalog: App | None) -> LlmPolicy:
+def _llm(catalog: App | None) -> LlmConfig:
     assert catalog is not None
     assert catalog.access is not None
     assert catalog.access.llm is not None

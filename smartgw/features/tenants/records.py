@@ -16,7 +16,7 @@ from smartgw.control.tenants.records import (
     Tenant,
     tenant_key,
 )
-from smartgw.features.apps.queries import ROUTING, TENANT_POLICIES, TenantPolicy, apps_using
+from smartgw.features.apps.queries import ROUTING, TENANT_CONFIGS, TenantConfig, apps_using
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.former_hosts import revoke_wildcards
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
@@ -57,16 +57,16 @@ _SECRET: Final = Codec(
 
 def _index_tenant(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> None:
     name, tenant = key.partition(".")[2], record_of(new)
-    policy = None
+    config = None
     if isinstance(tenant, Tenant) and (tenant.suspended or tenant.networks):
-        policy = TenantPolicy(tenant.suspended, tenant.networks)
-    policies = draft.index(TENANT_POLICIES)
-    if policy != policies.get(name):
+        config = TenantConfig(tenant.suspended, tenant.networks)
+    configs = draft.index(TENANT_CONFIGS)
+    if config != configs.get(name):
         draft.mark_later(ROUTING, _apps_of, name)
-        if policy is None:
-            policies.drop(name)
+        if config is None:
+            configs.drop(name)
         else:
-            policies.put(name, policy)
+            configs.put(name, config)
 
 
 def _apps_of(desired: ConfigState, tenants: Set[str]) -> Iterator[str]:

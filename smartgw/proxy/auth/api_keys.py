@@ -16,7 +16,7 @@ from typing import Final
 from smartgw.base.creator import OPERATOR, Creator
 from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.routing.access_policy import UnitBudgets, budget_group_id
+from smartgw.routing.access_config import UnitBudgets, budget_group_id
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw_hosts.http.syntax import is_token

@@ -28,7 +28,7 @@ from smartgw.proxy.auth.api_keys import (
 )
 from smartgw.proxy.auth.issued_tokens import IssuedTokens
 from smartgw.proxy.plugins import consumers
-from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.consumer import (
     WRONG_KIND,
     CallerRefusal,
@@ -292,8 +292,8 @@ _PREFIX: Final = PREFIX.encode()
 _MAX_CACHED_HEADERS: Final = 512
 _MAX_CACHED_KEYS: Final = 8_192
 _USE_REPORT_SECONDS: Final = 60.0
-_ANY_CREDENTIAL: Final = AccessPolicy(keys=True, sessions=True)
-"""The policy used with the `require_caller` plugin, which does its own authorization."""
+_ANY_CREDENTIAL: Final = AppAccessConfig(keys=True, sessions=True)
+"""The config used with the `require_caller` plugin, which does its own authorization."""
 _STALE: Final = CallerRefusal(Reason.ACCESS_POLICY_STALE)
 _OUT_OF_SCOPE: Final = CallerRefusal(
     Reason.NOT_ALLOWED, "the key does not allow this method and path"
@@ -382,9 +382,9 @@ class Authenticator:
         self.watch.update_keys(changes)
 
     def authenticate(
-        self, exchange: Exchange, access: AccessPolicy | None
+        self, exchange: Exchange, access: AppAccessConfig | None
     ) -> Reason | FilterAction | None:
-        """Authenticate a request under the app's access policy, which may be None."""
+        """Authenticate a request under the app's access config, which may be None."""
         if exchange.forward_token is not None:
             return self._record_result(exchange, self._check_forwarded_caller(exchange, access))
         if access is None or not access.checks_credentials:
@@ -412,7 +412,7 @@ class Authenticator:
         return self._issued.redact(request.lines) if reaches_tenant(vhost) else request.lines
 
     def identify(
-        self, exchange: Exchange, access: AccessPolicy, callback: AuthCallback
+        self, exchange: Exchange, access: AppAccessConfig, callback: AuthCallback
     ) -> CallerRefusal | FilterAction | None:
         """Identify the request's consumer and strip its credential.
 
@@ -468,7 +468,7 @@ class Authenticator:
         """Return the consumer ID that a request claims, without verifying it, or None.
 
         The ID selects the rollout variant, which must happen before routing and authentication.
-        This is safe because both variants have the same access policy.
+        This is safe because both variants have the same access config.
         """
         presented = self._extract_credential(request, is_catalog=False)
         credential = (presented.credential or presented.cookie or b"").decode("latin-1")
@@ -497,7 +497,7 @@ class Authenticator:
             credential in the request's headers is valid.
         """
         assert exchange.vhost is not None
-        policy = access = exchange.vhost.policy.access
+        config = access = exchange.vhost.config.access
         if access is None or not access.checks_credentials:
             is_checked = requires_caller(exchange.routed) or _has_key_for_sign_in(exchange, key_id)
             access = _ANY_CREDENTIAL if is_checked else None
@@ -508,7 +508,7 @@ class Authenticator:
         is_anonymous = credential is None and not key_id
         if access is None or is_anonymous or not presented.valid or (self.stale and access.closed):
             # The real check has no credential to verify in these cases.
-            reason = self.authenticate(exchange, policy)
+            reason = self.authenticate(exchange, config)
             return CallerRefusal(reason, exchange.detail) if isinstance(reason, Reason) else None
         exchange.request = headers.with_lines(exchange.request, presented.lines)
         if credential is None:
@@ -520,7 +520,7 @@ class Authenticator:
         return FilterAction.WAIT if _issuers(self._auth) else _UNAUTHORIZED
 
     def _predict_key(
-        self, exchange: Exchange, access: AccessPolicy, key_id: str
+        self, exchange: Exchange, access: AppAccessConfig, key_id: str
     ) -> CallerRefusal | None:
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
@@ -534,7 +534,7 @@ class Authenticator:
         return refusal if refusal is not None or access.keys or access.anyone else WRONG_KIND
 
     def _identify_by_key(
-        self, exchange: Exchange, access: AccessPolicy, text: bytes, *, optional: bool
+        self, exchange: Exchange, access: AppAccessConfig, text: bytes, *, optional: bool
     ) -> CallerRefusal | None:
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
@@ -593,7 +593,7 @@ class Authenticator:
         self._verified_keys.clear()
 
     def _check_forwarded_caller(
-        self, exchange: Exchange, access: AccessPolicy | None
+        self, exchange: Exchange, access: AppAccessConfig | None
     ) -> CallerRefusal | None:
         """Check the caller identity forwarded by a peer against local records."""
         forward_token = exchange.forward_token

@@ -26,7 +26,7 @@ from smartgw.base.permissions import (
     Permissions,
     permissions_from_claims,
 )
-from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.consumer import (
     NO_ROLE,
     WRONG_KIND,
@@ -223,7 +223,7 @@ def to_caller_refusal(refusal: CredentialRefusal) -> CallerRefusal:
 
 
 def authorize_consumer(
-    caller: Caller, access: AccessPolicy, *, optional: bool
+    caller: Caller, access: AppAccessConfig, *, optional: bool
 ) -> Consumer | CallerRefusal:
     """Return the consumer for a verified token, or why the app rejects it.
 

@@ -23,7 +23,7 @@ from smartgw.proxy.auth.jwt import (
     to_consumer,
     verify_token,
 )
-from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw_hosts.tasks import cancel_and_wait, spawn
@@ -73,14 +73,14 @@ class _CachedIssuer:
 
 
 class _VerifiedToken:
-    """A verified token, with its authorization result cached for the last policy used."""
+    """A verified token, with its authorization result cached for the last config used."""
 
     __slots__ = ("access", "caller", "consumer", "credential", "optional")
 
     def __init__(self, caller: Caller, credential: ValidCredential) -> None:
         self.caller = caller
         self.credential = credential
-        self.access: AccessPolicy | None = None
+        self.access: AppAccessConfig | None = None
         self.optional = False
         self.consumer: Consumer | CallerRefusal | None = None
 
@@ -124,7 +124,7 @@ class AppTokens:
         self,
         exchange: Exchange,
         credential: bytes,
-        access: AccessPolicy,
+        access: AppAccessConfig,
         callback: AuthCallback,
         *,
         optional: bool,
@@ -147,7 +147,7 @@ class AppTokens:
         exchange: Exchange,
         token: str,
         digest: bytes,
-        access: AccessPolicy,
+        access: AppAccessConfig,
         callback: AuthCallback,
         optional: bool,
     ) -> CallerRefusal | FilterAction | None:
@@ -188,7 +188,7 @@ class AppTokens:
         self,
         exchange: Exchange,
         verdict: _VerifiedToken | CredentialRefusal,
-        access: AccessPolicy,
+        access: AppAccessConfig,
         *,
         optional: bool,
     ) -> CallerRefusal | None:
@@ -199,7 +199,7 @@ class AppTokens:
         consumer = verdict.consumer
         if consumer is None or verdict.access is not access or verdict.optional != optional:
             consumer = authorize_consumer(verdict.caller, access, optional=optional)
-            # Cache the result until the token is used with another access policy.
+            # Cache the result until the token is used with another access config.
             verdict.access = access
             verdict.optional = optional
             verdict.consumer = consumer

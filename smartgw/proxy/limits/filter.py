@@ -290,7 +290,7 @@ class Limits:
             return Charge(UNKNOWN, "", caller, self._unknown_limit)
         if not vhost.app_id:
             return Charge(GATEWAY_WINDOW, "", caller, self._gateway_limit)
-        limit = vhost.policy.limit
+        limit = vhost.config.limit
         if limit is None:
             limit = self._app_limit
         return Charge(APP, vhost.app_id, caller, limit, vhost.tenant)

@@ -69,7 +69,7 @@ class AuthRequest(PluginOperation):
     """Sends a request without a body to a login service.
 
     The result is a `PluginAnswer` with all header lines, or a `ServiceFailure`. `networks` limits
-    what the URL may reach; see `AppPolicy`. Each `tenant` has its own connections and DNS lookups.
+    what the URL may reach; see `AppConfig`. Each `tenant` has its own connections and DNS lookups.
     """
 
     url: UpstreamUrl
@@ -160,10 +160,10 @@ class ForwardAuthPlugin(Plugin):
         if self.host_header:
             lines.append(b"Host: " + self.host_header.encode())
         assert exchange.vhost is not None
-        policy = exchange.vhost.policy
-        networks = None if self.is_platform else policy.networks_for((self.url,))
+        config = exchange.vhost.config
+        networks = None if self.is_platform else config.networks_for((self.url,))
         tenant = "" if self.is_platform else exchange.vhost.tenant
-        is_restricted = self.url.host.rstrip(".") in (policy.restricted or ())
+        is_restricted = self.url.host.rstrip(".") in (config.restricted or ())
         if self._is_service and tenant in ("", DEFAULT_TENANT) and not is_restricted:
             networks = None  # the controller has checked that the Service is the tenant's own
         return AuthRequest(self.url, tuple(lines), networks, tenant, self._method)

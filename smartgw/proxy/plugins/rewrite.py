@@ -100,7 +100,7 @@ class Template:
         path, separator, query = expanded.partition(b"?")
         if path[:1] != b"/":
             path = b"/" + path
-        table = None if exchange.vhost is None else exchange.vhost.policy.rules
+        table = None if exchange.vhost is None else exchange.vhost.config.rules
         literal = table is not None and table.rules.literal_paths
         if has_dots(segments_of(path)) if literal else may_have_dots(path):
             return None

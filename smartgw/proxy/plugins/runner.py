@@ -214,7 +214,7 @@ class PluginRunner:
         answer = routed.answer
         assert answer is not None
         origin = exchange.request.captured.get(headers.ORIGIN)
-        lines = [*answer.lines, *cors.gateway_error_headers(vhost.policy, origin)]
+        lines = [*answer.lines, *cors.gateway_error_headers(vhost.config, origin)]
         if answer.status in _BODILESS:
             # Clients would misread a body as the start of the next response.
             return answer.status, lines, b""

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from smartgw.base.encryption import Encryptor
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.proxy.app_rules import with_compiled_rules
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
 from smartgw_hosts.tasks import spawn
@@ -147,7 +147,7 @@ class ChangeQueue:
             batch.updates[changed_id] = update
             batch.keys.update(self._keys(changed_id, update))
             self._staged_by_id[changed_id] = batch
-            if isinstance(update, AppUpdate) and update.policy.state is AppState.SUSPENDED:
+            if isinstance(update, AppUpdate) and update.config.state is AppState.SUSPENDED:
                 self._suspensions[changed_id] = self.next_sequence
 
     def submit(self, linked: Iterable[Collection[str]]) -> None:
@@ -270,16 +270,16 @@ class ChangeQueue:
         return cached is not None and cached[0] == _fingerprint(update)
 
     def _compile(self, changed_id: str, update: Update | None) -> Update | None:
-        """Return an update with its rules in its policy. Unchanged rules are not compiled again."""
+        """Return an update with its rules in its config. Unchanged rules are not compiled again."""
         if not isinstance(update, AppUpdate) or update.rules is None:
             self._compiled.pop(changed_id, None)
             return update
         fingerprint = _fingerprint(update)
         cached = self._compiled.get(changed_id)
         if cached is None or cached[0] != fingerprint:
-            cached = fingerprint, with_compiled_rules(update, self._encryptor).policy.rules
+            cached = fingerprint, with_compiled_rules(update, self._encryptor).config.rules
             self._compiled[changed_id] = cached
-        return replace(update, policy=replace(update.policy, rules=cached[1]), rules=None)
+        return replace(update, config=replace(update.config, rules=cached[1]), rules=None)
 
     # ---- suspensions ----
 

@@ -21,15 +21,15 @@ from typing import Any, NamedTuple, cast
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import ChannelEvent, R, Rpc, T
-from smartgw.routing.access_policy import (
-    AccessPolicy,
+from smartgw.routing.access_config import (
+    AppAccessConfig,
     BudgetGroup,
     IssuerRule,
-    LlmPolicy,
+    LlmConfig,
     TokenWeights,
     UnitBudgets,
 )
-from smartgw.routing.policy import AppPolicy, Sticky
+from smartgw.routing.app_config import AppConfig, Sticky
 from smartgw.routing.rules.document import UpstreamUrl, UrlUpstream
 from smartgw.telemetry.counters import Histogram
 from smartgw.telemetry.traffic_counts import HostCounts, TrafficCounts
@@ -112,15 +112,15 @@ def _reduce_dataclass(value: Any) -> tuple[type, tuple[object, ...]]:
 
 # Instances of mypyc-compiled classes need an explicit reducer to be pickled.
 _COMPILED = (
-    AppPolicy,
+    AppConfig,
     Sticky,
     HostCounts,
     TrafficCounts,
     Histogram,
-    AccessPolicy,
+    AppAccessConfig,
     BudgetGroup,
     IssuerRule,
-    LlmPolicy,
+    LlmConfig,
     TokenWeights,
     UnitBudgets,
     UpstreamUrl,

@@ -15,9 +15,9 @@ from smartgw.proxy.app_rules import platform_plugins
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.change_queue import SLICE_SECONDS, ChangeQueue, Update
+from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig, AppState
 from smartgw.routing.clusters.placement import is_pinned_in_place
 from smartgw.routing.clusters.recent_moves import MissedMoves
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, HostUpdate, PlatformUpdate, RoutingTable
@@ -74,13 +74,13 @@ class UrlUpstreams:
                 part.close()
 
     def _watch(self, watcher: str, app: AppUpdate | None) -> None:
-        if app is None or app.policy.rules is None or not self._is_served(app):
+        if app is None or app.config.rules is None or not self._is_served(app):
             if self._checks is not None:
                 self._checks.unwatch(watcher)
             return
-        upstreams = app.policy.rules.upstreams.values()
+        upstreams = app.config.rules.upstreams.values()
         checked = [
-            (upstream, app.policy.networks_for(upstream.urls))
+            (upstream, app.config.networks_for(upstream.urls))
             for upstream in upstreams
             if isinstance(upstream, UrlUpstream) and upstream.check
         ]
@@ -92,7 +92,7 @@ class UrlUpstreams:
             self._checks.watch(watcher, app.tenant, checked)
 
     def _is_served(self, app: AppUpdate) -> bool:
-        return app.policy.state is AppState.ACTIVE and not self._table.is_suspended(app.app_id)
+        return app.config.state is AppState.ACTIVE and not self._table.is_suspended(app.app_id)
 
 
 POLL_SECONDS: Final = 0.005
@@ -132,7 +132,7 @@ class TableUpdater:
         self._proxy = proxy
         self._server = server
         self._platform = proxy.filters.platform
-        self._moves: dict[str, tuple[AppPolicy, AppPolicy]] = {}
+        self._moves: dict[str, tuple[AppConfig, AppConfig]] = {}
         self._pins: dict[str, str] = {}
         self._complete = False
         self._pending: _Generation | None = None
@@ -276,8 +276,8 @@ class TableUpdater:
     def _stage_move(self, app_id: str, update: Update | None) -> None:
         """Remember the update for `_apply_moves` if it is a pin, or a step of a move."""
         registered = self.table.registration(app_id)
-        before = DEFAULT_POLICY if registered is None else registered.policy
-        after = update.policy if isinstance(update, AppUpdate) else DEFAULT_POLICY
+        before = DEFAULT_CONFIG if registered is None else registered.config
+        after = update.config if isinstance(update, AppUpdate) else DEFAULT_CONFIG
         if after.moving_to is not None or before.moving_to is not None:
             if (after.moving_to, after.owner_epoch) != (before.moving_to, before.owner_epoch):
                 self._moves[app_id] = before, after
@@ -311,7 +311,7 @@ class TableUpdater:
         self._proxy.targets.fence.set_missed(missed, self._server.exchanges())
         for relay in list(self._server.relays):
             app = self.snapshot.app(relay.app_id)
-            if app is not None and app.policy.owner_epoch < missed.epoch_of(app.app_id):
+            if app is not None and app.config.owner_epoch < missed.epoch_of(app.app_id):
                 relay.go_away()
                 relay.close()
 

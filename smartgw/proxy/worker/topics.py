@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.change_queue import Update
-from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.access_config import BudgetGroup
 from smartgw.routing.clusters.recent_moves import MissedMoves, RecentMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
@@ -174,7 +174,7 @@ def _host_bytes(host: HostUpdate) -> int:
 
 
 def _app_bytes(update: Update) -> int:
-    names = (*update.hostnames, *update.policy.origins) if isinstance(update, AppUpdate) else ()
+    names = (*update.hostnames, *update.config.origins) if isinstance(update, AppUpdate) else ()
     rules = None if isinstance(update, DomainUpdate) else update.rules
     return 60 + sum(map(len, (*names, rules or b"")))
 
@@ -182,7 +182,7 @@ def _app_bytes(update: Update) -> int:
 # ---- from the control plane ----
 
 ACCESS_STALE: Final = Topic[bool]("access stale", Stage.IMMEDIATE)
-"""Whether the gateway's access policies are too stale to use."""
+"""Whether the gateway's access configs are too stale to use."""
 HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 """Whether the cluster has other gateways."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)

@@ -159,7 +159,7 @@ class ForwardToken:
 
     @property
     def by_route(self) -> bool:
-        """Whether another app's route selected this app, bypassing its access policy."""
+        """Whether another app's route selected this app, bypassing its access config."""
         return self.hosts == _ALL_HOSTS
 
 

@@ -4,9 +4,9 @@ import re
 from typing import Final
 
 from smartgw.base.errors import Reason
+from smartgw.routing.app_config import AppConfig
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.routing.policy import AppPolicy
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 BEHIND_DETAIL: Final = "this gateway may not have the app's latest owner yet"
@@ -22,12 +22,12 @@ def guard_epoch(header_value: bytes) -> int:
     return 0 if match is None else int(match[1])
 
 
-def is_behind(policy: AppPolicy, epoch: int | None) -> bool:
+def is_behind(config: AppConfig, epoch: int | None) -> bool:
     """Return whether the sender of a forward with this ownership epoch knows a newer record."""
-    return epoch is not None and (epoch > policy.owner_epoch or policy.placement is None)
+    return epoch is not None and (epoch > config.owner_epoch or config.placement is None)
 
 
-def is_pinned_in_place(before: AppPolicy, after: AppPolicy) -> bool:
+def is_pinned_in_place(before: AppConfig, after: AppConfig) -> bool:
     """Return whether an app was pinned to the owner that it already had, and nothing else happened.
 
     The directory cannot tell, because such a pin comes with a change of the directory, which a
@@ -42,7 +42,7 @@ def is_pinned_in_place(before: AppPolicy, after: AppPolicy) -> bool:
 def write_refusal(
     view: ClusterView,
     app_id: str,
-    policy: AppPolicy,
+    config: AppConfig,
     token: ForwardToken | None,
     *,
     only_here: bool,
@@ -53,13 +53,13 @@ def write_refusal(
         token: the token of a forwarded write, which must not be forwarded again.
         only_here: no other cluster can serve the write.
     """
-    owner = None if policy.owner == ANY_CLUSTER else policy.owner
-    is_unpinned_after_move = policy.owner is None and policy.owner_epoch > 0
+    owner = None if config.owner == ANY_CLUSTER else config.owner
+    is_unpinned_after_move = config.owner is None and config.owner_epoch > 0
     if only_here and is_unpinned_after_move and view.affinity:
         owner = view.owner(app_id)
     if (only_here or token is not None) and owner not in (None, view.own_id):
         return Reason.OWNER_MISMATCH, f"cluster {owner} owns the app"
-    if token is not None and (token.owner_epoch or 0) < policy.owner_epoch:
+    if token is not None and (token.owner_epoch or 0) < config.owner_epoch:
         return Reason.OWNER_MISMATCH, "the forwarding gateway has not applied the app's latest move"
     if not only_here and owner is not None and not view.lists(owner):
         return Reason.OWNER_UNLISTED, f"the app is pinned to cluster {owner}"

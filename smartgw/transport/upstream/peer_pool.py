@@ -128,7 +128,7 @@ class PeerHandshake(ForwardSigner):
 
     def head(self, exchange: Exchange, request: RequestHead) -> bytes:
         signer, view = self._signer, exchange.view
-        target, kind = exchange.target, exchange.forward
+        target, kind = exchange.target, exchange.to_peer
         assert signer is not None, "requests are sent only after the handshake"
         assert target is not None, "a request must be routed before it is forwarded"
         assert kind is not None, "the router must set the forwarding reason"
@@ -154,10 +154,10 @@ class PeerHandshake(ForwardSigner):
             request.target,
             None if exchange.routed is None else _selected_hosts(exchange, target),
             exchange.consumer,
-            # The flag matters only to apps with an access policy.
-            target.policy.access is not None and exchange.private,
+            # The flag matters only to apps with an access config.
+            target.config.access is not None and exchange.private,
             None if target.placement_line is None else _owner_epoch(exchange, target),
-            None if exchange.vhost is None else exchange.vhost.policy.named_policy,
+            None if exchange.vhost is None else exchange.vhost.config.named_policy,
         )
         return headers.forward_head(
             request, token, exchange.forwarding, exchange.request_id, exchange.upgrade
@@ -169,7 +169,7 @@ def _owner_epoch(exchange: Exchange, target: VirtualHost) -> int | None:
     is_plain_read = exchange.request.method in SAFE_METHODS and exchange.upgrade is None
     if is_plain_read or exchange.deployed is not None:
         return None
-    return target.policy.owner_epoch
+    return target.config.owner_epoch
 
 
 def _selected_hosts(exchange: Exchange, target: VirtualHost) -> HostSubset | None:

@@ -36,7 +36,7 @@ class UrlPool(HostPool):
 
     Attributes:
         health: decides whether the URL receives requests.
-        networks: the networks that the URL may resolve to; see `AppPolicy`.
+        networks: the networks that the URL may resolve to; see `AppConfig`.
         used: monotonic time of the last request or check.
     """
 

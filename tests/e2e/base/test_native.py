@@ -99,15 +99,15 @@ _SEND_TO_WORKER_SCRIPT = """
 from smartgw.base.build import native; assert native.install()
 from smartgw.proxy.auth.api_keys import ApiKey
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.proxy.worker.channel import FrameDecoder, encode
-from smartgw.routing.access_policy import UnitBudgets
-from smartgw.routing.policy import AppPolicy
+from smartgw.routing.access_config import UnitBudgets
+from smartgw.routing.app_config import AppConfig
 
 callers = [{"issuer": "staff", "role": "reader"}]
 catalog = {"models": {"small": [{"id": "one", "app": "shop"}]}}
 sent = {
-    "policy": AppPolicy(access=read_access_policy({"callers": callers, "catalog": catalog})),
+    "policy": AppConfig(access=read_access_config({"callers": callers, "catalog": catalog})),
     "key": ApiKey("key", "digest", (), budget=UnitBudgets(day=5)),
 }
 assert FrameDecoder().feed(encode(sent)) == [sent]
@@ -116,7 +116,7 @@ assert FrameDecoder().feed(encode(sent)) == [sent]
 
 @needs_compiled
 @needs_compiler
-def test_access_policies_and_budgets_reach_a_compiled_worker() -> None:
+def test_access_configs_and_budgets_reach_a_compiled_worker() -> None:
     """Plain `pickle` cannot restore an instance of a frozen compiled class."""
     assert _run("-m", "smartgw", "compile").returncode == 0
     result = _run("-c", _SEND_TO_WORKER_SCRIPT)

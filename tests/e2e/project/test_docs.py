@@ -44,8 +44,8 @@ from smartgw.features.hosts.registry import pool
 from smartgw.features.hosts.registry.records import HostState
 from smartgw.proxy import app_rules
 from smartgw.proxy.log_line import Formatter
+from smartgw.routing.app_config import STICKY_COOKIE
 from smartgw.routing.clusters import view
-from smartgw.routing.policy import STICKY_COOKIE
 from smartgw.settings.load import combine
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import flatten, setting_scopes, split_settings, value_type

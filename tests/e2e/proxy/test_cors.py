@@ -54,7 +54,7 @@ PREFLIGHT_HEADERS = (
 def policy_gateway(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[PolicyGateway]:
-    """A gateway configured with the CORS policies of these apps."""
+    """A gateway configured with the CORS configs of these apps."""
     log = tmp_path_factory.mktemp("cors") / "access.log"
     with PolicyGateway(cluster, POLICIES, {"log": {"access": str(log)}}) as gateway:
         cluster.gateways.append(gateway)
@@ -124,7 +124,7 @@ def test_multiple_origin_headers_are_ignored(
 
 
 def test_app_without_allowlist_handles_cors_itself(gateway: Gateway, make_host: MakeHost) -> None:
-    """An app without a CORS policy receives preflights, and its headers are passed through."""
+    """An app without a CORS config receives preflights, and its headers are passed through."""
     host = make_host(respond_raw(response_with("Access-Control-Allow-Origin: *", "Vary: Accept")))
     answer = send_request(
         gateway, host, f"Origin: {ALLOWED_ORIGIN}", *PREFLIGHT_HEADERS, method="OPTIONS"

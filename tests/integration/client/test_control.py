@@ -14,7 +14,7 @@ from smartgw.cli.main import main
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.health.history import root_causes
-from smartgw.features.apps.access_policy import LlmSpec
+from smartgw.features.apps.access_config import LlmSpec
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.settings.sections.auth import AuthConfig

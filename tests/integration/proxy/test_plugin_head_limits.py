@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.base.secrets import MAX_REVEALED_BYTES
 from smartgw.proxy import app_rules
-from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.table import AppUpdate
 from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, static_response_rules
 
@@ -57,7 +57,7 @@ def test_secrets_expand_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) ->
         document = json.dumps(
             {"plugins": [add_headers_plugin("request", count // 2, "secret:s")] * 2}
         ).encode()
-        update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=document)
-        table = app_rules.with_compiled_rules(update).policy.rules
+        update = AppUpdate("app", None, (), DEFAULT_CONFIG, rules=document)
+        table = app_rules.with_compiled_rules(update).config.rules
         assert table is not None
         assert table.readable is readable

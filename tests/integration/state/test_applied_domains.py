@@ -7,7 +7,7 @@ import pytest
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import get_claim
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state.kinds import kind_of
 from tests.support.state_stores import StoreGroup
 from tests.support.tenant_writes import OK, OPERATOR, TenantWrites

@@ -31,7 +31,7 @@ from smartgw.features.changes.history import past_change
 from smartgw.features.domains.lifecycle import GRACE_SECONDS, ClaimState
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.rollouts.records import RolloutState, rollout_in
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -319,7 +319,7 @@ class RandomWrites(RuleBasedStateMachine):
         suspended = {
             name: routed[0]
             for name, routed in writes.routes(NAMES).items()
-            if routed and routed[0].policy.state is AppState.SUSPENDED and not by_operator
+            if routed and routed[0].config.state is AppState.SUSPENDED and not by_operator
         }
         proposed = {name for name in suspended if not writes.is_stable(name)}
         await write
@@ -331,8 +331,8 @@ class RandomWrites(RuleBasedStateMachine):
             still_routed = routes[name] and routes[name][0].app_id == vhost.app_id
             assert still_routed or new_owners, f"the suspended app {vhost.app_id} lost {name}"
         for name, routed in routes.items():
-            serving = {item.tenant for item in routed if item.policy.state is AppState.ACTIVE}
-            if routed and routed[0].policy.state is AppState.SUSPENDED:
+            serving = {item.tenant for item in routed if item.config.state is AppState.ACTIVE}
+            if routed and routed[0].config.state is AppState.SUSPENDED:
                 assert not serving, f"{name} of a suspended app is served"
             if provers := self.provers(name):
                 assert serving <= provers, f"{name} is served without a proof"

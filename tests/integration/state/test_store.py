@@ -8,7 +8,7 @@ from smartgw.features.apps.deleted import DeletedApp
 from smartgw.features.apps.queries import app_names, get_app, name_holder
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
 from smartgw.state.keyvalue import NoResponders
@@ -401,7 +401,7 @@ async def test_the_state_of_an_app_reaches_its_policy(gateways: StoreGroup) -> N
     await gateway.store.write(register(app_id="shop", state="retired"))
     app = get_app(gateway.store.state, "shop")
     assert app is not None
-    assert app.routing_policy.state is AppState.RETIRED
+    assert app.routing_config.state is AppState.RETIRED
     assert jetstream.stream(BUCKET) == "KV_smartgw"
 
 

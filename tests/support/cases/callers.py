@@ -9,7 +9,7 @@ from typing import Any
 
 from smartgw.base.errors import ERROR_SPECS
 from smartgw.base.jwks import parse_keys
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.proxy.auth.api_keys import ApiKey, parse_key_id, scopes_allow, verify_key
 from smartgw.proxy.auth.jwt import (
     CredentialRefusal,
@@ -19,7 +19,7 @@ from smartgw.proxy.auth.jwt import (
     to_caller_refusal,
     verify_token,
 )
-from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal, may_use_model
 from smartgw.routing.credentials import extract_credential, has_key, without_keys
 from smartgw_hosts.protocol.enrollment import allows
@@ -59,7 +59,7 @@ def fields(file: Path) -> Iterator[Outcome]:
     """The credential extracted from a request, and the headers forwarded."""
     for case in lines(file):
         header_lines = [f"{name}: {value}".encode() for name, value in case["fields"]]
-        access = read_access_policy({"callers": case["callers"]}) or OPEN_ACCESS
+        access = read_access_config({"callers": case["callers"]}) or OPEN_ACCESS
         actual: dict[str, Any]
         if access.checks_credentials:
             result = extract_credential(header_lines, keys_only=any(map(has_key, header_lines)))
@@ -87,7 +87,7 @@ def tokens(file: Path) -> Iterator[Outcome]:
         for name, issuer in json.loads(file.with_name("issuers.json").read_text()).items()
     }
     for case in lines(file):
-        access = read_access_policy({"callers": case["callers"]})
+        access = read_access_config({"callers": case["callers"]})
         assert access is not None
         caller = verify_token(case["token"], issuers, now=case["now"], skew=SKEW)
         result = (

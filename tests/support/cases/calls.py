@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import FORMATS, CallFormat, EventStyle, find_operation
@@ -18,7 +18,7 @@ from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.meter import to_redis_check
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
-from smartgw.routing.access_policy import UnitBudgets
+from smartgw.routing.access_config import UnitBudgets
 from tests.support.cases.files import Outcome, lines
 from tests.support.cases.reasons import with_current_reason
 from tests.support.lua_limiter import Script
@@ -31,7 +31,7 @@ def operations(file: Path) -> Iterator[Outcome]:
     """Which operations an app supports, and their cost."""
     for case in lines(file):
         llm = {"llm": {"paths": case["paths"]}} if case["protocol"] == "llm" else {}
-        access = read_access_policy({"protocol": case["protocol"], "callers": ["keys"], **llm})
+        access = read_access_config({"protocol": case["protocol"], "callers": ["keys"], **llm})
         assert access is not None
         found = find_operation(access, case["method"].encode(), case["target"].encode())
         units = "tokens" if isinstance(found, CallFormat) else found
@@ -49,7 +49,7 @@ def calls(file: Path) -> Iterator[Outcome]:
 
 def evaluate_call(case: Mapping[str, Any], data: bytes, step: int) -> dict[str, Any]:
     """Feed a call's body to the gateway in chunks and return the result."""
-    access = read_access_policy({"protocol": "llm", "llm": case["llm"]})
+    access = read_access_config({"protocol": "llm", "llm": case["llm"]})
     assert access is not None
     assert access.llm is not None
     call = FORMATS[f"/v1/{case['operation']}".encode()]
@@ -95,7 +95,7 @@ def evaluate_response(case: Mapping[str, Any], parts: list[bytes]) -> dict[str, 
     ended = response["end"] == "whole"
     if ended:
         client += reader.finish()
-    access = read_access_policy({"protocol": "llm", "llm": {"weights": case["weights"]}})
+    access = read_access_config({"protocol": "llm", "llm": {"weights": case["weights"]}})
     assert access is not None
     assert access.llm is not None
     reserved = case["reserved"]

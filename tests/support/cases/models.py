@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, cast
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import register
 from smartgw.features.models.data.extension import Metering
 from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
@@ -111,8 +111,8 @@ class Catalogs:
         self._path.targets.snapshot = table.snapshot
 
     def _app(self, app_id: str, state: str, access: Mapping[str, Any], *names: str) -> AppUpdate:
-        app = register(app_id=app_id, state=state, access=read_access_policy(access))
-        return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.routing_policy)
+        app = register(app_id=app_id, state=state, access=read_access_config(access))
+        return AppUpdate(app_id, None, tuple(name.encode() for name in names), app.routing_config)
 
     def _catalog(self, app_id: str, spec: Mapping[str, Any]) -> AppUpdate:
         for name in spec["keys"]:

@@ -20,7 +20,7 @@ from smartgw.features.apps.records import register
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.proxy.auth.jwt import Issuer, Role, extract_bearer_token, verify_token
 from smartgw.proxy.sticky import StickySessions, strip_gateway_cookies
-from smartgw.routing.policy import AppPolicy, Sticky, StickyBy
+from smartgw.routing.app_config import AppConfig, Sticky, StickyBy
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode
@@ -277,7 +277,7 @@ def tokens(keys: KeySet) -> FunctionMeter:
 def sticky_sessions() -> FunctionMeter:
     """Return a meter for requests to an app with sticky sessions on its own `sid` cookie."""
     sticky = Sticky(StickyBy.COOKIE, b"sid")
-    route = VirtualHost("shop", (), policy=AppPolicy(sticky=sticky))
+    route = VirtualHost("shop", (), config=AppConfig(sticky=sticky))
     names, callers = request_names(()), StickySessions()
 
     def work(data: bytes) -> None:

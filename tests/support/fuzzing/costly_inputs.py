@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import product
 
-from smartgw.routing.policy import STICKY_COOKIE
+from smartgw.routing.app_config import STICKY_COOKIE
 from smartgw_hosts.protocol.identity import encode64
 
 APP, UNKNOWN_HOSTNAME, GATEWAY_HOSTNAME = (

@@ -17,7 +17,7 @@ import httptools
 
 from smartgw.base.errors import PARSE_ERROR_REASONS
 from smartgw.routing import cors
-from smartgw.routing.policy import AppPolicy
+from smartgw.routing.app_config import AppConfig
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport import client_address, headers
 from smartgw_hosts.http.heads import HeadLimits, parse_request, parse_response
@@ -294,7 +294,7 @@ def _same_start(our_reading: Reading, other_reading: Reading) -> bool:
     return same_path and host.strip(b"[]") == url.host
 
 
-_CORS_POLICY = AppPolicy(origins=frozenset((b"https://a.example",)))
+_CORS_CONFIG = AppConfig(origins=frozenset((b"https://a.example",)))
 _MARKED = (b"set-cookie:", b"vary:", b"access-control-", b"ratelimit", b"x-ratelimit")
 _OMITTED_HEADERS = frozenset((b"transfer-encoding", b"connection", b"upgrade", b"expect", b"host"))
 _FRAMING = (b"content-length", b"transfer-encoding")
@@ -347,7 +347,7 @@ class ForwardingCheck:
             for index in response.marked:
                 line = headers.without_wide_domain(response.lines[index], (b"a.example",))
                 assert line.lower().startswith(_MARKED)
-            cors.apply_policy(_CORS_POLICY, b"https://a.example", response.lines, response.marked)
+            cors.apply_config(_CORS_CONFIG, b"https://a.example", response.lines, response.marked)
             names = [line.partition(b":")[0].lower() for line in response.lines]
             assert names.count(b"access-control-allow-origin") == 1
             return []

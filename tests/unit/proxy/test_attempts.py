@@ -10,9 +10,9 @@ import pytest
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.proxy.proxy import Proxy
+from smartgw.routing.app_config import AppConfig
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.routing.policy import AppPolicy
 from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.settings.gateway import Settings
@@ -177,7 +177,7 @@ async def test_request_stays_stopped_while_a_plugin_handles_its_error() -> None:
     exchange = gateway.write()
     exchange.routed = Routed(None, ())
     exchange.routed.held = PluginResponse(504, [], 0, 0)
-    exchange.pool = exchange.forward = None
+    exchange.pool = exchange.to_peer = None
     limits = gateway.path.limits
     charge = limits._charge_for(exchange.vhost, exchange.client)
     charge.exchange = exchange
@@ -193,7 +193,7 @@ async def test_write_for_any_cluster_moves_on_only_if_unsent(sent: bytes) -> Non
     targets = gateway.path.targets
     clusters = (entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2, 3))
     targets.view = ClusterView(Mode.FRESH, "c1", parse(list_text(*clusters)))
-    exchange = gateway.write(vhost=VirtualHost("shop", (), policy=AppPolicy(owner="any")))
+    exchange = gateway.write(vhost=VirtualHost("shop", (), config=AppConfig(owner="any")))
     exchange.sent = Sent.FULL
     head = b"HTTP/1.1 502 No\r\nX-Smartgw-Answer: failed=upstream_refused; sent=" + sent
     response = parse_response(head, peer_response_names(), HeadLimits(), b"POST")

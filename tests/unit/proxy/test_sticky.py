@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from smartgw.proxy.load_balancer import pick_by_hash
 from smartgw.proxy.sticky import StickySessions, cookies, host_token, strip_gateway_cookies
-from smartgw.routing.policy import AppPolicy, read_sticky, write_sticky
+from smartgw.routing.app_config import AppConfig, read_sticky, write_sticky
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw_hosts.http.heads import HeadLimits, RequestHead, parse_request
@@ -37,7 +37,7 @@ def request(*lines: str, target: str = "/") -> RequestHead:
 
 def route(sticky: object, hosts: tuple[HostEntry, ...] = HOSTS, *drained: HostEntry) -> VirtualHost:
     """Build the app's virtual host with the given `sticky` setting."""
-    return VirtualHost("shop", hosts, (), AppPolicy(sticky=read_sticky(sticky)), drained)
+    return VirtualHost("shop", hosts, (), AppConfig(sticky=read_sticky(sticky)), drained)
 
 
 # ---- host selection ----

@@ -7,11 +7,11 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import register
 from smartgw.features.certificates.sites import TenantSites
 from smartgw.proxy.auth.jwt import Caller, Role, authorize_consumer
-from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind, accepts_consumer
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode, key_of
@@ -36,7 +36,7 @@ SESSION = Caller(Role.SESSION, ISSUER, "alice", "s-1", frozenset(("invoker",)))
 )
 def test_one_matching_rule_is_enough(callers: list[Any], token: bool, session: bool) -> None:
     """The serving gateway reaches the same result from the forwarded identity."""
-    access = read_access_policy({"callers": callers}) or OPEN_ACCESS
+    access = read_access_config({"callers": callers}) or OPEN_ACCESS
     for caller, allowed in ((TOKEN, token), (SESSION, session)):
         found = authorize_consumer(caller, access, optional=access.anyone)
         if isinstance(found, CallerRefusal):
@@ -68,7 +68,7 @@ def test_no_certificate_names_an_internal_app() -> None:
     """No certificate is ordered or renewed for an internal app."""
     sites, state = TenantSites(), ConfigState()
     for revision, exposure in enumerate(("public", "internal"), 1):
-        access = read_access_policy({"exposure": exposure})
+        access = read_access_config({"exposure": exposure})
         app = register(app_id="shop", hostnames=["in.example"], access=access)
         draft = Draft(state)
         draft.apply_entry(KeyValueEntry(key_of(app), encode(app), revision, float(revision)))

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable, domain_id
 
 APPS = ("a", "b", "c")
@@ -37,7 +37,7 @@ def test_the_index_matches_a_scan(steps: list[tuple[str, str | None, bool]]) -> 
             tenants[name] = value or "default"
             holders[f"{name}.x.test"] = name if has_hostname else None
             hostnames = (f"{name}.x.test".encode(),) if has_hostname else ()
-            table.register([AppUpdate(name, None, hostnames, DEFAULT_POLICY, tenant=value)], [])
+            table.register([AppUpdate(name, None, hostnames, DEFAULT_CONFIG, tenant=value)], [])
     snapshot = table.publish()
     for domain in DOMAINS:
         covering = (domain, "*." + domain.partition(".")[2])

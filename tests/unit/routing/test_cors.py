@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.routing import cors
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy
+from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig
 
 SHOP = b"https://shop.example"
-LISTED = AppPolicy(origins=frozenset((SHOP, b"http://localhost:5173")))
-UNLISTED = AppPolicy(origins=frozenset((b"https://other.example",)))
-OPTED_OUT = AppPolicy(origins=frozenset((SHOP,)), cors_passthrough=True)
+LISTED = AppConfig(origins=frozenset((SHOP, b"http://localhost:5173")))
+UNLISTED = AppConfig(origins=frozenset((b"https://other.example",)))
+OPTED_OUT = AppConfig(origins=frozenset((SHOP,)), cors_passthrough=True)
 
 REFUSED = [
     *(b"https://shop.example.", b"https://SHOP.example", b"HTTPS://shop.example"),
@@ -38,12 +38,12 @@ def names(value: bytes) -> list[bytes]:
     return [name.strip().lower() for name in value.split(b",")]
 
 
-def apply_cors(policy: AppPolicy, origin: bytes | None, *lines: bytes) -> list[bytes]:
+def apply_cors(config: AppConfig, origin: bytes | None, *lines: bytes) -> list[bytes]:
     """Return the app's response headers after the gateway has applied CORS."""
     result = list(lines)
     starts = (b"set-cookie:", b"vary:", b"access-control-")
     marked = [index for index, line in enumerate(result) if line.lower().startswith(starts)]
-    cors.apply_policy(policy, origin, result, marked)
+    cors.apply_config(config, origin, result, marked)
     return result
 
 
@@ -64,7 +64,7 @@ def test_other_origins(origin: bytes) -> None:
 
 def test_null_origin_is_never_allowed() -> None:
     """Every sandboxed frame sends `null`, so listing it has no effect."""
-    assert not cors.allows(AppPolicy(origins=frozenset((b"null",))), b"null")
+    assert not cors.allows(AppConfig(origins=frozenset((b"null",))), b"null")
 
 
 def test_no_origin_is_allowed_by_default() -> None:
@@ -138,11 +138,11 @@ def test_response_to_a_listed_origin() -> None:
 
 
 @pytest.mark.parametrize("origin", [None, *REFUSED])
-@pytest.mark.parametrize("policy", [LISTED, UNLISTED])
-def test_response_to_other_origins(policy: AppPolicy, origin: bytes | None) -> None:
+@pytest.mark.parametrize("config", [LISTED, UNLISTED])
+def test_response_to_other_origins(config: AppConfig, origin: bytes | None) -> None:
     """CORS headers are removed, and Vary includes Origin."""
     app_header = b"Access-Control-Allow-Origin: " + (origin or b"*")
-    assert apply_cors(policy, origin, app_header, b"X-A: 1") == [b"X-A: 1", b"Vary: Origin"]
+    assert apply_cors(config, origin, app_header, b"X-A: 1") == [b"X-A: 1", b"Vary: Origin"]
 
 
 @pytest.mark.parametrize(
@@ -173,8 +173,8 @@ def test_vary(app_lines: list[bytes], sent: list[bytes]) -> None:
 def test_app_without_a_list_handles_cors_itself() -> None:
     """App without a list handles CORS itself."""
     lines = [b"Access-Control-Allow-Origin: *", b"X-A: 1"]
-    assert apply_cors(DEFAULT_POLICY, SHOP, *lines) == lines
-    assert cors.gateway_error_headers(DEFAULT_POLICY, SHOP) == [b"Vary: Origin"]
+    assert apply_cors(DEFAULT_CONFIG, SHOP, *lines) == lines
+    assert cors.gateway_error_headers(DEFAULT_CONFIG, SHOP) == [b"Vary: Origin"]
 
 
 def test_cors_passthrough() -> None:
@@ -215,14 +215,14 @@ VALUES = ("*", "Origin", "accept", "Origin, accept", "", "https://shop.example")
     st.sampled_from([LISTED, UNLISTED]),
 )
 def test_any_response(
-    given_lines: list[tuple[str, str]], origin: bytes | None, policy: AppPolicy
+    given_lines: list[tuple[str, str]], origin: bytes | None, config: AppConfig
 ) -> None:
     """Listed origins get one allow-origin header, Vary gains at most one `Origin`, and
     other headers are unchanged.
     """
     lines = [f"{name}: {value}".encode() for name, value in given_lines]
-    result = b"\r\n".join(apply_cors(policy, origin, *lines)).split(b"\r\n")
-    allowed = cors.allows(policy, origin)
+    result = b"\r\n".join(apply_cors(config, origin, *lines)).split(b"\r\n")
+    allowed = cors.allows(config, origin)
     found = [line for line in result if line.lower().startswith(b"access-control-allow-origin:")]
     assert found == ([b"Access-Control-Allow-Origin: " + SHOP] if allowed else [])
     assert [line for line in result if line[:3] in (b"X-A", b"Set")] == [

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.records import App
-from smartgw.routing.access_policy import AccessPolicy
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
+from smartgw.routing.access_config import AppAccessConfig
+from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig, AppState
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
 from smartgw.routing.table import APPS_PER_STEP, AppUpdate, DomainUpdate, HostUpdate, RoutingTable
@@ -173,9 +173,9 @@ def app(
 ) -> AppUpdate:
     """Build a registered app whose label defaults to its ID."""
     name = app_id if label == "" else label
-    policy = DEFAULT_POLICY if state is AppState.ACTIVE else AppPolicy(state)
+    config = DEFAULT_CONFIG if state is AppState.ACTIVE else AppConfig(state)
     exact = tuple(hostname.encode() for hostname in hostnames)
-    return AppUpdate(app_id, None if name is None else name.encode(), exact, policy)
+    return AppUpdate(app_id, None if name is None else name.encode(), exact, config)
 
 
 def registered(routing: RoutingTable, *apps: AppUpdate, gone: tuple[str, ...] = ()) -> Snapshot:
@@ -208,32 +208,32 @@ def test_a_policy_is_on_every_route_of_its_app() -> None:
     routing.apply([update("h1", "shop")], [])
     route = routing.snapshot.lookup(b"shop.apps.test")
     assert route is not None
-    assert route.policy is DEFAULT_POLICY
+    assert route.config is DEFAULT_CONFIG
     snapshot = registered(routing, app("shop", "", "a.example", state=AppState.SUSPENDED))
     for name in (b"shop.apps.test", b"a.example"):
         route = snapshot.lookup(name)
         assert route is not None
-        assert (route.policy.state, hosts(route)) == (AppState.SUSPENDED, ["h1"])
+        assert (route.config.state, hosts(route)) == (AppState.SUSPENDED, ["h1"])
     route = routing.apply([], ["h1"]).lookup(b"a.example")
     assert route is not None
-    assert (route.policy.state, route.hosts) == (AppState.SUSPENDED, ())
+    assert (route.config.state, route.hosts) == (AppState.SUSPENDED, ())
 
 
 def test_an_internal_app_has_names_for_the_platform_only() -> None:
     """Internal hostnames come only from the record and are unknown from outside."""
     table, names = make_table(), (b"shop.smart-app.example", b"in.example")
 
-    def register(access: AccessPolicy) -> Snapshot:
-        policy = AppPolicy(access=access)
-        table.register([AppUpdate("shop", b"shop", (b"in.example",), policy)], [])
+    def register(access: AppAccessConfig) -> Snapshot:
+        config = AppConfig(access=access)
+        table.register([AppUpdate("shop", b"shop", (b"in.example",), config)], [])
         return table.publish()
 
-    snapshot = register(AccessPolicy(internal=True))
+    snapshot = register(AppAccessConfig(internal=True))
     assert [snapshot.lookup(name) for name in names] == [None, None]
     assert not snapshot.serves(b"in.example")
     found = [snapshot.lookup_internal(name) for name in names]
     assert found == [snapshot.app("shop")] * 2 != [None, None]
-    snapshot = register(AccessPolicy(keys=True))
+    snapshot = register(AppAccessConfig(keys=True))
     assert [snapshot.lookup(name) for name in names] == [snapshot.app("shop")] * 2
     assert snapshot.internal.get("shop") is None
 
@@ -317,7 +317,7 @@ class Model:
     hosts: dict[str, HostUpdate] = field(default_factory=dict)
     registered: dict[str, AppUpdate] = field(default_factory=dict)
 
-    def routes(self) -> dict[bytes, tuple[str, AppPolicy, list[tuple[str, str, int]]]]:
+    def routes(self) -> dict[bytes, tuple[str, AppConfig, list[tuple[str, str, int]]]]:
         """Map each hostname to its app, policy and hosts, sorted by host ID."""
         labels: dict[bytes, str] = {}
         exact: dict[bytes, str] = {}
@@ -331,14 +331,14 @@ class Model:
             exact |= {label + b"." + base.encode(): app for label, app in labels.items()}
         return {name: self._route(app_id) for name, app_id in exact.items()}
 
-    def _route(self, app_id: str) -> tuple[str, AppPolicy, list[tuple[str, str, int]]]:
+    def _route(self, app_id: str) -> tuple[str, AppConfig, list[tuple[str, str, int]]]:
         serving = sorted(
             (host.host_id, host.address, host.weight)
             for host in self.hosts.values()
             if host.routed and app_id in host.apps
         )
         app = self.registered.get(app_id)
-        return app_id, DEFAULT_POLICY if app is None else app.policy, serving
+        return app_id, DEFAULT_CONFIG if app is None else app.config, serving
 
     def register(self, app: AppUpdate) -> AppUpdate:
         """Register only the names that no other app has, and return the resulting update."""
@@ -346,7 +346,7 @@ class Model:
         label = None if any(app.label == other.label for other in others) else app.label
         taken = {name for other in others for name in other.hostnames}
         free = tuple(name for name in app.hostnames if name not in taken)
-        self.registered[app.app_id] = AppUpdate(app.app_id, label, free, app.policy)
+        self.registered[app.app_id] = AppUpdate(app.app_id, label, free, app.config)
         return self.registered[app.app_id]
 
 
@@ -368,19 +368,19 @@ REGISTERED = st.builds(
     APPS,
     st.sampled_from([None, b"a", b"b", b"shared", b"api"]),
     st.lists(st.sampled_from([b"x.example", b"y.example", b"z.example"]), unique=True).map(tuple),
-    st.sampled_from([DEFAULT_POLICY, AppPolicy(AppState.RETIRED)]),
+    st.sampled_from([DEFAULT_CONFIG, AppConfig(AppState.RETIRED)]),
 )
 STEPS = HOST_CHANGES | REGISTERED | APPS
 
 
 def routes_as_model(
     snapshot: Snapshot,
-) -> dict[bytes, tuple[str, AppPolicy, list[tuple[str, str, int]]]]:
+) -> dict[bytes, tuple[str, AppConfig, list[tuple[str, str, int]]]]:
     """Return a snapshot's routes in the model's format."""
     return {
         name: (
             route.app_id,
-            route.policy,
+            route.config,
             [(entry.host_id, entry.address, entry.weight) for entry in route.hosts],
         )
         for name, route in routes(snapshot).items()
@@ -571,12 +571,12 @@ def test_a_host_loses_all_its_apps_at_once() -> None:
 
 def test_a_host_publishes_no_part_of_a_change() -> None:
     """An app stays unchanged until the batch that contains its change is complete."""
-    table, limited = table_with("shop"), replace(DEFAULT_POLICY, limit=5)
+    table, limited = table_with("shop"), replace(DEFAULT_CONFIG, limit=5)
     table.register([AppUpdate("shop", b"shop", (), limited)], [])
     during_change = table.apply([update("h1", "shop")], []).apps.get("shop")
     assert during_change is not None
-    assert during_change.policy is DEFAULT_POLICY
-    assert routes(table.publish())[b"shop.apps.test"].policy is limited
+    assert during_change.config is DEFAULT_CONFIG
+    assert routes(table.publish())[b"shop.apps.test"].config is limited
 
 
 def dedicated(host_id: str, deployment: str, *, drained: bool = False) -> HostUpdate:
@@ -637,9 +637,9 @@ def test_custom_domains_and_catch_all_names_are_not_declared(
     table = RoutingTable(["apps.test"], [])
     updates: list[AppUpdate | DomainUpdate] = [
         AppUpdate(
-            "shop", b"shop", (b"*", b".wild.test", b"office.test@lan", b"own.test"), DEFAULT_POLICY
+            "shop", b"shop", (b"*", b".wild.test", b"office.test@lan", b"own.test"), DEFAULT_CONFIG
         ),
-        AppUpdate("other", b"other", (b"other.test",), DEFAULT_POLICY),
+        AppUpdate("other", b"other", (b"other.test",), DEFAULT_CONFIG),
         DomainUpdate("customer.test", "shop"),
         DomainUpdate("*.customers.test", "shop"),
         DomainUpdate("labeled.test", "shop", is_labeled=True),

@@ -3,7 +3,7 @@
 import pytest
 
 from smartgw.base.hostnames import canonical_pattern
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.queries import routing_update
 from smartgw.features.apps.records import App, register, salvage_names
 from smartgw.features.certificates.sites import TenantSites
@@ -15,7 +15,7 @@ from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode, encode, key_of
 from tests.support.in_process_proxy import InProcessProxy
 
-INTERNAL = read_access_policy({"exposure": "internal"})
+INTERNAL = read_access_config({"exposure": "internal"})
 APPS = (
     register(app_id="exact", hostnames=["www.example.com"]),
     register(app_id="wide", hostnames=["*.example.com"]),

@@ -10,7 +10,7 @@ from smartgw.app import load_kinds
 from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import enrollment_key
-from smartgw.routing.policy import DEFAULT_POLICY, AppPolicy, AppState
+from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig, AppState
 from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
@@ -50,8 +50,8 @@ def test_app_is_normalized_on_registration() -> None:
     )
     assert SHOP.claims == ("store", "www.example.com", "xn--fa-hia.de")
     origins = frozenset((b"http://localhost:3000", b"https://example.com"))
-    assert SHOP.routing_policy == AppPolicy(AppState.SUSPENDED, origins, True, 50)
-    assert register(app_id="shop").routing_policy is DEFAULT_POLICY
+    assert SHOP.routing_config == AppConfig(AppState.SUSPENDED, origins, True, 50)
+    assert register(app_id="shop").routing_config is DEFAULT_CONFIG
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_unreadable_record_is_not_partially_read(key: str, value: bytes, newer: 
 def test_timeouts_are_stored_only_when_set() -> None:
     """A record without custom timeouts keeps its original format."""
     assert decode(app_key("slow"), encode(SLOW)) == SLOW
-    assert (SLOW.routing_policy.response_timeout, SLOW.routing_policy.idle_timeout) == (300, None)
+    assert (SLOW.routing_config.response_timeout, SLOW.routing_config.idle_timeout) == (300, None)
     assert json.loads(encode(SLOW))["timeouts"] == {"response_headers": 300, "idle": None}
     assert "timeouts" not in json.loads(encode(SHOP))
 
@@ -152,7 +152,7 @@ def test_sticky_is_stored_only_when_set(sticky: object) -> None:
     """A record without sticky sessions keeps its original format."""
     app = register(app_id="chat", sticky=sticky)
     assert decode(app_key("chat"), encode(app)) == app
-    assert app.routing_policy.sticky == app.sticky is not None
+    assert app.routing_config.sticky == app.sticky is not None
     assert json.loads(encode(app))["sticky"] == sticky
     assert "sticky" not in json.loads(encode(SHOP))
     with pytest.raises(UnreadableRecord, match="sticky: must be"):

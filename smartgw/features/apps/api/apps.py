@@ -23,11 +23,11 @@ from smartgw.control.api.resources import (
 from smartgw.control.api.responses import BadBody, resolve_tenant
 from smartgw.control.context import Context
 from smartgw.control.live_status import StatusView
-from smartgw.features.apps.access_policy import (
-    ACCESS_POLICY_FIELDS,
-    AccessPolicySpec,
-    parse_access_policy,
-    write_access_policy,
+from smartgw.features.apps.access_config import (
+    ACCESS_CONFIG_FIELDS,
+    AppAccessConfigSpec,
+    parse_access_config,
+    write_access_config,
 )
 from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.deleted import AppDeletions, with_former_owner
@@ -55,7 +55,7 @@ from smartgw.state.interface import warn
 from smartgw.state.kinds import Record
 
 
-class AppWrite(request_model(App), AccessPolicySpec):  # type: ignore[misc]
+class AppWrite(request_model(App), AppAccessConfigSpec):  # type: ignore[misc]
     """The settings of an app. Omitted fields are set to their defaults."""
 
 
@@ -264,7 +264,7 @@ class AppsApi(Endpoints, tag="apps"):
         subdomains = () if label is None else (f"{label}.{base}" for base in bases)
         return {
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
-            **write_access_policy(app.access),
+            **write_access_config(app.access),
             "status": self._context.extensions.statuses.app(app.app_id).view(),
             "internal": is_internal_app(desired, app.app_id),
             "served": [*subdomains, *hostnames],
@@ -276,10 +276,10 @@ def app_of(app_id: str, body: AppWrite) -> App:
     if body.listener is not None and body.label is not None:
         raise BadBody(("/label", "cannot be used with listener; use hostnames instead"))
     try:
-        access = parse_access_policy(body)
+        access = parse_access_config(body)
     except ValueError as error:
         field_name, _, text = str(error).partition(": ")
         raise BadBody((f"/{field_name}", text)) from None
     return register(
-        app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_POLICY_FIELDS})
+        app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_CONFIG_FIELDS})
     )

@@ -12,13 +12,13 @@ from smartgw.client.durations import parse_duration
 from smartgw.client.edits import Option, or_unset
 from smartgw.client.parser import int_in_range, key_value
 from smartgw.features.apps.cli.access import POLICY_HELP, StorePolicy, check_policy_option
-from smartgw.routing.access_policy import (
+from smartgw.routing.access_config import (
     BUDGET_SCOPES,
     CALLER_KINDS,
     MAX_PERIOD_UNITS,
     check_printable,
 )
-from smartgw.routing.policy import read_sticky
+from smartgw.routing.app_config import read_sticky
 
 STATES: Final = ("suspended", "active", "retired")
 _TIMEOUT: Final = or_unset(partial(parse_duration, high="1h"))

@@ -104,7 +104,7 @@ class Https(Extension):
         if is_under_base or hostname in snapshot.own:
             return True
         app = snapshot.lookup_exact(hostname) if self._acme.custom_domains else None
-        return app is not None and app.policy.acme
+        return app is not None and app.config.acme
 
     def serve_records(self, records: Path) -> None:
         """Serve the managed certificates stored in the given record file."""

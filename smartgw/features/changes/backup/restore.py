@@ -21,7 +21,7 @@ from smartgw.features.changes.backup.sources import data_of
 from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.routing.policy import AppState
+from smartgw.routing.app_config import AppState
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, links_at

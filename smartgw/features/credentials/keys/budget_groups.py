@@ -4,9 +4,9 @@ from typing import Final
 
 from smartgw.base.codec import Codec
 from smartgw.control.api.models import Id
-from smartgw.features.apps.access_policy import PeriodUnits
+from smartgw.features.apps.access_config import PeriodUnits
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import CREDENTIALS, ConfigState, StateChange
 from smartgw.state.effects import name_some
 from smartgw.state.interface import ChangeRefused

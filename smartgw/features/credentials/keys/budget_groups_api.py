@@ -18,9 +18,9 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import DELETED, Records
 from smartgw.control.api.responses import BadBody, parameter, unknown
 from smartgw.control.context import Context
-from smartgw.features.apps.access_policy import PeriodUnits
+from smartgw.features.apps.access_config import PeriodUnits
 from smartgw.features.credentials.keys.budget_groups import GROUPS, group_key
-from smartgw.routing.access_policy import BudgetGroup
+from smartgw.routing.access_config import BudgetGroup
 from smartgw_hosts.protocol.ids import check_id
 
 _NOUN: Final = "budget_group"

@@ -10,7 +10,7 @@ from smartgw.features.apps.queries import effective_rules, get_app
 from smartgw.features.apps.records import App, Policy, policy_key
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.plugins.sign_in import SignInPlugin
-from smartgw.routing.access_policy import BUDGET_SCOPES, OPEN_ACCESS
+from smartgw.routing.access_config import BUDGET_SCOPES, OPEN_ACCESS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw_hosts.protocol.enrollment import allows

@@ -7,11 +7,11 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, as_tuple, sorted_pairs, stored_as
 from smartgw.control.api.models import AppPatterns, Id, Model, OptionalExpiry, Writable, checked_by
-from smartgw.features.apps.access_policy import BudgetSpec, PeriodUnits, Units, write_budget
+from smartgw.features.apps.access_config import BudgetSpec, PeriodUnits, Units, write_budget
 from smartgw.features.apps.records import Labels
 from smartgw.features.credentials.keys.effects import key_effects
 from smartgw.proxy.auth.api_keys import ID_ALPHABET, MAX_SCOPE_LENGTH, ApiKey, parse_scope
-from smartgw.routing.access_policy import UnitBudgets
+from smartgw.routing.access_config import UnitBudgets
 from smartgw.state.config_state import LinkedKind
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential

@@ -27,7 +27,7 @@ from smartgw.features.models.data.layouts import (
     BodyLayout,
     fold,
 )
-from smartgw.routing.access_policy import LlmPolicy
+from smartgw.routing.access_config import LlmConfig
 
 MAX_DEPTH: Final = 512
 MAX_NAMES: Final = 100_000
@@ -273,13 +273,13 @@ class BodyReader:
         """The current memory overhead of stored field names and media IDs, in bytes."""
         return _NAME_BYTES * max(self._names, len(self.spans)) + self._media_id_memory
 
-    def prompt(self, terms: LlmPolicy) -> int:
+    def prompt(self, terms: LlmConfig) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
         # Tool schemas reach the model as JSON, where even an empty value takes a token.
         return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
 
-    def likely_prompt(self, terms: LlmPolicy) -> int:
+    def likely_prompt(self, terms: LlmConfig) -> int:
         """Return a realistic estimate of the prompt's tokens.
 
         Prose needs half of what it reserves, whereas many models use a token for each digit.

@@ -12,10 +12,10 @@ from smartgw.features.models.data.operations import CallFormat
 from smartgw.features.models.data.plan import CallPlan, with_reserved_cap
 from smartgw.features.models.data.response_ids import StoredCall
 from smartgw.features.models.data.usage import Settlement, UsageReader, settle
-from smartgw.routing.access_policy import (
-    AccessPolicy,
+from smartgw.routing.access_config import (
+    AppAccessConfig,
     BudgetGroup,
-    LlmPolicy,
+    LlmConfig,
     TokenWeights,
     UnitBudgets,
 )
@@ -30,7 +30,7 @@ class MeteredCall(PricedCall):
     """The metering state of one request to a metered app.
 
     Attributes:
-        access: the app's access policy.
+        access: the app's access config.
         llm: the settings that apply to the call, which its deployment may override.
         fallback: None unless the app serves models.
         format: None if the price is fixed.
@@ -92,7 +92,7 @@ class MeteredCall(PricedCall):
     def __init__(
         self,
         handler: CallHandler,
-        terms: AccessPolicy,
+        terms: AppAccessConfig,
         operation: CallFormat | int,
         consumer: Consumer | None,
         group: BudgetGroup | None = None,
@@ -104,7 +104,7 @@ class MeteredCall(PricedCall):
             units=operation if isinstance(operation, int) else 0,
         )
         self.terms = terms
-        self.llm: LlmPolicy | None = terms.llm
+        self.llm: LlmConfig | None = terms.llm
         self.fallback = None if terms.llm is None else Fallback()
         self.format = None if isinstance(operation, int) else operation
         overrides = None if consumer is None else consumer.budget

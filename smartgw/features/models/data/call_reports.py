@@ -137,9 +137,9 @@ def _counts_here(exchange: Exchange, call: MeteredCall) -> bool:
     declined = fallback is not None and (
         call.declined or (fallback.peer_declined and status in fallback.statuses)
     )
-    rejected_after_forward = exchange.forward is not None and _is_rejected(exchange)
+    rejected_after_forward = exchange.to_peer is not None and _is_rejected(exchange)
     if 200 <= status < 500 and not declined and not rejected_after_forward:
-        return exchange.forward is None
+        return exchange.to_peer is None
     return exchange.forward_token is None
 
 

@@ -7,7 +7,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.proxy.limits.budgets import Budget
 from smartgw.proxy.limits.window import last_day_of_month
-from smartgw.routing.access_policy import UnitBudgets
+from smartgw.routing.access_config import UnitBudgets
 from smartgw.transport.limit_headers import LimitPolicy, tightest
 
 _MINUTE: Final = 60

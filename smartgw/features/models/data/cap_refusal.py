@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from smartgw.features.models.data.plan import CallPlan, with_cap, with_reserved_cap
-from smartgw.routing.access_policy import TokenWeights
+from smartgw.routing.access_config import TokenWeights
 from smartgw_hosts.http.heads import ResponseHead
 
 STATUSES: Final = frozenset((400, 422))

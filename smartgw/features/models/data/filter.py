@@ -81,12 +81,12 @@ from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.upstreams import target_of
-from smartgw.routing.access_policy import (
+from smartgw.routing.access_config import (
     MAX_TEXT,
     OPEN_ACCESS,
     AppProtocol,
     BudgetGroup,
-    LlmPolicy,
+    LlmConfig,
     TokenWeights,
 )
 from smartgw.routing.clusters.retries import AttemptFailure
@@ -151,7 +151,7 @@ class CallMeter(CallHandler):
     def begin(self, exchange: Exchange) -> Reason | FilterAction | None:
         """The `price` filter: attach a call if the app or its caller may have budgets."""
         assert exchange.vhost is not None
-        terms = exchange.vhost.policy.access
+        terms = exchange.vhost.config.access
         if terms is None and exchange.consumer is None:
             return None
         if terms is not None and exchange.request.target == BUDGETS_PATH:
@@ -200,7 +200,7 @@ class CallMeter(CallHandler):
     def classify(self, exchange: Exchange) -> MeteredCall | Reason | None:
         """Classify a request without reading its body. Return None if it is not metered."""
         assert exchange.vhost is not None
-        terms, consumer = exchange.vhost.policy.access or OPEN_ACCESS, exchange.consumer
+        terms, consumer = exchange.vhost.config.access or OPEN_ACCESS, exchange.consumer
         request = exchange.request
         group = self._group_of(exchange)
         if terms.is_free and group is None and (consumer is None or consumer.budget is None):
@@ -417,7 +417,7 @@ class CallMeter(CallHandler):
         found = deployment_of(catalog, model, home)
         return found if isinstance(found, Reason) else self._catalogs.pin(exchange, model, found)
 
-    def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> None:
+    def _plan(self, exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> None:
         """Decide the reservation and the body changes under these settings. Raises BadCall."""
         body = call.body
         assert body is not None
@@ -433,7 +433,7 @@ class CallMeter(CallHandler):
         elif body.size:
             call.renamed = llm.model
 
-    def _fit_server(self, call: MeteredCall, planned: CallPlan, llm: LlmPolicy) -> CallPlan:
+    def _fit_server(self, call: MeteredCall, planned: CallPlan, llm: LlmConfig) -> CallPlan:
         """Fit the gateway's cap to the limits that the deployment's servers have reported."""
         key = call.cap_key
         known = None if key is None else self._cap_limits.get(key, time.monotonic())
@@ -448,7 +448,7 @@ class CallMeter(CallHandler):
             is_chat=call.format is not None and not call.format.cap,
         )
 
-    def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> bool:
+    def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> bool:
         """Return whether learned limits require a new cap after a change of deployment."""
         before = call.cap_key
         key = _cap_key(exchange, call, llm)
@@ -685,7 +685,7 @@ class CallMeter(CallHandler):
 
     def sanitize(self, exchange: Exchange, head: ResponseHead) -> None:
         """Remove provider account headers from a local host's response. Peers remove their own."""
-        if call_of(exchange).is_model and exchange.forward is None:
+        if call_of(exchange).is_model and exchange.to_peer is None:
             remove_provider_account(exchange, head)
 
     def response_start(
@@ -693,7 +693,7 @@ class CallMeter(CallHandler):
     ) -> bytes:
         call = call_of(exchange)
         call_plan = call.plan
-        if exchange.forward is None and call.format is not None:
+        if exchange.to_peer is None and call.format is not None:
             streamed = is_event_stream(first_value(head.lines, b"content-type"), call.format.style)
             hides = call_plan is not None and call_plan.hides_usage
             call.usage = UsageReader(
@@ -708,7 +708,7 @@ class CallMeter(CallHandler):
             if hides and streamed and not done and head.length >= 0:
                 make_chunked(head)
         self._release(exchange, call)
-        if exchange.forward is None and call.stored is not None:
+        if exchange.to_peer is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
             if head.status >= _REDIRECT or (done and not payload):
@@ -750,7 +750,7 @@ class CallMeter(CallHandler):
         call = call_of(exchange)
         self._release(exchange, call)
         reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
-        if exchange.forward is not None and reached_peer:
+        if exchange.to_peer is not None and reached_peer:
             call.attempts = 0  # the peer cluster charges the call
         elif _sender_falls_back(exchange, call):
             call.attempts = 0  # only the attempt that answers is charged
@@ -786,7 +786,7 @@ def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -
     if call.plan is None or not call.plan.adds_cap or head.status not in STATUSES:
         return False
     waiting = exchange.response_state is ResponseState.WAITING
-    return waiting and exchange.forward is None and call.body is not None
+    return waiting and exchange.to_peer is None and call.body is not None
 
 
 def _may_hide_key(exchange: Exchange, head: ResponseHead) -> bool:
@@ -846,7 +846,7 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
     return body.with_fields(changes)
 
 
-def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmPolicy) -> CapKey:
+def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> CapKey:
     assert exchange.vhost is not None
     deployed = exchange.deployed
     return CapKey(
@@ -887,7 +887,7 @@ def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) ->
     return True
 
 
-def _needs_model_rename(request: RequestHead, llm: LlmPolicy) -> bool:
+def _needs_model_rename(request: RequestHead, llm: LlmConfig) -> bool:
     """Return whether `llm.model` must be set in the body of a fixed-price call."""
     if llm.model is None or request.length == 0:
         return False

@@ -9,7 +9,7 @@ from typing import Final
 from smartgw.features.models.data.body_reader import BadCall, BodyReader, MediaId
 from smartgw.features.models.data.decompression import Coding, max_content_bytes
 from smartgw.features.models.data.layouts import PLAIN, BodyLayout
-from smartgw.routing.access_policy import LlmPolicy
+from smartgw.routing.access_config import LlmConfig
 
 MISSING: Final = object()
 """Sentinel for a field that is absent from the body."""
@@ -136,7 +136,7 @@ class HeldBody:
         """Memory use in bytes. A body with many short field names takes many times its size."""
         return self.size + self._decoder_bytes + self._reader.memory
 
-    def prompt(self, terms: LlmPolicy) -> int:
+    def prompt(self, terms: LlmConfig) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""
         return self._reader.prompt(terms)
 
@@ -165,7 +165,7 @@ class HeldBody:
         start, end = self._reader.spans.get(name.encode(), (0, 0))
         return end - start
 
-    def likely_prompt(self, terms: LlmPolicy) -> int:
+    def likely_prompt(self, terms: LlmConfig) -> int:
         """Return a realistic estimate of the prompt's tokens."""
         return self._reader.likely_prompt(terms)
 

@@ -11,7 +11,7 @@ from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import MISSING, HeldBody
 from smartgw.features.models.data.operations import EventStyle
 from smartgw.features.models.data.output_counter import Clock, OutputCounter, tokens_in
-from smartgw.routing.access_policy import LlmPolicy
+from smartgw.routing.access_config import LlmConfig
 
 MARGIN_TOKENS: Final = 32
 """Covers the output that a server generates before it notices the disconnect."""
@@ -111,7 +111,7 @@ class StreamEstimator(OutputCounter):
 
 
 def estimator_for(
-    style: EventStyle, body: HeldBody, llm: LlmPolicy, clock: Clock
+    style: EventStyle, body: HeldBody, llm: LlmConfig, clock: Clock
 ) -> StreamEstimator | None:
     """Return an estimator for a call's stream, or None if the call asks for hidden work."""
     if any(_is_on(body, name) for name in _HIDDEN_WORK_FIELDS) or body.size_of("include_reasoning"):

@@ -130,8 +130,8 @@ class ModelRouter(Selector):
         if fallback is None or head.status not in fallback.statuses:
             return True
         report = parse(head.captured.get(headers.ANSWER), head.status)
-        fallback.peer_declined = exchange.forward is not None and report.declined
-        if exchange.forward is not None and not report.declined:
+        fallback.peer_declined = exchange.to_peer is not None and report.declined
+        if exchange.to_peer is not None and not report.declined:
             return True  # a 429 may be the peer's own limit, which must not be evaded
         pool = exchange.pool
         retry_after = headers.first_value(head.lines, b"retry-after")
@@ -211,14 +211,14 @@ class ModelRouter(Selector):
         if not self._take_retry(exchange, FallbackCause.RESET):
             return False
         self._proxy.chooser.end_attempt(exchange, AttemptOutcome.BROKEN, peer_replied=peer_replied)
-        fallback.reset_locally = exchange.forward is None
+        fallback.reset_locally = exchange.to_peer is None
         fallback.reset = reason if peer_replied or fallback.reset_locally else PEER_REASONS[reason]
         self.fall_back(exchange)
         return True
 
     def unreachable(self, exchange: Exchange, pool: ConnectionPool | None) -> None:
         self._cool_down(exchange, pool)
-        if exchange.forward is None and self._has_next_server(exchange, pool):
+        if exchange.to_peer is None and self._has_next_server(exchange, pool):
             self._count_fallback(exchange, FallbackCause.UNREACHABLE)
 
     def stream_failed(self, exchange: Exchange, status: int) -> None:
@@ -286,7 +286,7 @@ class ModelRouter(Selector):
         deployed, plan = exchange.deployed, exchange.plan
         if deployed is not None and deployed.others:
             return True
-        if exchange.forward is not None:
+        if exchange.to_peer is not None:
             if deployed is None or plan is None:
                 return False
             return plan.has_next(self._loop.time(), replayable=True, sent=False)
@@ -320,7 +320,7 @@ class ModelRouter(Selector):
             # The call may have run, so it is reported and charged as if it had not moved.
             exchange.sent = Sent.FULL
             call_of(exchange).attempts = int(fallback.reset_locally)
-            exchange.forward = None
+            exchange.to_peer = None
             self._proxy.fail(exchange, fallback.reset)
         else:
             router.wait_or_fail(exchange, fallback.failure or reason, detail)
@@ -328,12 +328,12 @@ class ModelRouter(Selector):
 
     def _replay(self, exchange: Exchange, saved: SavedResponse) -> None:
         """Send the client a saved error response, as if no other server had been tried."""
-        self._proxy.chooser.end_attempt(exchange, None, peer_replied=exchange.forward is not None)
+        self._proxy.chooser.end_attempt(exchange, None, peer_replied=exchange.to_peer is not None)
         self._router.cancel_attempt(exchange)
         call = call_of(exchange)
         call.replayed_from = saved.host_id, saved.cluster_id
         call.attempts = 1
-        exchange.forward = TokenKind.FAILOVER if saved.cluster_id else None
+        exchange.to_peer = TokenKind.FAILOVER if saved.cluster_id else None
         if exchange.routed is not None:
             exchange.routed.deployed = saved.deployed
         head, body = saved.render()

@@ -19,7 +19,8 @@ from smartgw.features.models.data.providers import key_line
 from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import skips_policy
-from smartgw.routing.access_policy import LLM_IDLE_TIMEOUT, LlmPolicy
+from smartgw.routing.access_config import LLM_IDLE_TIMEOUT, LlmConfig
+from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import (
@@ -33,7 +34,6 @@ from smartgw.routing.model_catalog import (
     find_price,
     model_list_entry,
 )
-from smartgw.routing.policy import AppState
 from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.settings.gateway import Settings
@@ -183,16 +183,16 @@ class Catalogs:
             is_locked = provider.secret is not None and not self._key_lines(catalog, provider)
             return None if is_locked else catalog.for_upstream(provider.upstream)
         app = self._targets.snapshot.app(deployment.app_id)
-        if app is None or skips_policy(catalog, app) or app.policy.state is not AppState.ACTIVE:
+        if app is None or skips_policy(catalog, app) or app.config.state is not AppState.ACTIVE:
             return None
         return app.for_deployment(deployment.deployment_id)
 
     def _key_lines(self, catalog: VirtualHost, provider: ModelProvider) -> list[bytes]:
-        secret = (catalog.policy.provider_secrets or {}).get(provider.secret or "")
+        secret = (catalog.config.provider_secrets or {}).get(provider.secret or "")
         line = None if secret is None else self._key_line(secret, provider.header)
         return [] if line is None else [line]
 
-    def policy_for(self, exchange: Exchange, catalog: ModelCatalog, terms: LlmPolicy) -> LlmPolicy:
+    def policy_for(self, exchange: Exchange, catalog: ModelCatalog, terms: LlmConfig) -> LlmConfig:
         """Return the settings for a call's current deployment.
 
         Each setting is taken from the deployment, its app or the catalog, in that order.
@@ -203,7 +203,7 @@ class Catalogs:
         terms = replace(terms, model=terms.model or deployed.model)
         app_id = deployed.app_id if deployed.provider is None else ""
         app = self._targets.snapshot.app(app_id) if app_id else None
-        llm = None if app is None or app.policy.access is None else app.policy.access.llm
+        llm = None if app is None or app.config.access is None else app.config.access.llm
         if llm is not None:
             # Only the catalog decides which operations its callers can reach.
             settings = {name: getattr(llm, name) for name in llm.explicit if name != "paths"}
@@ -279,7 +279,7 @@ class Catalogs:
         return AppAvailability.AWAY
 
 
-def _override(terms: LlmPolicy, settings: Mapping[str, Any], model: str) -> LlmPolicy:
+def _override(terms: LlmConfig, settings: Mapping[str, Any], model: str) -> LlmConfig:
     """Apply more specific settings. Their prices count only if they cover the model."""
     if not settings:
         return terms

@@ -9,7 +9,7 @@ from urllib.parse import unquote_to_bytes
 from smartgw.features.models.data import layouts
 from smartgw.features.models.data.layouts import BodyLayout
 from smartgw.proxy.auth.api_keys import is_ambiguous_path
-from smartgw.routing.access_policy import AccessPolicy, AppProtocol
+from smartgw.routing.access_config import AppAccessConfig, AppProtocol
 from smartgw.routing.rules.routed import Routed
 
 
@@ -175,7 +175,7 @@ _V2: Final = re.compile(rb"GET /v2(?:/.*)?|POST /v2/models/[^/]*(?:/versions/[^/
 V2_PATHS: Final = "GET /v2 and all below; POST /v2/models/{model}[/versions/{version}]/infer"
 
 
-def find_operation(terms: AccessPolicy, method: bytes, target: bytes) -> CallFormat | int | None:
+def find_operation(terms: AppAccessConfig, method: bytes, target: bytes) -> CallFormat | int | None:
     """Return the format of a token-based call, or the units that a fixed-price call costs.
 
     Returns None if the app does not support the operation.
@@ -210,7 +210,7 @@ def forwarded_operation(routed: Routed | None) -> CallFormat | int | None:
 
 
 def find_rewritten(
-    terms: AccessPolicy, method: bytes, target: bytes, requested: CallFormat | int
+    terms: AppAccessConfig, method: bytes, target: bytes, requested: CallFormat | int
 ) -> CallFormat | int:
     """Return what a call is charged as when rules have changed its target.
 
@@ -238,7 +238,7 @@ def takes_model(target: bytes) -> bool:
     return path in (*TOKEN_COUNTS, SHOW_PATH) or path.startswith((b"/v1/audio/", b"/v1/images/"))
 
 
-def model_in(terms: AccessPolicy, target: bytes) -> str | None:
+def model_in(terms: AppAccessConfig, target: bytes) -> str | None:
     """Return the model named in an Open Inference Protocol path, or None."""
     parts = target.partition(b"?")[0].split(b"/", 4)
     if terms.protocol is not AppProtocol.V2 or parts[:3] != _MODELS or len(parts) < 4:
@@ -246,7 +246,7 @@ def model_in(terms: AccessPolicy, target: bytes) -> str | None:
     return unquote_to_bytes(parts[3]).decode(errors="replace")
 
 
-def paths_of(terms: AccessPolicy) -> str:
+def paths_of(terms: AppAccessConfig) -> str:
     """Describe the operations that an app supports, for an error message."""
     if terms.llm is None:
         return V2_PATHS

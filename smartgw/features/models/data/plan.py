@@ -15,7 +15,7 @@ from smartgw.features.models.data.layouts import (
 )
 from smartgw.features.models.data.ollama import without_management
 from smartgw.features.models.data.operations import CallFormat, EventStyle
-from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, THOUSANDTHS, LlmPolicy, TokenWeights
+from smartgw.routing.access_config import OUTPUT_TOKEN_RANGE, THOUSANDTHS, LlmConfig, TokenWeights
 
 ANSWERS: Final = range(1, 129)
 """The allowed number of completions per call."""
@@ -74,7 +74,7 @@ def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
     return max(1, -(-thousandths // THOUSANDTHS))
 
 
-def plan(call: CallFormat, body: HeldBody, terms: LlmPolicy, max_units: int | None) -> CallPlan:
+def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | None) -> CallPlan:
     """Plan a call. `max_units` is the most that one call may reserve, or None if unlimited.
 
     A call that sets its own cap may need more than `max_units`. Raises BadCall.
@@ -208,7 +208,7 @@ def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, 
     return min(cap, (units * THOUSANDTHS - prompt * weights.input) // price)
 
 
-def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmPolicy, inputs: int) -> int:
+def _batch_overhead(call: CallFormat, body: HeldBody, terms: LlmConfig, inputs: int) -> int:
     """Return the extra prompt tokens that a batch needs, beyond the template allowance."""
     repeated = 0
     if body.entries(call.query) == 1:

@@ -10,8 +10,8 @@ from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.secrets import Secret
 from smartgw.features.models.data.key_mask import KeyMask
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
+from smartgw.routing.app_config import StickyBy
 from smartgw.routing.credentials import masked
-from smartgw.routing.policy import StickyBy
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import remove_lines, with_lines
 from smartgw.transport.upstream.pool import HostPool
@@ -93,7 +93,7 @@ def provider_request(exchange: Exchange, request: RequestHead, size: int) -> Req
     lines += [line for line in request.lines if LINE_NAMES[line] in _PROVIDER_HEADERS]
     if size or request.method == b"POST":
         lines.append(b"Content-Length: %d" % size)
-    if exchange.target.policy.networks is not None:
+    if exchange.target.config.networks is not None:
         lines.append(pool.pools.dialer.tenant_via)
     head = request.copy(request.method, base.encode() + target, authority, lines)
     head.length = size  # without chunks, the caller's trailers are not sent
@@ -132,7 +132,7 @@ def request_uncompressed(exchange: Exchange) -> None:
 
 def remove_provider_account(exchange: Exchange, head: ResponseHead) -> None:
     """Remove cookies and account headers from a response, before plugins add their own."""
-    sticky = None if exchange.target is None else exchange.target.policy.sticky
+    sticky = None if exchange.target is None else exchange.target.config.sticky
     sticky_cookie = sticky.name if sticky is not None and sticky.by is StickyBy.COOKIE else b""
     private = [
         index

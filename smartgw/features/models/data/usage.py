@@ -11,7 +11,7 @@ from smartgw.features.models.data.interruption import StreamEstimator
 from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw.features.models.data.output_counter import Clock, OutputCounter
 from smartgw.features.models.data.plan import cost
-from smartgw.routing.access_policy import OUTPUT_TOKEN_RANGE, TokenWeights
+from smartgw.routing.access_config import OUTPUT_TOKEN_RANGE, TokenWeights
 
 _USAGE: Final = (b"usage",)
 _TYPE: Final = (b"type",)

@@ -14,9 +14,9 @@ from smartgw.features.rollouts.data.traffic import has_new_rules
 from smartgw.proxy import edge, upstreams
 from smartgw.proxy.app_rules import platform_plugins, with_compiled_rules
 from smartgw.proxy.filters import Filters
-from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.access_config import OPEN_ACCESS
+from smartgw.routing.app_config import AppConfig, AppState
 from smartgw.routing.canary import Canary, RolloutVariant
-from smartgw.routing.policy import AppPolicy, AppState
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.table import AppUpdate, RoutingTable
@@ -53,21 +53,21 @@ class CanaryTable:
         self._cached: tuple[Snapshot, Snapshot] | None = None
 
     def with_parsed_rules(self, app: AppUpdate) -> AppUpdate:
-        """Return an app with its parsed rules in its policy, reusing unchanged rules."""
+        """Return an app with its parsed rules in its config, reusing unchanged rules."""
         if app.rules is None or (app.rules, app.secrets) != self._rules.get(app.app_id):
             return with_compiled_rules(app, self._encryptor)
-        policy = replace(app.policy, rules=self.apps[app.app_id].policy.rules)
-        return replace(app, policy=policy, rules=None)
+        config = replace(app.config, rules=self.apps[app.app_id].config.rules)
+        return replace(app, config=config, rules=None)
 
     def has_same_access(self, vhost: VirtualHost) -> bool:
         """Return False if an app's state or access changed after this table was built."""
         app = self.apps.get(vhost.app_id)
         if app is not None:
-            return _access_settings(app.policy) == _access_settings(vhost.policy)
+            return _access_settings(app.config) == _access_settings(vhost.config)
         # Deleting an app makes it public for as long as hosts announce it.
         remaining = self.snapshot().app(vhost.app_id)
-        return remaining is None or _access_settings(remaining.policy) == _access_settings(
-            vhost.policy
+        return remaining is None or _access_settings(remaining.config) == _access_settings(
+            vhost.config
         )
 
     def snapshot(self) -> Snapshot:
@@ -81,15 +81,15 @@ class CanaryTable:
     def _with_current_placement(self, app: AppUpdate) -> AppUpdate:
         """Apply the moves since this table was built, because a waiting write outlives them."""
         current = self._table.snapshot.app(app.app_id)
-        if current is None or current.policy.owner_epoch == app.policy.owner_epoch:
+        if current is None or current.config.owner_epoch == app.config.owner_epoch:
             return app
-        policy = replace(
-            app.policy,
-            owner=current.policy.owner,
-            owner_epoch=current.policy.owner_epoch,
-            moving_to=current.policy.moving_to,
+        config = replace(
+            app.config,
+            owner=current.config.owner,
+            owner_epoch=current.config.owner_epoch,
+            moving_to=current.config.moving_to,
         )
-        return replace(app, policy=policy)
+        return replace(app, config=config)
 
 
 class VariantChooser:
@@ -132,8 +132,8 @@ class VariantChooser:
         entries = [plugin for plugin in platform or () if plugin.signs_in]
         canary = self._by_app.get(app_id)
         app = None if canary is None else canary.apps.get(app_id)
-        if app is not None and app.policy.rules is not None:
-            entries += app.policy.rules.sign_ins
+        if app is not None and app.config.rules is not None:
+            entries += app.config.rules.sign_ins
         return entries
 
     def choose(self, exchange: Exchange) -> RolloutVariant | None:
@@ -143,7 +143,7 @@ class VariantChooser:
         self._filters.normalize_hostname(exchange)
         vhost = _requested_app(exchange, self._base_snapshot())
         # The new rules may give a suspended app's name to another app.
-        suspended = vhost is not None and vhost.policy.state is AppState.SUSPENDED
+        suspended = vhost is not None and vhost.config.state is AppState.SUSPENDED
         app_canary = self._table_for_hostname(exchange)
         if vhost is not None:
             app_canary = app_canary or self._by_app.get(vhost.app_id)
@@ -199,13 +199,13 @@ class VariantChooser:
             self._count(key, status >= 500 or reason in ROUTING_ERRORS)
 
 
-def _access_settings(policy: AppPolicy) -> tuple[object, ...]:
-    access = policy.access or OPEN_ACCESS
+def _access_settings(config: AppConfig) -> tuple[object, ...]:
+    access = config.access or OPEN_ACCESS
     return (
-        policy.state,
-        policy.owner,
-        policy.owner_epoch,
-        policy.moving_to,
+        config.state,
+        config.owner,
+        config.owner_epoch,
+        config.moving_to,
         access.anyone,
         access.keys,
         access.sessions,

@@ -465,7 +465,7 @@ def _is_cross_origin(exchange: Exchange) -> bool:
     assert exchange.routed is not None
     request = exchange.routed.received or exchange.request
     assert exchange.vhost is not None
-    if cors.allows(exchange.vhost.policy, request.captured.get(ORIGIN)):
+    if cors.allows(exchange.vhost.config, request.captured.get(ORIGIN)):
         return False
     site = first_value(request.lines, b"sec-fetch-site")
     if site is not None:

@@ -13,7 +13,7 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
     vhost = plane.routes.snapshot.app(query.app_id)
     if vhost is None or (vhost.tenant or DEFAULT_TENANT) != query.tenant:
         return None
-    rules = vhost.policy.rules
+    rules = vhost.config.rules
     filters = plane.proxy.filters
     applied = [*(filters.platform or ())]
     if rules is not None:
@@ -41,7 +41,7 @@ def admits_person(plane: LocalDataPlane, query: PersonQuery) -> bool:
 
 def _sign_ins(plane: LocalDataPlane, app_id: str) -> list[SignInPlugin]:
     vhost = plane.routes.snapshot.app(app_id)
-    rules = None if vhost is None else vhost.policy.rules
+    rules = None if vhost is None else vhost.config.rules
     filters = plane.proxy.filters
     plugins = [*(filters.platform or ()), *(() if rules is None else rules.sign_ins)]
     plugins += filters.rollout_sign_ins(app_id)

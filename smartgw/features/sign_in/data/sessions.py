@@ -373,7 +373,7 @@ class Sessions(Extension):
     def rules(self, exchange: Exchange) -> list[SignInPlugin]:
         """Return the entries of the platform, the request's app and all of its routes."""
         assert exchange.vhost is not None
-        rules = exchange.vhost.policy.rules
+        rules = exchange.vhost.config.rules
         plugins = self._plane.proxy.filters.shared_plugins(exchange)
         plugins += () if rules is None else rules.sign_ins
         return [plugin for plugin in plugins if isinstance(plugin, SignInPlugin)]

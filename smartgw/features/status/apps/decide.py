@@ -26,9 +26,9 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import App
 from smartgw.features.status.apps.routes import Hosts, RouteOrModel, Target, Url
+from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.failover import owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.routing.policy import AppState
 from smartgw.routing.rules.document import StatusUpstream, glob_matches
 from smartgw.state.config_state import ConfigState
 from smartgw.state.quorum import FIX_MUST_WAIT, FOR_TENANTS

@@ -14,7 +14,7 @@ from aiohttp import ClientSession
 
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.features.apps.access_policy import write_access_policy
+from smartgw.features.apps.access_config import write_access_config
 from smartgw.features.apps.queries import get_rules
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
@@ -124,7 +124,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "listener": None,
         "acme": True,
         "policy": None,
-        **write_access_policy(None),
+        **write_access_config(None),
         "internal": False,
         "served": ["shop.smart-app.test", "www.shop.example", "xn--fa-hia.example"],
     }

@@ -132,7 +132,7 @@ async def test_unchanged_rules_are_not_compiled_again(
         await gateway.apply([register(app_id="noisy", tenant="noisy", limit=limit)])
         vhost = gateway.plane.local.routes.snapshot.app("noisy")
         assert vhost is not None
-        assert vhost.policy.limit == limit
+        assert vhost.config.limit == limit
     assert await gateway.get("noisy") == (200, "new")
     assert compiler.started == {"noisy": 1}
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from smartgw.control.sync.nacks import PROBATION_SECONDS, ChangeFilter, NackReason
 from smartgw.features.apps.queries import app_tenant, changed_apps, get_app, get_rules, name_holder
 from smartgw.features.apps.records import App, RulesHead
-from smartgw.routing.access_policy import AccessPolicy
-from smartgw.routing.policy import AppState
+from smartgw.routing.access_config import AppAccessConfig
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateDiff
 from smartgw.state.kinds import Record, encode, key_of
 
@@ -77,7 +77,7 @@ def test_change_is_applied_atomically(bursts: list[list[dict[str, bool]]]) -> No
 
 def test_facts_are_not_held_back() -> None:
     """Facts apply both within a rejected change and after it."""
-    refusals, closed = make_refusals(set()), AccessPolicy(anyone=False, keys=True)
+    refusals, closed = make_refusals(set()), AppAccessConfig(anyone=False, keys=True)
     apply_changes(refusals, [App("a", limit=1)])
     apply_changes(
         refusals,
@@ -93,8 +93,8 @@ def test_facts_are_not_held_back() -> None:
     "restricted",
     [
         App("a", state=AppState.SUSPENDED),
-        App("a", access=AccessPolicy(anyone=False, keys=True)),
-        App("a", access=AccessPolicy(internal=True)),
+        App("a", access=AppAccessConfig(anyone=False, keys=True)),
+        App("a", access=AppAccessConfig(internal=True)),
     ],
 )
 def test_rejected_change_does_not_expose_an_app(restricted: App) -> None:
@@ -112,7 +112,7 @@ def test_no_app_is_held_for_another_tenant() -> None:
     """The tenant determines which keys grant access and which secrets rules
     can read.
     """
-    refusals, closed = make_refusals(set()), AccessPolicy(anyone=False, keys=True)
+    refusals, closed = make_refusals(set()), AppAccessConfig(anyone=False, keys=True)
     apply_changes(refusals, [App("a", tenant="acme"), rules("a", 1)])
     apply_changes(
         refusals, [App("b", tenant="acme", access=closed), rules("a", 2, missing_plugin=True)]

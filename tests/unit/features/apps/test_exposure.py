@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.kinds import keep_internal
 from smartgw.features.apps.monitor import find_bypasses
 from smartgw.features.apps.queries import changed_apps, get_app, is_internal_app, routing_update
@@ -24,7 +24,7 @@ def app(app_id: str, *deployed: str, tenant: str | None = None, **access: Any) -
         access["catalog"] = {
             "models": {"m": [{"id": deployed_id, "app": deployed_id} for deployed_id in deployed]}
         }
-    return App(app_id, tenant=tenant, access=read_access_policy(access))
+    return App(app_id, tenant=tenant, access=read_access_config(access))
 
 
 def state(*apps: App) -> ConfigState:

@@ -17,7 +17,7 @@ from smartgw.proxy.app_rules import read
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.proxy.plugins.scrypt import hash_password
-from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.table import FoundRoute, RouteTable
@@ -248,7 +248,7 @@ def test_each_new_way_past_another_apps_guard_needs_force() -> None:
 
 def test_publishing_an_app_with_a_route_past_a_guard_needs_force() -> None:
     after = with_rules(with_rules(ConfigState(), "shop", {"plugins": PASSWORD}), "blog", TO_SHOP)
-    internal = App("blog", access=AccessPolicy(internal=True))
+    internal = App("blog", access=AppAccessConfig(internal=True))
     before, _ = after.with_change({app_key("blog"): internal})
     effects = app_effects(before, after, app_key("blog"))
     assert [effect.message for effect in effects if effect.needs_force] == [BYPASS]
@@ -287,7 +287,7 @@ def test_a_policy_that_closes_or_reopens_another_apps_route_is_reported() -> Non
     ("blog_policy", "change", "needs_force"),
     [
         (None, [App("shop")], True),
-        (None, [App("shop", access=AccessPolicy(internal=True))], True),
+        (None, [App("shop", access=AppAccessConfig(internal=True))], True),
         ("office", [App("shop", policy="office")], True),
         (None, [App("shop", policy="office")], False),
         ("staff", [App("shop")], False),

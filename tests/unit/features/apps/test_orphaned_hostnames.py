@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.deleted import evict_markers, rollout_markers
 from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.queries import ORPHANS, changed_apps, routing_update
@@ -64,7 +64,7 @@ def test_a_hostname_does_not_fall_through(
     if is_deleted:
         gateway.delete(app)
     else:
-        gateway.put(replace(app, access=read_access_policy({"exposure": "internal"})))
+        gateway.put(replace(app, access=read_access_config({"exposure": "internal"})))
     assert gateway.app_for("a.db.example.com", listener) is None
     assert gateway.app_for("www.example.com", listener) == "wide"
 

@@ -1,4 +1,4 @@
-"""Every field of an app reaches the command line and the routing policy."""
+"""Every field of an app reaches the command line and the routing config."""
 
 from dataclasses import fields, replace
 from typing import Any
@@ -8,13 +8,13 @@ import pytest
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS
 from smartgw.features.apps.records import App, register
-from smartgw.routing.access_policy import AccessPolicy
-from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.access_config import AppAccessConfig
+from smartgw.routing.app_config import DEFAULT_CONFIG
 
 VALUES: dict[str, Any] = {
     "app_id": "site.shop",
     "state": "suspended",
-    "access": AccessPolicy(internal=True),
+    "access": AppAccessConfig(internal=True),
     "owner_epoch": 1,
     "moving_to": "us-1",
     "unpinning": True,
@@ -45,11 +45,11 @@ def test_a_field_has_the_same_effect_alone_as_with_another_field(name: str) -> N
     app = register(**{"app_id": "shop", name: other_value(name)})
     assert app != App("shop"), f"add a value for {name} to VALUES"
     other: dict[str, Any] = {"owner_epoch": 7} if name == "limit" else {"limit": 7}
-    assert replace(app.routing_policy, **other) == replace(app, **other).routing_policy
+    assert replace(app.routing_config, **other) == replace(app, **other).routing_config
 
 
 @pytest.mark.parametrize(
     "app", [App("shop"), App("shop", label="store"), App("shop", tenant="acme")]
 )
 def test_apps_share_the_default_policy(app: App) -> None:
-    assert app.routing_policy is DEFAULT_POLICY
+    assert app.routing_config is DEFAULT_CONFIG

@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
+from smartgw.features.apps.access_config import read_access_config, write_access_config
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.requested_model import requested_model
-from smartgw.routing.access_policy import AppProtocol
+from smartgw.routing.access_config import AppProtocol
 from smartgw.routing.model_catalog import AppAvailability, Deployment, candidates
 from smartgw.state.kinds import decode, encode
 from smartgw.telemetry.counters import Counters
@@ -27,14 +27,14 @@ MODELS: dict[str, Any] = {
 
 def test_a_record_has_the_catalog() -> None:
     """A catalog is an app with models that uses the `llm` protocol."""
-    access = read_access_policy({"catalog": {"models": MODELS, "default": "llama-3"}})
+    access = read_access_config({"catalog": {"models": MODELS, "default": "llama-3"}})
     assert access is not None
     assert access.protocol is AppProtocol.LLM
     app = register(app_id="acme", access=access)
     assert decode(app_key("acme"), encode(app)) == app
-    written = write_access_policy(access)["catalog"]
+    written = write_access_config(access)["catalog"]
     assert written == {"models": MODELS, "default": "llama-3"}
-    assert write_access_policy(read_access_policy({"catalog": written}))["catalog"] == written
+    assert write_access_config(read_access_config({"catalog": written}))["catalog"] == written
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_record_has_the_catalog() -> None:
 def test_a_catalog_is_read_strictly(value: object, message: str) -> None:
     """An invalid catalog is rejected with the location of the error."""
     with pytest.raises(ValueError, match=message):
-        read_access_policy({"catalog": value})
+        read_access_config({"catalog": value})
 
 
 def test_priority_comes_before_locality_and_weight() -> None:
@@ -100,7 +100,7 @@ def test_priority_comes_before_locality_and_weight() -> None:
 def test_invalid_deployment_settings_are_rejected(llm: object, message: str) -> None:
     models = {"m": [{"id": "gpu", "app": "llama", "llm": llm}]}
     with pytest.raises(ValueError, match=f"^catalog: {message}"):
-        read_access_policy({"catalog": {"models": models}})
+        read_access_config({"catalog": {"models": models}})
 
 
 FORM = b'--X\r\nContent-Disposition: form-data; name="model"\r\n\r\na\r\n--X--\r\n'

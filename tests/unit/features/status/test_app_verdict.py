@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from smartgw.control.health.heartbeat import UpstreamGroup
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import REGISTERED_BY, App, app_key
 from smartgw.features.status.apps.decide import HEALTHY, Facts, serving_status, standbys
 from smartgw.features.status.apps.routes import destinations, url_key
+from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.routing.policy import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw_hosts.ownership.clusters import ClusterList, ClusterState, DirectoryCluster
 
@@ -30,7 +30,7 @@ ANYWHERE = App("shop", owner="any")
 BACKEND = App("backend", owner="west")
 MODELS = App(
     "shop",
-    access=read_access_policy({"catalog": {"models": {"m": [{"id": "d", "app": "backend"}]}}}),
+    access=read_access_config({"catalog": {"models": {"m": [{"id": "d", "app": "backend"}]}}}),
 )
 
 Report = tuple[str, UpstreamGroup]

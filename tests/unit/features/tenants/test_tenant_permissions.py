@@ -13,7 +13,7 @@ from smartgw.base.secrets import Secret
 from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import ApiError, allow, resolve_tenant
 from smartgw.control.tenants.records import Tenant, tenant_key
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
 from smartgw.features.changes.api.apply import authorize, can_access_past_change
@@ -46,7 +46,7 @@ def app(app_id: str = "shop", tenant: str | None = "acme", **fields: Any) -> Cha
 def catalog(*deployed: str, fallback_on: tuple[int, ...] = (), **fields: Any) -> Change:
     deployments = [{"id": name, "app": name, **fields} for name in deployed]
     document = {"models": {"m": deployments}, "fallback_on": {"m": [*fallback_on]}}
-    return app("chat", access=read_access_policy({"catalog": document}))
+    return app("chat", access=read_access_config({"catalog": document}))
 
 
 def rules(app_id: str = "shop", **document: Any) -> Change:

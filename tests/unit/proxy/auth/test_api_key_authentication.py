@@ -201,7 +201,7 @@ def settle(proxy: InProcessProxy, exchange: Exchange) -> str:
     vhost = proxy.proxy.targets.snapshot.app("shop")
     assert vhost is not None
     exchange.vhost = vhost
-    refusal = proxy.authenticator.authenticate(exchange, vhost.policy.access)
+    refusal = proxy.authenticator.authenticate(exchange, vhost.config.access)
     return ADMITTED if refusal is None else refusal.name.lower()
 
 

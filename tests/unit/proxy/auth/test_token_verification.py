@@ -19,7 +19,7 @@ from smartgw.proxy.auth.jwt import (
     authorize_consumer,
     verify_token,
 )
-from smartgw.routing.access_policy import OPEN_ACCESS
+from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.routing.consumer import CallerRefusal
 from smartgw_hosts.protocol.identity import decode64, encode64
 

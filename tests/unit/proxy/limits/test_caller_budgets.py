@@ -18,7 +18,7 @@ from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import DAY
-from smartgw.routing.access_policy import LlmPolicy, TokenWeights, UnitBudgets
+from smartgw.routing.access_config import LlmConfig, TokenWeights, UnitBudgets
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer, key_id_of
 
 ONLY_ONE = {
@@ -165,7 +165,7 @@ def test_a_refusal_names_only_the_exceeded_window_and_ends_with_it() -> None:
     assert isinstance(budgets.charge(charge, now=12 * SECOND, wall=0), Charged)
 
 
-def plan_chat(terms: LlmPolicy, budget: int | None, **fields: object) -> CallPlan:
+def plan_chat(terms: LlmConfig, budget: int | None, **fields: object) -> CallPlan:
     body = HeldBody()
     body.feed(json.dumps({"model": "m", "messages": [], **fields}).encode())
     body.finish()
@@ -173,17 +173,17 @@ def plan_chat(terms: LlmPolicy, budget: int | None, **fields: object) -> CallPla
 
 
 def test_the_default_output_cap_stays_without_a_budget_or_a_price() -> None:
-    free_output = LlmPolicy(output=500, weights=TokenWeights(output=0))
-    assert plan_chat(LlmPolicy(output=500), budget=None).cap == 500
+    free_output = LlmConfig(output=500, weights=TokenWeights(output=0))
+    assert plan_chat(LlmConfig(output=500), budget=None).cap == 500
     assert plan_chat(free_output, budget=100).cap == 500
 
 
 def test_a_client_cannot_avoid_usage_reporting_through_stream_options() -> None:
-    planned = plan_chat(LlmPolicy(), budget=None, stream=True, stream_options=None)
+    planned = plan_chat(LlmConfig(), budget=None, stream=True, stream_options=None)
     assert planned.changes["stream_options"] == {"include_usage": True}
-    assert "stream_options" not in plan_chat(LlmPolicy(), budget=None, stream=None).changes
+    assert "stream_options" not in plan_chat(LlmConfig(), budget=None, stream=None).changes
     with pytest.raises(BadCall, match="stream_options"):
-        plan_chat(LlmPolicy(), budget=None, stream=True, stream_options=[])
+        plan_chat(LlmConfig(), budget=None, stream=True, stream_options=[])
 
 
 def test_anonymous_counters_leave_room_for_key_holders(monkeypatch: pytest.MonkeyPatch) -> None:

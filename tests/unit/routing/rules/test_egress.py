@@ -75,5 +75,5 @@ def test_changing_networks_updates_only_the_apps_of_that_tenant() -> None:
         == {"shop"}
     )
     updates = [routing_update(after, app) for app in ("shop", "bank", "own")]
-    networks = [entry.policy.networks for entry in updates if isinstance(entry, AppUpdate)]
+    networks = [entry.config.networks for entry in updates if isinstance(entry, AppUpdate)]
     assert networks == [(ip_network("10.0.0.0/8"),), (), None]

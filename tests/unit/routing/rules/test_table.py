@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from smartgw.base.errors import Reason
 from smartgw.proxy import app_rules
 from smartgw.proxy.app_rules import read
-from smartgw.routing.policy import AppPolicy
+from smartgw.routing.app_config import AppConfig
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.paths import decoded
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
@@ -206,13 +206,13 @@ def test_a_request_with_too_many_values_is_refused() -> None:
 
 def test_unreadable_rules_reject_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """An app with unreadable rules rejects all requests, and other apps are unaffected."""
-    update = AppUpdate("shop", None, (), AppPolicy(), b'{"plugins": []}')
+    update = AppUpdate("shop", None, (), AppConfig(), b'{"plugins": []}')
     tables = [
-        app_rules.with_compiled_rules(replace(update, rules=rules)).policy.rules
+        app_rules.with_compiled_rules(replace(update, rules=rules)).config.rules
         for rules in (b"", b"{}")
     ]
     monkeypatch.setattr(app_rules, "read", lambda _: 1 // 0)
-    tables.append(app_rules.with_compiled_rules(update).policy.rules)
+    tables.append(app_rules.with_compiled_rules(update).config.rules)
     assert [table and table.readable for table in tables] == [False, True, False]
 
 

@@ -10,7 +10,7 @@ from smartgw.base.source_lines import SourceLines
 from smartgw.cli import main
 from smartgw.features.apps.route_analysis import route_warnings
 from smartgw.proxy.app_rules import read, with_compiled_rules
-from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate
@@ -63,8 +63,8 @@ NEVER_ACCEPTED = [
 def test_rejected_at_write_time(rules: dict[str, Any]) -> None:
     with pytest.raises(RulesRefused):
         read(rules)
-    update = AppUpdate("app", None, (), DEFAULT_POLICY, rules=json.dumps(rules).encode())
-    stored = with_compiled_rules(update).policy.rules
+    update = AppUpdate("app", None, (), DEFAULT_CONFIG, rules=json.dumps(rules).encode())
+    stored = with_compiled_rules(update).config.rules
     assert stored is not None
     assert stored.readable == (rules in ONCE_ACCEPTED)
 

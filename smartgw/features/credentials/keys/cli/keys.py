@@ -14,7 +14,7 @@ from smartgw.client.names import check_tenants
 from smartgw.client.output import cell_text, print_result, print_secret
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Item
-from smartgw.routing.access_policy import MAX_PERIOD_UNITS
+from smartgw.routing.access_config import MAX_PERIOD_UNITS
 
 EXAMPLES = """\
 API keys work for apps that accept them: `smartgw apps set chat --callers keys`. If people sign in

@@ -20,7 +20,7 @@ from smartgw.features.models.data.body_reader import (
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import FORMATS
 from smartgw.features.models.data.usage import TokenCounts, UsageReader
-from smartgw.routing.access_policy import LlmPolicy
+from smartgw.routing.access_config import LlmConfig
 from smartgw_hosts.protocol.strict_json import parse_object
 
 CHAT = FORMATS[b"/v1/chat/completions"]
@@ -67,7 +67,7 @@ def test_a_prompt_is_measured_in_parts(
     reader.finish()
     text, numbers, files = measure_prompt(body)
     tokens = TEMPLATE_TOKENS + -(-text // 2) + numbers + FILE_TOKENS * files
-    assert reader.prompt(LlmPolicy()) == tokens
+    assert reader.prompt(LlmConfig()) == tokens
     for name, (start, end) in reader.spans.items():
         assert json.loads(data[start:end]) == body[name.decode()]
 

@@ -14,7 +14,7 @@ import pytest
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.health.heartbeat import GatewayReport
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import App, register
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
@@ -26,7 +26,7 @@ from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels import enrollments, service
 from smartgw.features.hosts.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.hosts.tunnels.service import HostTunnels
-from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.tunnels import (
     RECONNECT_SECONDS,
@@ -430,9 +430,9 @@ async def test_an_internal_app_has_no_url(tmp_path: Path) -> None:
     """An internal app has no URL, because the host would print one that returns 404."""
     gateway = await with_token(tmp_path, uses=1)
     models = {"qwen": [{"id": "gpu", "app": "gpu", "weight": 1}]}
-    catalog = read_access_policy({"protocol": "llm", "catalog": {"models": models}})
+    catalog = read_access_config({"protocol": "llm", "catalog": {"models": models}})
     await gateway.store.write(App("acme", access=catalog))
-    await gateway.store.write(App("private", access=AccessPolicy(internal=True)))
+    await gateway.store.write(App("private", access=AppAccessConfig(internal=True)))
     desired = gateway.store.state
     assert app_url("acme", desired, gateway.settings) == "http://acme.a.test:8080/"
     assert app_url("gpu", desired, gateway.settings) == ""

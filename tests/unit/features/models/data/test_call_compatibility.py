@@ -14,7 +14,7 @@ from smartgw.features.models.data.cap_refusal import MAX_CORRECTIONS, corrected_
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.plan import fit_remaining
 from smartgw.features.models.data.requested_model import requested_model, with_model
-from smartgw.routing.access_policy import TokenWeights
+from smartgw.routing.access_config import TokenWeights
 from tests.unit.features.models.data.test_call_costs import BASE64, CHAT, URL, plan_call
 
 VLLM = "This model's maximum context length is 4096 tokens"

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.access_policy import read_access_policy
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.models.data.body_reader import FILE_TOKENS, BadCall
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import FORMATS, CallFormat, find_rewritten
 from smartgw.features.models.data.plan import CallPlan, plan
 from smartgw.features.models.data.usage import UsageReader, settle
-from smartgw.routing.access_policy import LlmPolicy, TokenWeights
+from smartgw.routing.access_config import LlmConfig, TokenWeights
 
 CHAT = "chat/completions"
 BASE64 = "QUJD" * 25_000
@@ -32,7 +32,7 @@ def plan_call(operation: str, body: dict[str, Any], budget: int | None = None) -
     held = HeldBody(layout=call.layout)
     held.feed(json.dumps(body).encode())
     held.finish()
-    return plan(call, held, LlmPolicy(), budget)
+    return plan(call, held, LlmConfig(), budget)
 
 
 def message(part: dict[str, Any], field: str = "messages") -> dict[str, Any]:
@@ -289,7 +289,7 @@ def test_usage_of_only_one_of_several_answers_is_not_trusted() -> None:
 def test_a_rewrite_does_not_make_a_call_cheaper(
     requested: CallFormat | int, target: str, expected: CallFormat | int
 ) -> None:
-    access = read_access_policy(
+    access = read_access_config(
         {"protocol": "llm", "llm": {"paths": {"POST /v1/audio/speech": 500}}}
     )
     assert access is not None

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
+from smartgw.features.apps.access_config import read_access_config, write_access_config
 from smartgw.features.models.data.call import MeteredCall
 from smartgw.features.models.data.call_reports import (
     MAX_NAMES_PER_CALLER,
@@ -54,10 +54,10 @@ def report(
     **llm: Any,
 ) -> CallReport:
     """Report a stream that starts at 10 s, has its first token at 12 s and ends at 13 s."""
-    access = read_access_policy({"protocol": "llm", "llm": {"prices": PRICES, **llm}})
+    access = read_access_config({"protocol": "llm", "llm": {"prices": PRICES, **llm}})
     assert access is not None
     deployment = {"id": "gpu", "app": "llama", "llm": overrides or {}}
-    catalog = read_access_policy({"catalog": {"models": {"m": [deployment]}}})
+    catalog = read_access_config({"catalog": {"models": {"m": [deployment]}}})
     assert catalog is not None
     assert catalog.catalog is not None
     chat = FORMATS[b"/v1/chat/completions"]
@@ -74,7 +74,7 @@ def report(
     exchange = SimpleNamespace(
         vhost=SimpleNamespace(app_id="chat"),
         deployed=None,
-        forward=None,
+        to_peer=None,
         forward_token=None,
         consumer=None,
         status=status,
@@ -169,15 +169,15 @@ def test_the_first_token_is_the_first_text(style: EventStyle, before: bytes, tex
 )
 def test_invalid_prices_are_rejected(prices: object) -> None:
     with pytest.raises(ValueError, match=r"^llm: prices"):
-        read_access_policy({"protocol": "llm", "llm": {"prices": prices}})
+        read_access_config({"protocol": "llm", "llm": {"prices": prices}})
 
 
 def test_prices_survive_a_record() -> None:
-    access = read_access_policy({"protocol": "llm", "llm": {"prices": {"m": {"input": 0.018751}}}})
+    access = read_access_config({"protocol": "llm", "llm": {"prices": {"m": {"input": 0.018751}}}})
     assert access is not None
     assert access.llm is not None
     assert access.llm.prices == (("m", 18_751, 18_751, 0),)
-    assert read_access_policy(write_access_policy(access)) == access
+    assert read_access_config(write_access_config(access)) == access
 
 
 def observe(counts: TrafficCounts, app_id: str, model: str, *, configured: bool) -> None:

@@ -14,7 +14,7 @@ from smartgw.features.models.data.cap_refusal import (
     fit_limits,
 )
 from smartgw.features.models.data.plan import CallPlan
-from smartgw.routing.access_policy import TokenWeights
+from smartgw.routing.access_config import TokenWeights
 
 KEY = CapKey("default", "catalog", b"alice", "gpu", "stable", "llama")
 SMALL = ReportedLimits(context=4_096)

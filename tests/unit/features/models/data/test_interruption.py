@@ -8,7 +8,7 @@ from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.interruption import MARGIN_TOKENS, estimator_for
 from smartgw.features.models.data.operations import FORMATS
 from smartgw.features.models.data.usage import UsageReader, settle
-from smartgw.routing.access_policy import LlmPolicy, TokenWeights
+from smartgw.routing.access_config import LlmConfig, TokenWeights
 
 RESERVED = 5_000
 BASE = 64 + MARGIN_TOKENS
@@ -39,7 +39,7 @@ class Stream:
         body.parse_step()
         body.finish()
         self.now = 0.0
-        estimator = estimator_for(call.style, body, LlmPolicy(), lambda: self.now)
+        estimator = estimator_for(call.style, body, LlmConfig(), lambda: self.now)
         self.usage = UsageReader(call, streamed=True, estimator=estimator)
 
     def send(self, *events: object) -> "Stream":

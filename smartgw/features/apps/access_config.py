@@ -1,6 +1,6 @@
-"""The app fields that define its access policy and budgets.
+"""The app fields that define its access config and budgets.
 
-The same models validate API requests and stored records. `parse_access_policy` then checks the
+The same models validate API requests and stored records. `parse_access_config` then checks the
 rules that JSON Schema cannot express, and builds the compact values that workers use.
 """
 
@@ -16,7 +16,7 @@ from smartgw.base.codec import validate
 from smartgw.base.hostnames import canonical_label
 from smartgw.base.secrets import check_secret_name
 from smartgw.control.api.models import Id, Model
-from smartgw.routing.access_policy import (
+from smartgw.routing.access_config import (
     BUDGET_SCOPES,
     CALLER_KINDS,
     LLM_MAX_BODY_BYTES,
@@ -25,10 +25,10 @@ from smartgw.routing.access_policy import (
     OPEN_ACCESS,
     OUTPUT_TOKEN_RANGE,
     THOUSANDTHS,
-    AccessPolicy,
+    AppAccessConfig,
     AppProtocol,
     IssuerRule,
-    LlmPolicy,
+    LlmConfig,
     TokenWeights,
     UnitBudgets,
     check_printable,
@@ -230,8 +230,8 @@ class CatalogSpec(Model):
     )
 
 
-class AccessPolicySpec(Model):
-    """An app's access policy and budgets."""
+class AppAccessConfigSpec(Model):
+    """An app's access config and budgets."""
 
     callers: list[Literal["anyone", "keys", "sessions"] | IssuerRole | IssuerSubject] = Field(
         default=["anyone"],
@@ -269,21 +269,21 @@ class AccessPolicySpec(Model):
     catalog: CatalogSpec | None = Field(default=None)
 
 
-ACCESS_POLICY_FIELDS: Final = tuple(AccessPolicySpec.model_fields)
-"""The fields of an app's JSON that make up its access policy."""
+ACCESS_CONFIG_FIELDS: Final = tuple(AppAccessConfigSpec.model_fields)
+"""The fields of an app's JSON that make up its access config."""
 
 
-def read_access_policy(fields: Mapping[str, object]) -> AccessPolicy | None:
-    """Validate and parse the access policy fields of a stored app. Raises ValueError."""
+def read_access_config(fields: Mapping[str, object]) -> AppAccessConfig | None:
+    """Validate and parse the access config fields of a stored app. Raises ValueError."""
     return (
-        parse_access_policy(validate(AccessPolicySpec.model_validate_json, fields))
+        parse_access_config(validate(AppAccessConfigSpec.model_validate_json, fields))
         if fields
         else None
     )
 
 
-def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:
-    """Build the access policy from validated fields, or return None if all are defaults.
+def parse_access_config(spec: AppAccessConfigSpec) -> AppAccessConfig | None:
+    """Build the access config from validated fields, or return None if all are defaults.
 
     Raises:
         ValueError: The fields are inconsistent. The message starts with the name of a field.
@@ -303,7 +303,7 @@ def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:
     budget = UnitBudgets() if is_llm else None
     if spec.budget is not None:
         budget = UnitBudgets(**spec.budget.model_dump())
-    access = AccessPolicy(
+    access = AppAccessConfig(
         anyone="anyone" in spec.callers,
         keys="keys" in spec.callers,
         sessions="sessions" in spec.callers,
@@ -319,8 +319,8 @@ def parse_access_policy(spec: AccessPolicySpec) -> AccessPolicy | None:
     return None if access == OPEN_ACCESS else access
 
 
-def write_access_policy(access: AccessPolicy | None) -> dict[str, Any]:
-    """Serialize an access policy to JSON, including default values."""
+def write_access_config(access: AppAccessConfig | None) -> dict[str, Any]:
+    """Serialize an access config to JSON, including default values."""
     access = access or OPEN_ACCESS
     return {
         "callers": [
@@ -344,14 +344,14 @@ def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
     return {scope: getattr(budget, scope) for scope in BUDGET_SCOPES}
 
 
-def _parse_app_llm(spec: LlmSpec) -> LlmPolicy:
+def _parse_app_llm(spec: LlmSpec) -> LlmConfig:
     settings = _parse_llm(spec)
     explicit = (name for name in spec.model_fields_set if settings.get(name, ()) != ())
-    return LlmPolicy(**settings, explicit=tuple(sorted(explicit)))
+    return LlmConfig(**settings, explicit=tuple(sorted(explicit)))
 
 
 def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
-    """Return the `LlmPolicy` attributes for the fields that are not null."""
+    """Return the `LlmConfig` attributes for the fields that are not null."""
     settings = {name: value for name, value in spec if value is not None}
     if spec.bytes_per_token is not None:
         settings["bytes_per_token"] = _thousandths(spec.bytes_per_token)
@@ -373,7 +373,7 @@ def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
     return settings
 
 
-def _write_llm(llm: LlmPolicy) -> dict[str, Any]:
+def _write_llm(llm: LlmConfig) -> dict[str, Any]:
     """Omit unset fields, because a default that is written back would override a catalog."""
     prices = {
         model: dict(zip(PriceSpec.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))

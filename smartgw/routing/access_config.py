@@ -1,4 +1,4 @@
-"""An app's access policy: who may call it, and with which budgets.
+"""An app's access config: who may call it, and with which budgets.
 
 The apps feature builds these values from API requests and stored records.
 """
@@ -116,7 +116,7 @@ class TokenWeights:
 
 
 @dataclass(frozen=True, slots=True)
-class LlmPolicy:
+class LlmConfig:
     """How model calls are parsed and priced.
 
     Attributes:
@@ -148,7 +148,7 @@ LLM_IDLE_TIMEOUT: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
-class AccessPolicy:
+class AppAccessConfig:
     """Defines who may call an app and how calls are metered.
 
     Attributes:
@@ -168,7 +168,7 @@ class AccessPolicy:
     protocol: AppProtocol = AppProtocol.HTTP
     budget: UnitBudgets | None = None
     max_body: int | None = None
-    llm: LlmPolicy | None = None
+    llm: LlmConfig | None = None
     catalog: ModelCatalog | None = None
     public: bool = False
     checks_credentials: bool = field(init=False)
@@ -189,8 +189,8 @@ class AccessPolicy:
         return self.internal or not self.anyone
 
 
-OPEN_ACCESS: Final = AccessPolicy()
-"""The default policy, which lets anyone call the app."""
+OPEN_ACCESS: Final = AppAccessConfig()
+"""The default config, which lets anyone call the app."""
 
 
 def check_printable(field_name: str, text: str) -> str:

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.apps.access_policy import read_access_policy, write_access_policy
+from smartgw.features.apps.access_config import read_access_config, write_access_config
 from smartgw.features.apps.records import app_key, register
-from smartgw.routing.access_policy import AccessPolicy, IssuerRule, UnitBudgets
-from smartgw.routing.policy import DEFAULT_POLICY
+from smartgw.routing.access_config import AppAccessConfig, IssuerRule, UnitBudgets
+from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 
 
@@ -22,24 +22,24 @@ from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 )
 def test_policy_round_trips(fields: dict[str, Any]) -> None:
     """A record stores every field, so all gateways read the same policy."""
-    access = read_access_policy(fields)
-    assert read_access_policy(write_access_policy(access)) == access
+    access = read_access_config(fields)
+    assert read_access_config(write_access_config(access)) == access
     app = register(app_id="chat", access=access)
     assert decode(key_of(app), encode(app)) == app
 
 
 def test_default_app_has_no_policy() -> None:
-    """Access policies are optional and cost nothing when unused."""
-    assert read_access_policy({"callers": ["anyone"], "protocol": "http"}) is None
-    assert register(app_id="shop").routing_policy is DEFAULT_POLICY
+    """Access configs are optional and cost nothing when unused."""
+    assert read_access_config({"callers": ["anyone"], "protocol": "http"}) is None
+    assert register(app_id="shop").routing_config is DEFAULT_CONFIG
 
 
 def test_llm_apps_have_no_budgets_and_longer_timeouts() -> None:
-    access = read_access_policy({"protocol": "llm"})
+    access = read_access_config({"protocol": "llm"})
     assert access is not None
     assert (access.budget, access.max_body) == (UnitBudgets(), 32 << 20)
-    policy = register(app_id="chat", timeouts={"idle": 5}, access=access).routing_policy
-    assert (policy.response_timeout, policy.idle_timeout) == (600, 5)
+    config = register(app_id="chat", timeouts={"idle": 5}, access=access).routing_config
+    assert (config.response_timeout, config.idle_timeout) == (600, 5)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_llm_apps_have_no_budgets_and_longer_timeouts() -> None:
 def test_policy_is_parsed_strictly(field_name: str, value: object) -> None:
     """Unknown values are rejected and never treated as open access."""
     with pytest.raises(ValueError, match=f"^{field_name}: "):
-        read_access_policy({field_name: value})
+        read_access_config({field_name: value})
     with pytest.raises(UnreadableRecord):
         decode(app_key("chat"), encode(register(app_id="chat"))[:-1] + b',"secret":1}')
 
@@ -68,6 +68,6 @@ def test_policy_is_parsed_strictly(field_name: str, value: object) -> None:
 def test_one_matching_rule_is_enough() -> None:
     """An app is restricted unless it allows anyone."""
     rule = IssuerRule("https://id.example", role="admin")
-    assert AccessPolicy(issuers=(rule,)).checks_credentials
-    assert not AccessPolicy(issuers=(rule,)).closed
-    assert AccessPolicy(anyone=False, keys=True).closed
+    assert AppAccessConfig(issuers=(rule,)).checks_credentials
+    assert not AppAccessConfig(issuers=(rule,)).closed
+    assert AppAccessConfig(anyone=False, keys=True).closed

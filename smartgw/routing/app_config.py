@@ -1,4 +1,4 @@
-"""An app's routing policy: state, origins, limits, timeouts and sticky sessions."""
+"""An app's routing config: state, origins, limits, timeouts and sticky sessions."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import Final
 
 from smartgw.base.secrets import Secret
-from smartgw.routing.access_policy import AccessPolicy
+from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.table import RouteTable
@@ -86,8 +86,8 @@ def write_sticky(sticky: Sticky | None) -> str | dict[str, str] | None:
 
 
 @dataclass(frozen=True)  # no slots: see snapshot.py
-class AppPolicy:
-    """The routing policy of one app.
+class AppConfig:
+    """The routing config of one app.
 
     Attributes:
         origins: origins that may read the app's responses, compared exactly.
@@ -98,7 +98,7 @@ class AppPolicy:
         sticky: sticky session settings, None if disabled.
         plain_http: the app is also served over plain HTTP, without a redirect to HTTPS.
         rules: the app's routes and plugins, None without any (15).
-        access: the app's access policy, None if it has none.
+        access: the app's access config, None if it has none.
         networks: the non-public networks that the app's URL upstreams may reach. None for the
             platform's apps, which can also reach `host_networks`.
         restricted: like `networks`, for the names and addresses in the rules' `restricted_urls`.
@@ -124,7 +124,7 @@ class AppPolicy:
     sticky: Sticky | None = None
     plain_http: bool = False
     rules: RouteTable | None = None
-    access: AccessPolicy | None = None
+    access: AppAccessConfig | None = None
     networks: Networks | None = None
     catalog_only: bool = False
     owner: str | None = None
@@ -154,5 +154,5 @@ class AppPolicy:
         return Placement(self.owner, self.owner_epoch, moving=self.moving_to is not None)
 
 
-DEFAULT_POLICY = AppPolicy()
-UNREADABLE_POLICY = AppPolicy(AppState.UNREADABLE)
+DEFAULT_CONFIG = AppConfig()
+UNREADABLE_CONFIG = AppConfig(AppState.UNREADABLE)
