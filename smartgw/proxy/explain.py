@@ -9,10 +9,11 @@ to another process.
 import math
 import shlex
 from dataclasses import dataclass
+from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Any, Final, cast
 
-from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
+from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
@@ -287,7 +288,10 @@ class Explanation:
             elif self._has_unverified_token and isinstance(plugin, RequireCallerPlugin):
                 self._recorder.depend("guard", f"whether {name} allows the token's subject")
             elif isinstance(result, Reason):
-                detail = f"{name} refuses this request from {exchange.client}"
+                if ERROR_SPECS[result].status == HTTPStatus.UNAUTHORIZED:
+                    detail = f"{name} requires valid credentials"
+                else:
+                    detail = f"{name} refuses this request from {exchange.client}"
                 self._recorder.refuse(
                     "guard", result, f"{detail}: {exchange.detail}" if exchange.detail else detail
                 )

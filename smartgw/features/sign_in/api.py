@@ -321,7 +321,7 @@ class SignInPages:
         origins = dict.fromkeys(login.origin for login in logins.active)
         is_shared = any(login.realm for login in logins.active)
         apps = "this app" if len(origins) == 1 else "these apps"
-        apps += ", and the others that share a password" if is_shared else ""
+        apps += ", and any other app with the same password" if is_shared else ""
         if request.method != "POST":
             addresses = "".join(map(browser.address, origins))
             return _page(200, "Sign out?", f"You will leave {apps}:", addresses + _SIGN_OUT_FORM)
