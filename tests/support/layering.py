@@ -88,8 +88,7 @@ DOES_IO = _patterns("""
         key_exchange pinned_tls resolver servers system tasks ticks write_guard version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
-    smartgw_hosts.http: buffer_budget http2_scheduler http2_session reader relay tls tls_client
-        writer
+    smartgw_hosts.http: http2_scheduler http2_session reader relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: deployments http provider raw replies server upstream

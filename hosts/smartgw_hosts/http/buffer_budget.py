@@ -4,11 +4,9 @@ A flow control window cannot be revoked, and a small connection window would let
 streams block all others. So windows are overcommitted, and only buffered bytes count.
 """
 
-import asyncio
 from typing import Final, Protocol
 
-from smartgw_hosts.http.reader import FULL_READ_BYTES, SizedReader, new_read_buffer
-
+FULL_READ_BYTES: Final = 262_144
 TIGHT_STREAM_BYTES: Final = 16_384
 """While a budget is tight, the size of a read, and the backlog at which a sender is paused."""
 
@@ -44,13 +42,14 @@ class BufferBudget:
         """Whether streams should buffer as little as they can, so that none has to be evicted."""
         return 4 * self.used > self.limit
 
-    def reader(self, protocol: asyncio.Protocol) -> SizedReader:
-        """Wrap a socket's protocol, so that it gets small reads while the budget is tight."""
+    def read_buffer(self) -> memoryview:
+        """Return the scratch buffer that this budget's `SizedReader` objects share."""
         if self._read_buffer is None:
-            self._read_buffer = new_read_buffer()
-        return SizedReader(protocol, self._read_buffer, self._read_size)
+            self._read_buffer = memoryview(bytearray(FULL_READ_BYTES))
+        return self._read_buffer
 
-    def _read_size(self) -> int:
+    def read_size(self) -> int:
+        """Return how many bytes to read from a socket at once."""
         return TIGHT_STREAM_BYTES if self.tight else FULL_READ_BYTES
 
     def charge(self, stream: BufferingStream, size: int) -> None:

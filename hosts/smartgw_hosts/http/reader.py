@@ -6,18 +6,13 @@ not been read stays in the kernel, where it slows the sender down.
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
-
-FULL_READ_BYTES: Final = 262_144
-
-
-def new_read_buffer() -> memoryview:
-    """Return a scratch buffer, which the readers of one event loop can share."""
-    return memoryview(bytearray(FULL_READ_BYTES))
 
 
 class SizedReader(asyncio.BufferedProtocol):
-    """Passes a socket's events on to `protocol`, and asks `read_size` before every read."""
+    """Passes a socket's events on to `protocol`, and asks `read_size` before every read.
+
+    The readers of one event loop can share their scratch `buffer`.
+    """
 
     __slots__ = ("_buffer", "_read_size", "protocol")
 

@@ -353,12 +353,13 @@ class AppConnection(asyncio.Protocol):
             return
         self._budgeted = True
         transport: asyncio.Transport | TlsLayer = self.transport
+        buffer = budget.read_buffer()
         # uvloop notices a different kind of protocol only when it starts to read.
         transport.pause_reading()
         if isinstance(transport, TlsLayer):
-            transport.transport.set_protocol(budget.reader(transport))
+            transport.transport.set_protocol(SizedReader(transport, buffer, budget.read_size))
         else:
-            transport.set_protocol(budget.reader(self))
+            transport.set_protocol(SizedReader(self, buffer, budget.read_size))
         transport.resume_reading()
 
     def set_protocol(self, protocol: asyncio.Protocol) -> None:

@@ -25,7 +25,7 @@ _GROUP: Final = r"[^\x00-\x1f\x7f]{1,256}"
 _PATH: Final = r"(/(?!\.+(/|$))[A-Za-z0-9._~@:+=-]+)+/?"
 _AMBIGUOUS: Final = re.compile(r"\.\.|[%\\;\x00-\x1f\ufffd]")
 _MAX_EXEMPT_PATH_BYTES: Final = 2_048
-_MIN_SESSION_SECONDS: Final = 300
+_MIN_SESSION_SECONDS: Final = 60
 _DEFAULT_SESSION_SECONDS: Final = 30 * 86_400
 MAX_SESSION_SECONDS: Final = 365 * 86_400
 _SHARED_REALM: Final = "~"

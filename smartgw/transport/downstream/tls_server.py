@@ -19,7 +19,8 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.sockets import has_unread
 from smartgw.transport.timeouts import NEVER
 from smartgw.transport.upstream.client_shares import address_of
-from smartgw_hosts.http.reader import FULL_READ_BYTES, SizedReader, new_read_buffer
+from smartgw_hosts.http.buffer_budget import FULL_READ_BYTES
+from smartgw_hosts.http.reader import SizedReader
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
 from smartgw_hosts.key_exchange import has_hello
 
@@ -81,7 +82,7 @@ class Handshakes:
         self._counters = listener.handler.counters
         self.loop = listener.loop
         self.flush_queue = listener.handler.flush_queue
-        self.read_buffer = new_read_buffer()
+        self.read_buffer = memoryview(bytearray(FULL_READ_BYTES))
         self._prefaces = listener.prefaces
         self._unfinished: _Group = {}
         self._by_client: dict[str, _Group] = {}

@@ -240,7 +240,7 @@ _SET_ARGUMENTS: Final = (
     ),
     duration_option(
         "--session-length",
-        "5m",
+        "1m",
         "365d",
         dest="session_seconds",
         help="how long people stay signed in after entering their password (default: 30d)",
