@@ -23,6 +23,8 @@ from tests.support.programs import SMARTGW, Program, run
 from tests.support.servers import WAIT_TIMEOUT, free_port
 
 DOMAIN = "apps.test"
+_COMMAND_TIMEOUT = 240.0
+"""Seconds. A command that changes the machines can wait for several elections and handovers."""
 
 
 @contextmanager
@@ -113,7 +115,7 @@ class InstalledMachine:
 
     def run(self, *args: str) -> tuple[int, str, str]:
         """Run a command on this machine, and return its exit code, stdout and stderr."""
-        return run(*args, "--dir", str(self.directory.root))
+        return run(*args, "--dir", str(self.directory.root), timeout=_COMMAND_TIMEOUT)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
         """Stop the supervisor, if it is running. With SIGKILL, this is like a loss of power."""

@@ -59,8 +59,8 @@ class Program(ForkedProcess):
         os.close(self._errors)
 
 
-def run(*args: str) -> tuple[int, str, str]:
+def run(*args: str, timeout: float = WAIT_TIMEOUT) -> tuple[int, str, str]:
     """Run `smartgw` with these arguments and return its exit code, stdout and stderr."""
     program = Program([*SMARTGW, *args])
-    output, errors = program.communicate(WAIT_TIMEOUT)
+    output, errors = program.communicate(timeout)
     return program.wait(), output, errors

@@ -21,7 +21,7 @@ from smartgw_hosts.ownership.clusters import owner
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import SMARTGW, Program, run
+from tests.support.programs import run
 from tests.support.upstreams import Upstream, serve
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -160,9 +160,8 @@ class Load:
 
 
 def leave(machine: InstalledMachine, *args: str) -> None:
-    command = Program([*SMARTGW, "gateways", "leave", *args, "--dir", str(machine.directory.root)])
-    output, errors = command.communicate(180)
-    assert command.wait() == 0, errors
+    code, output, errors = machine.run("gateways", "leave", *args)
+    assert code == 0, errors
     assert ("to a safe place" in " ".join(output.split())) == machine.directory.backup_key.exists()
     assert machine.process is not None
     machine.process.wait(10)
@@ -317,11 +316,8 @@ def test_one_survivor_of_three_continues_alone(machines: list[InstalledMachine])
     wait_until(lambda: not third.api.get("/api/v3/gateways/gw-2")["machine"]["running"])
     assert "smartgw gateways leave --force" in second.run("gateways", "leave")[2]
 
-    remove = Program(
-        [*SMARTGW, "gateways", "remove", "gw-1", "gw-2", "--dir", str(third.directory.root)]
-    )
-    _, errors = remove.communicate(180)
-    assert remove.wait() == 0, errors
+    code, _, errors = third.run("gateways", "remove", "gw-1", "gw-2")
+    assert code == 0, errors
     assert states(third) == {"gw-3": "active"}
     third.api.put("/api/v3/apps/later", {})
     assert apps(third).keys() == {"shop", "later"}
@@ -333,11 +329,8 @@ def test_one_survivor_of_three_continues_alone(machines: list[InstalledMachine])
 def remove_by_force(survivor: InstalledMachine, *names: str) -> None:
     """Remove machines, and wait until the keys that they held are rotated."""
     key = survivor.directory.cluster_key.read_text()
-    remove = Program(
-        [*SMARTGW, "gateways", "remove", *names, "--force", "--dir", str(survivor.directory.root)]
-    )
-    _, errors = remove.communicate(180)
-    assert remove.wait() == 0, errors
+    code, _, errors = survivor.run("gateways", "remove", *names, "--force")
+    assert code == 0, errors
     wait_until(lambda: survivor.directory.cluster_key.read_text() != key, 240)
     wait_until(lambda: not survivor.membership.rotating, 240)
 

@@ -35,10 +35,7 @@ def _succeeds(result: tuple[int, str, str]) -> str:
 
 
 def _rotate(machine: InstalledMachine) -> str:
-    """Rotate all keys, which can take longer than tests wait for a command."""
-    command = Program([*SMARTGW, "gateways", "rotate", "--dir", str(machine.directory.root)])
-    output, errors = command.communicate(240)
-    return _succeeds((command.wait(), output, errors))
+    return _succeeds(machine.run("gateways", "rotate"))
 
 
 def _request_shop(machine: InstalledMachine) -> object:

@@ -19,7 +19,6 @@ from tests.e2e.machine.test_redundancy import wait_for_status
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
 from tests.support.installation import InstalledMachine
-from tests.support.programs import SMARTGW, Program
 from tests.support.upstreams import Upstream, serve
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -67,9 +66,8 @@ def lose_east(machines: list[InstalledMachine], survivor: InstalledMachine) -> N
 
 def take_over(survivor: InstalledMachine) -> str:
     """Remove east, and return what the command has announced."""
-    command = Program([*SMARTGW, *REMOVE, "--yes", "--dir", str(survivor.directory.root)])
-    _, errors = command.communicate(240)
-    assert command.wait() == 0, errors
+    code, _, errors = survivor.run(*REMOVE, "--yes")
+    assert code == 0, errors
     return errors
 
 
