@@ -440,7 +440,7 @@ class ClientAddress:
         self._client = ""
         self._scheme = self._authority = b""
         self._version = 0
-        self._lines: list[bytes] = []
+        self._lines: list[bytes] | None = None
         self._untrusted = untrusted
 
     def connected(self, transport: asyncio.BaseTransport) -> bool:
@@ -487,13 +487,18 @@ class ClientAddress:
     ) -> list[bytes]:
         """Return the forwarding header lines, reusing those of the last request if possible."""
         same = client == self._client and scheme == self._scheme and version == self._version
-        if not same or authority != self._authority:
-            self._client = client
+        if same and authority == self._authority and self._lines is not None:
+            return self._lines
+        lines = self._forwarded.lines(client, scheme, authority, version)
+        # Many connections stay idle after one request, and the lines would take half a KiB each.
+        is_first_request = not self._client
+        self._client = client
+        if not is_first_request:
             self._scheme = scheme
             self._authority = authority
             self._version = version
-            self._lines = self._forwarded.lines(client, scheme, authority, version)
-        return self._lines
+            self._lines = lines
+        return lines
 
     def caller_scheme(self, request: RequestHead) -> bytes:
         """Return the scheme that the client used, even if it came through a trusted proxy."""

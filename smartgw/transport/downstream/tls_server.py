@@ -43,6 +43,7 @@ _SMALL_READ_BYTES: Final = 49_152
 _ANSWERED: Final = "+"
 """Suffix of the queue key for clients that have replied, which skip ahead of new handshakes."""
 
+_Accept = Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls]
 _Group = dict["TlsTransport", None]
 """Connections in order of arrival."""
 
@@ -336,13 +337,13 @@ class TlsTransport(TlsLayer):
     def __init__(
         self,
         handshakes: Handshakes,
-        accept: Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls],
+        accept: _Accept,
         protocol_factory: Callable[[ServerTls], asyncio.Protocol],
         client: str | None,
     ) -> None:
         super().__init__(handshakes.loop, handshakes.flush_queue)
         self._handshakes = handshakes
-        self._accept = accept
+        self._accept: _Accept | None = accept
         self._protocol_factory: Callable[[ServerTls], asyncio.Protocol] | None = protocol_factory
         self._hello = b""
         self.client_key = client or ""
@@ -401,6 +402,7 @@ class TlsTransport(TlsLayer):
         if self._tls is None:
             self._handshakes.defer_charge(self)
             # Created this late because hundreds of connections may be accepted in one iteration.
+            assert self._accept is not None
             self._tls = self._accept(data, self._incoming, self._outgoing)
         tls = cast("ServerTls", self._tls)
         try:
@@ -422,11 +424,12 @@ class TlsTransport(TlsLayer):
             return
         self._flush()
         self._handshakes.finish(self)
-        protocol_factory, self._protocol_factory = (
-            self._protocol_factory,
-            None,
-        )  # saves half a KiB per idle connection
+        protocol_factory = self._protocol_factory
         assert protocol_factory is not None
+        # Only the handshake needs these, and they would take over half a KiB per idle connection.
+        self._protocol_factory = None
+        self._accept = None
+        self.client_key = ""
         self._begin(protocol_factory(tls), rest)
 
     def _respond(self) -> None:

@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from smartgw.proxy.log_line import MAX_SUCCESSES_PER_APP
+from smartgw.telemetry.recent_requests import MAX_REQUESTS_PER_KIND
 from tests.support.client_swarm import addresses
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
@@ -185,6 +187,14 @@ def test_idle_connections_use_little_memory(cluster: Cluster, tmp_path: Path) ->
             client.received.clear()
         time.sleep(1.0)
         return gateway.rss()
+
+    # The log of recent requests grows every second until it is full. That memory would otherwise
+    # be attributed to the connections, and more of it on a slower machine.
+    with TlsDownstream(("127.0.0.1", port), hostname, context=context) as client:
+        for _ in range(MAX_REQUESTS_PER_KIND):
+            client.send(f"GET /1000 HTTP/1.1\r\nHost: {hostname}\r\n\r\n".encode())
+            assert client.read_response().status == 200
+            time.sleep(1 / MAX_SUCCESSES_PER_APP)
 
     try:
         for size, max_kib in MAX_KIB_PER_CONNECTION.items():
