@@ -477,11 +477,22 @@ class PeerPool(ExchangePool):
         self.dial()
 
     def handle_failure(self, endpoint: PoolEndpoint, verdict: Verdict) -> None:
+        if verdict.reason is Proof.TIMEOUT and self.all_suspect():
+            # A read's client may not wait for one timeout per gateway. A request that its client
+            # abandons does not count toward opening the circuit, so no read would ever fail over.
+            self._fail_waiting_reads(REASON_FOR_PROOF[verdict.reason])
         super().handle_failure(endpoint, verdict)
         if self.all_suspect() and len(self.waiting) > sum(gate.dialing for gate in self._gateways):
             # Otherwise, requests without their own handshake would wait through one failure after
             # another.
             self.fail_waiting(REASON_FOR_PROOF[verdict.reason])
+
+    def _fail_waiting_reads(self, reason: Reason) -> None:
+        reads = [exchange for exchange in self.waiting if exchange.request.method in SAFE_METHODS]
+        for exchange in reads:
+            self.waiting.discard(exchange)
+        for exchange in reads:
+            self.pools.handler.attempt_failed(exchange, reason)
 
     def count_failure(self, verdict: Verdict) -> None:
         self.pools.handler.counters.peer_connection_failures[verdict.reason] += 1

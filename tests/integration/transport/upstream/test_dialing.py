@@ -169,6 +169,44 @@ async def test_a_single_request_fails_over_after_one_dropped_handshake() -> None
     assert (len(pools.failed), pools.dials.total()) == (1, 1)
 
 
+@pytest.mark.parametrize(
+    ("method", "ports", "later_dials"),
+    [
+        (b"GET", (SILENT, ALSO_SILENT), 1),
+        (b"POST", (SILENT, ALSO_SILENT), 2),  # A write has nowhere else to go.
+        (b"GET", (UNAVAILABLE, DROPPING), 2),  # These failures take no time.
+    ],
+)
+async def test_a_read_waits_for_one_timeout_once_every_gateway_has_failed(
+    method: bytes, ports: tuple[int, ...], later_dials: int
+) -> None:
+    pools: Any = Pools()
+    _, pool = make_peer_pool(pools, *ports, scheme="https")
+    for expected_dials in (len(ports), later_dials):
+        pools.dials.clear()
+        exchange = WaitingExchange()
+        exchange.request = SimpleNamespace(method=method, length=0)
+        pool.acquire(exchange)
+        for task in pools.tasks:
+            await task
+        assert pools.failed.pop() is exchange
+        assert pools.dials.total() == expected_dials
+
+
+async def test_a_queued_write_does_not_delay_the_failover_of_a_read() -> None:
+    pools: Any = Pools()
+    _, pool = make_peer_pool(pools, SILENT, ALSO_SILENT, scheme="https")
+    for endpoint in pool.endpoints:
+        pool.mark_suspect(endpoint, "it has failed before")
+    write, read = WaitingExchange(), WaitingExchange()
+    write.request = SimpleNamespace(method=b"POST", length=0)
+    pool.acquire(write)
+    pool.acquire(read)
+    for task in pools.tasks:
+        await task
+    assert pools.failed == [read, write]
+
+
 async def test_the_last_handshakes_of_a_burst_fail_no_gateway_that_responds() -> None:
     """Surplus handshakes after a burst do not mark a responsive gateway as failed."""
     pools: Any = Pools()
