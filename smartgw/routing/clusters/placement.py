@@ -39,6 +39,17 @@ def is_pinned_in_place(before: AppConfig, after: AppConfig) -> bool:
     return is_newly_pinned and after.owner_epoch == before.owner_epoch + 1
 
 
+def _has_missed_move(token: ForwardToken, config: AppConfig) -> bool:
+    """Return whether a write was forwarded before a step of a move that this gateway has applied.
+
+    No write is forwarded between the steps of a move. If the app is not moving, a sender that is
+    one step behind has therefore missed only a pin.
+    """
+    missed_steps = config.owner_epoch - (token.owner_epoch or 0)
+    is_pinned = config.owner is not None and config.moving_to is None
+    return missed_steps >= (STEPS_PER_MOVE if is_pinned else 1)
+
+
 def write_refusal(
     view: ClusterView,
     app_id: str,
@@ -59,7 +70,7 @@ def write_refusal(
         owner = view.owner(app_id)
     if (only_here or token is not None) and owner not in (None, view.own_id):
         return Reason.OWNER_MISMATCH, f"cluster {owner} owns the app"
-    if token is not None and (token.owner_epoch or 0) < config.owner_epoch:
+    if token is not None and _has_missed_move(token, config):
         return Reason.OWNER_MISMATCH, "the forwarding gateway has not applied the app's latest move"
     if not only_here and owner is not None and not view.lists(owner):
         return Reason.OWNER_UNLISTED, f"the app is pinned to cluster {owner}"

@@ -116,6 +116,25 @@ def test_a_queued_write_follows_a_pin() -> None:
     assert [attempt.name for attempt in script.attempts] == ["h0", "c2"]
 
 
+@pytest.mark.parametrize(
+    ("owner", "epoch", "events", "result"),
+    [
+        ("c1", 1, "poll send 200", 200),
+        ("c2", 1, "poll", Reason.OWNER_MISMATCH),
+        ("c1", 2, "poll", Reason.OWNER_MISMATCH),
+    ],
+)
+def test_the_owner_accepts_a_forwarded_write_whose_sender_has_missed_only_a_pin(
+    owner: str, epoch: int, events: str, result: int | Reason
+) -> None:
+    script = Script(FORWARDED)
+    script.publish(owner, epoch=epoch)
+    script.targets.fence.pin({"shop": owner}, "c1", [script.exchange])
+    script.now += 0.001
+    script.play(events)
+    assert script.result == result
+
+
 def test_a_former_owner_without_a_directory_refuses_the_writes_of_an_unpinned_app() -> None:
     script = Script(LOCAL, ClusterView(Mode.UNKNOWN, "c1"))
     script.play("pause resume_at_c2")
