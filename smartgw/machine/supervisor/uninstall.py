@@ -38,6 +38,7 @@ def uninstall(directory: MachineDirectory) -> None:
     if belongs_to_service(directory):
         # The directory may outlive the machine, and `join` accepts only the caller's own.
         os.chown(directory.root, os.geteuid(), os.getegid())
+        directory.root.chmod(0o700)  # This also disables any ACL that the service user has added.
     directory.config.unlink(missing_ok=True)
     # `managed` goes last, because the membership in it shows that there is something to delete.
     for path in (directory.keys, directory.data, directory.run, directory.logs, directory.managed):
