@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Self
 
+from smartgw.base.hostnames import split_hostname_key
+
 PROOF_LABEL: Final = "verify"
 """The label used for domain verification."""
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\Z")
@@ -26,6 +28,8 @@ class Reserved:
     labels: frozenset[str] = frozenset((PROOF_LABEL,))
     hostnames: frozenset[str] = frozenset()
     zones: tuple[str, ...] = ()
+    gateway_hostnames: frozenset[str] = frozenset()
+    """Those of `hostnames` that are reserved on named listeners too."""
 
     @classmethod
     def of(cls, base_domains: Iterable[str], gateway_hostnames: Iterable[str]) -> Self:
@@ -39,6 +43,7 @@ class Reserved:
             frozenset(labels | {PROOF_LABEL}),
             hostnames | {*bases},
             tuple(f".{base}" for base in bases),
+            gateway_hostnames=hostnames,
         )
 
     def has_label(self, label: str) -> bool:
@@ -55,4 +60,7 @@ class Reserved:
 
     def has_name(self, name: str) -> bool:
         """Return whether a label or a key from `hostname_key` is reserved."""
+        pattern, listener = split_hostname_key(name)
+        if listener is not None:
+            return pattern in self.gateway_hostnames
         return self.has_hostname(name) if "." in name else self.has_label(name)

@@ -338,7 +338,8 @@ class Snapshot:
             return self.lookup_exact(hostname) or self.lookup_wildcard(hostname)
         key = b"%b@%b" % (hostname, listener)
         found = self._listener_cache.get(key)
-        if found is None:
+        # Cookies ignore ports, so an app would receive the sessions of the gateway's own hostnames.
+        if found is None and hostname not in self.own:
             found = self._best_match(hostname, b"@" + listener, False)
             _remember(self._listener_cache, key, found)
         return found
@@ -427,9 +428,9 @@ class Snapshot:
         """Return whether a hostname is below a base domain, or in the app's `hostnames` or labels.
 
         This excludes the names whose DNS a stranger may control: custom domains, and whatever
-        matches only `*`.
+        matches only `*`. On a named listener, an app must also list names below a base domain.
         """
-        if hostname.partition(b".")[2] in self.bases:
+        if not listener and hostname.partition(b".")[2] in self.bases:
             return True
         suffix = listener and b"@" + listener
         key = hostname + suffix
@@ -439,6 +440,18 @@ class Snapshot:
         while position >= 0 and self.hostnames.get(key[position:]) != app_id:
             position = hostname.find(b".", position + 1)
         return position >= 0
+
+    def leads_to(self, app_id: str, hostname: bytes, listener: bytes) -> bool:
+        """Return whether a browser that opens a hostname can be expected to reach this app.
+
+        A client can send any Host header, including a hostname whose DNS record leads to another
+        listener or server. Neither a wildcard nor an edge proxy's choice of the app rules that out.
+        """
+        shared = self.lookup_internal(hostname)
+        if not listener:
+            return shared is not None and shared.app_id == app_id
+        has_exact_name = self.hostnames.get(b"%b@%b" % (hostname, listener)) == app_id
+        return has_exact_name and shared is None and not self._is_reserved(hostname)
 
     def is_custom_domain(self, app_id: str, hostname: bytes) -> bool:
         """Return whether a hostname matches one of the app's verified custom domains."""

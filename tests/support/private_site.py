@@ -31,12 +31,14 @@ class PrivateSite:
         self._numbers = count()
         self._offset = 0
         self.https_ports = free_port(), free_port()
-        self.gateways = []
+        self.pool_port = free_port()
+        self.gateways: list[SteppedGateway] = []
         certificate = write_certificate(folder)
         for port in self.https_ports:
+            pool = f"127.0.0.{len(self.gateways) + 1}:{self.pool_port}-{self.pool_port}"
             settings = {
                 "hostnames": [API_HOSTNAME],
-                "listen": {"https": [f"127.0.0.1:{port}"]},
+                "listen": {"https": [f"127.0.0.1:{port}"], "pool": pool},
                 "certs": {"files": [certificate], "redirect": False},
                 "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
                 **changes,

@@ -231,7 +231,10 @@ def _app_references(_: ConfigState, app: App) -> Iterator[str]:
 
 def _check_reserved(app: App, reserved: Reserved) -> None:
     if app.listener is not None:
-        return  # a named listener serves neither the gateway's hostnames nor the base domains
+        # A named listener has no labels, so its apps may use the base domains.
+        if taken := reserved.gateway_hostnames.intersection(app.hostnames):
+            raise NameTaken(min(taken), None)
+        return
     label = app.served_label
     if label is not None and reserved.has_label(label):
         raise NameTaken(label, None)

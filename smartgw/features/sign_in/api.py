@@ -211,7 +211,9 @@ class SignInPages:
             cause = "the submission came from another site"
             self._form_failures.record(request, ticket, Reason.NOT_ALLOWED, cause)
             raise _rejected("another site cannot sign in for you")
-        if time.time() >= ticket.expires + _LATE_PASSWORD_SECONDS:
+        # A late password helps only if the next attempt can skip the form.
+        grace = 0 if ticket.reauthenticate else _LATE_PASSWORD_SECONDS
+        if time.time() >= ticket.expires + grace:
             return self._start_again(ticket)
         logins = self._logins(request)
         # Phone keyboards add a space after a word that they complete.
@@ -262,7 +264,8 @@ class SignInPages:
         url = ticket.origin + (ticket.target or "/")
         tenant, _, hostname = ticket.audience
         is_below_base = hostname.partition(".")[2] in self._context.settings.base_domains
-        if tenant == DEFAULT_TENANT and is_below_base:
+        needs_prompt = ticket.reauthenticate or ticket.consent
+        if tenant == DEFAULT_TENANT and is_below_base and not needs_prompt:
             return _redirect(url, [])
         # Nobody else may get a link on this hostname that redirects to an address of their choice.
         action = browser.address(ticket.origin) + browser.link("Continue", url)

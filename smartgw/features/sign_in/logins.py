@@ -41,11 +41,12 @@ def new_login(ticket: Ticket) -> Ticket:
 
 def usable_login(logins: Iterable[Ticket], session_seconds: int, now: float) -> Ticket | None:
     """Return the newest login that can start a session, given the current length of sessions."""
+    margin = min(CODE_SECONDS, session_seconds // 4)  # the time to reach the app
     usable = (
         login
         for login in logins
         if not login.reauthenticate
-        and now + CODE_SECONDS < login.signed_in // 1000 + min(login.lifetime, session_seconds)
+        and now + margin < login.signed_in // 1000 + min(login.lifetime, session_seconds)
     )
     return max(usable, key=attrgetter("signed_in"), default=None)
 

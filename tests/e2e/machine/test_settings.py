@@ -156,6 +156,12 @@ def test_invalid_value_changes_nothing(
     assert stored(machine) == before
 
 
+def test_the_api_cannot_take_a_hostname_from_a_named_listener(machine: InstalledMachine) -> None:
+    machine.api.put("/api/v3/apps/lan", {"listener": "lan", "hostnames": ["lan.test"]})
+    values = {"hostnames": [f"api.{DOMAIN}", "lan.test"]}
+    assert "away from app lan" in change(machine.api, values).error
+
+
 @pytest.mark.parametrize("hostname", ["wiki.test", "www.wiki.test", "*.wiki.test"])
 def test_a_new_base_domain_cannot_cover_an_apps_hostname(
     machine: InstalledMachine, hostname: str

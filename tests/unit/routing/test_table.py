@@ -625,6 +625,7 @@ def test_a_dedicated_host_leaves_its_deployment_before_the_table_is_rebuilt() ->
         (b"a.b.wild.test", b"", True),
         (b"office.test", b"lan", True),
         (b"own.test", b"lan", False),
+        (b"other.apps.test", b"lan", False),
         (b"customer.test", b"", False),
         (b"a.customers.test", b"", False),
         (b"stranger.test", b"", False),

@@ -66,7 +66,9 @@ def snapshot_of(*apps: App, complete: bool = True) -> Snapshot:
         ("a.b.apps.example.com", "", None),
         ("www.example.com", "red", "red"),
         ("x.apps.example.com", "red", "red"),
-        ("api.example.com", "red", "red-wide"),
+        ("a.example.com", "red", "red-wide"),
+        ("api.example.com", "red", None),
+        ("api.example.com", "blue", None),
         ("example.com", "red", None),
         ("www.example.com", "blue", "blue"),
         ("exact.apps.example.com", "blue", "blue"),
@@ -98,6 +100,29 @@ def test_a_raw_host_header_cannot_select_a_key(authority: bytes) -> None:
     snapshot.lookup(b"www.example.com", b"red")
     assert snapshot.lookup_exact(authority) is None
     assert not snapshot.serves(authority)
+
+
+@pytest.mark.parametrize(
+    ("app_id", "hostname", "listener", "expected"),
+    [
+        ("exact", "exact.apps.example.com", "", True),
+        ("wide", "a.example.com", "", False),
+        ("hidden", "db.example.com", "", True),
+        ("exact", "a.proven.example.com", "", True),
+        ("office", "office.test", "red", True),
+        ("exact", "wide.apps.example.com", "", False),  # chosen by an edge proxy
+        ("red", "www.example.com", "red", False),
+        ("red", "x.apps.example.com", "red", False),  # Any tenant can take this label.
+        ("red-wide", "a.example.com", "red", False),
+        ("blue", "exact.apps.example.com", "blue", False),
+    ],
+)
+def test_a_hostname_may_lead_to_an_app_on_another_listener(
+    app_id: str, hostname: str, listener: str, expected: bool
+) -> None:
+    office = register(app_id="office", hostnames=["office.test"], listener="red")
+    snapshot = snapshot_of(*APPS, office)
+    assert snapshot.leads_to(app_id, hostname.encode(), listener.encode()) is expected
 
 
 def test_an_internal_wildcard_matches_only_private_requests() -> None:

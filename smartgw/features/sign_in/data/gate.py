@@ -235,9 +235,9 @@ class GateVisit:
         return PluginAnswer(401, lines, body, "a form was sent without a session")
 
     def _begin(self, rule: SignInPlugin, exchange: Exchange, target: bytes) -> Redirect:
-        is_listed = self._lists_hostname(rule, exchange)
+        is_trusted = self._trusts_hostname(rule, exchange)
         return self._sessions.begin(
-            rule, exchange, self._cookies, time.time(), target=target, is_listed=is_listed
+            rule, exchange, self._cookies, time.time(), target=target, trusts_hostname=is_trusted
         )
 
     def _replace_worker(self) -> PluginAnswer:
@@ -325,6 +325,16 @@ class GateVisit:
         assert exchange.vhost is not None
         is_declared = table.is_declared(exchange.vhost.app_id, exchange.hostname, listener)
         return is_declared or rule.lists_hostname(exchange.hostname)
+
+    def _trusts_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
+        """Return whether a code may go to the request's hostname without the visitor seeing it."""
+        if rule.lists_hostname(exchange.hostname):
+            return True
+        listener = exchange.downstream.client_address.listener
+        table = self._proxy.targets.table_of(exchange)
+        assert exchange.vhost is not None
+        leads_here = table.leads_to(exchange.vhost.app_id, exchange.hostname, listener)
+        return leads_here and self._lists_hostname(rule, exchange)
 
     def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
         """Whoever controls a hostname's DNS receives its codes and cookies, and can use them."""

@@ -248,12 +248,12 @@ class Sessions(Extension):
         now: float,
         *,
         target: bytes,
-        is_listed: bool,
+        trusts_hostname: bool,
     ) -> Redirect:
         """Send a visitor to the API hostname. The URL to return to stays in the state cookie.
 
         Args:
-            is_listed: Whether the app or the rule names the request's hostname.
+            trusts_hostname: Whether the request's hostname may get a code without a password.
         """
         assert self._tickets is not None
         if len(target) > _MAX_TARGET_BYTES or not target.startswith(b"/"):
@@ -280,7 +280,7 @@ class Sessions(Extension):
             quoted = "/" if target == SIGNED_IN_PATH.encode() else quote_target(target)
             request = replace(
                 request,
-                reauthenticate=not (is_listed and is_gateways_port),
+                reauthenticate=not (trusts_hostname and is_gateways_port),
                 rule=digest(rule.text),
                 route=route,
                 realm=rule.realm,

@@ -149,9 +149,18 @@ def test_ports_follow_their_assignments(platform: Platform, ports: range) -> Non
 def test_a_named_listener_serves_only_its_own_apps(platform: Platform, ports: range) -> None:
     """The second hostname has a certificate, so the shared listener would redirect it to HTTPS."""
     assign(platform, ports[0], "red")
-    assert apps_at(ports[0], API_HOSTNAME, "/api/v3/whoami") == {"red"}
+    assert apps_at(ports[0], SHOP, "/api/v3/whoami") == {"red"}
     assert apps_at(ports[0], f"shared.{BASE_DOMAIN}") == {"red"}
     assert platform.gateway.request(SHOP).header("x-app") == ""
+
+
+def test_no_app_gets_the_cookies_of_the_api_hostname(platform: Platform, ports: range) -> None:
+    assign(platform, ports[0], "red")
+    with Downstream(("127.0.0.1", ports[0])) as client:
+        response = get(client, API_HOSTNAME, "/api/v3/whoami")
+    assert (response.status, response.header("x-app")) == (404, "")
+    refusal = platform.call("PUT", "apps/thief", {"listener": "red", "hostnames": [API_HOSTNAME]})
+    assert API_HOSTNAME in refusal.body["error"]["message"]
 
 
 def test_the_most_specific_certificate_of_the_listener_is_served(

@@ -20,6 +20,7 @@ from tests.support.private_site import (
     PrivateSite,
     run_private_site,
 )
+from tests.support.raw_http import Downstream
 from tests.support.upstreams import Connection, respond_raw
 
 pytestmark = pytest.mark.slow
@@ -63,7 +64,32 @@ def test_a_session_covers_one_policy_of_one_tenant(site: PrivateSite, client: Co
     assert not opens(client, API.replace("api.", "foreign."))
     # Somebody else may be listening on another port of the app's hostname.
     link = CookieClient(*site.gateways).open(second.replace(".test/", ".test:8444/")).url
-    assert client.open(link).is_form
+    form = client.open(link)
+    assert form.is_form
+    site.advance(HOUR)
+    assert b">Continue<" in client.send(link).body
+    assert b">Continue<" in client.enter_password(form, "anna", PASSWORD).response.body
+
+
+def test_a_named_listener_gets_no_code_for_the_hostname_of_another_app(
+    site: PrivateSite, client: CookieClient
+) -> None:
+    def form_url(hostname: str) -> str:
+        headers = f"Host: {hostname}\r\nAccept: text/html\r\nX-Forwarded-Proto: https"
+        with Downstream(("127.0.0.1", site.pool_port)) as stranger:
+            stranger.send(f"GET / HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+            return stranger.read_response().header("location")
+
+    policy = site.policy()
+    listener = f"/api/v3/listeners/c1/{site.pool_port}?wait=30"
+    assert site.gateways[0].internal(listener, "PUT", {"listener": "lan"})[0] < 300
+    hostnames = [API_HOSTNAME.replace("api.", "*."), "lan.test"]
+    site.put("apps/lan", {"policy": policy, "listener": "lan", "hostnames": hostnames})
+    site.put("apps/thief", {})
+    sign_in(client, site.app(policy))
+    assert client.open(form_url(API_HOSTNAME.replace("api.", "thief."))).is_form
+    skipped = client.send(form_url("lan.test"), "Accept: text/html")
+    assert skipped.header("location").startswith("https://lan.test/.smartgw/callback?code=")
 
 
 def test_a_sign_out_that_cannot_be_stored_can_be_repeated(

@@ -79,3 +79,9 @@ def test_the_shorter_of_the_old_and_the_current_length_applies() -> None:
     assert usable_login([login], 7 * DAY, NOW) is None
     assert usable_login([login], 90 * DAY, NOW + 20 * DAY) is None
     assert usable_login([replace(login, reauthenticate=True)], 30 * DAY, NOW) is None
+
+
+def test_the_shortest_session_is_shared_too() -> None:
+    login = new_login(sign_in())
+    assert usable_login([login], 60, NOW + 30) == login
+    assert usable_login([login], 60, NOW + 59) is None
