@@ -447,11 +447,15 @@ class Snapshot:
         A client can send any Host header, including a hostname whose DNS record leads to another
         listener or server. Neither a wildcard nor an edge proxy's choice of the app rules that out.
         """
-        shared = self.lookup_internal(hostname)
         if not listener:
+            shared = self.lookup_internal(hostname)
             return shared is not None and shared.app_id == app_id
         has_exact_name = self.hostnames.get(b"%b@%b" % (hostname, listener)) == app_id
-        return has_exact_name and shared is None and not self._is_reserved(hostname)
+        return has_exact_name and self.is_unclaimed(hostname)
+
+    def is_unclaimed(self, hostname: bytes) -> bool:
+        """Return whether the shared listeners neither have an app of this name nor reserve it."""
+        return self.lookup_internal(hostname) is None and not self._is_reserved(hostname)
 
     def is_custom_domain(self, app_id: str, hostname: bytes) -> bool:
         """Return whether a hostname matches one of the app's verified custom domains."""

@@ -328,13 +328,12 @@ class GateVisit:
 
     def _trusts_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
         """Return whether a code may go to the request's hostname without the visitor seeing it."""
-        if rule.lists_hostname(exchange.hostname):
-            return True
         listener = exchange.downstream.client_address.listener
         table = self._proxy.targets.table_of(exchange)
         assert exchange.vhost is not None
-        leads_here = table.leads_to(exchange.vhost.app_id, exchange.hostname, listener)
-        return leads_here and self._lists_hostname(rule, exchange)
+        if table.leads_to(exchange.vhost.app_id, exchange.hostname, listener):
+            return self._lists_hostname(rule, exchange)
+        return rule.lists_hostname(exchange.hostname) and table.is_unclaimed(exchange.hostname)
 
     def _admits_hostname(self, rule: SignInPlugin, exchange: Exchange) -> bool:
         """Whoever controls a hostname's DNS receives its codes and cookies, and can use them."""

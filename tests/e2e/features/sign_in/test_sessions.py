@@ -91,6 +91,16 @@ def test_a_named_listener_gets_no_code_for_the_hostname_of_another_app(
     skipped = client.send(form_url("lan.test"), "Accept: text/html")
     assert skipped.header("location").startswith("https://lan.test/.smartgw/callback?code=")
 
+    # Any tenant can take a label, so not even the policy can vouch for the base domain.
+    wildcards = [hostnames[0], "*.lan.test"]
+    site.put(
+        "apps/lan", {"policy": policy, "listener": "lan", "hostnames": [*wildcards, "lan.test"]}
+    )
+    assert client.open(form_url("a.lan.test")).is_form
+    site.policy(policy, hostnames=wildcards)
+    assert client.open(form_url(API_HOSTNAME.replace("api.", "thief."))).is_form
+    assert client.send(form_url("a.lan.test"), "Accept: text/html").status == 303
+
 
 def test_a_sign_out_that_cannot_be_stored_can_be_repeated(
     site: PrivateSite, client: CookieClient
