@@ -1,4 +1,4 @@
-"""Maintains the table of results per release in docs/internals/performance-history.md.
+"""Maintains the table of results per release on the performance page.
 
 The table has ratios to nginx, because releases are measured on different machines.
 """
@@ -29,7 +29,7 @@ def with_release(page: str, release: str, rows: Sequence[Row]) -> str:
 def _columns(page: str) -> dict[str, dict[str, str]]:
     titles, _rule, *lines = (
         [cell.strip() for cell in line[1:-1].split("|")]
-        for line in page.partition(report.END)[0].splitlines()
+        for line in page.partition(report.BEGIN)[2].partition(report.END)[0].splitlines()
         if line.startswith("|")
     )
     return {

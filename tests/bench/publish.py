@@ -18,7 +18,6 @@ from tests.bench.stats import Row
 DATA = "docs/assets/performance.json"
 CHART = "docs/assets/performance.svg"
 PAGE = "docs/concepts/performance.md"
-HISTORY = "docs/internals/performance-history.md"
 
 Key = tuple[str, str]
 """The case and the proxy of a row."""
@@ -33,46 +32,38 @@ _MISSING = "no result"
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
-    """An upper limit for the CPU time per request of `row`, as a multiple of `baseline`.
-
-    A comparison without a limit is published for reference, and so that a regression shows.
-    """
+class Comparison:
+    """The CPU time per request of `row`, as a multiple of `baseline`."""
 
     description: str
     row: Key
     baseline: Key
-    limit: float | None = None
 
 
-def _tunnel_target(
-    description: str, case: str, *, gateways: int, limit: float | None = None
-) -> Target:
-    return Target(
+def _tunnel_comparison(description: str, case: str, *, gateways: int) -> Comparison:
+    return Comparison(
         f"{description}, relative to two Envoys",
         (case, f"smartgw_init-{gateways}"),
         (case, "envoy_chain"),
-        limit,
     )
 
 
-TARGETS = (
-    _tunnel_target("Tunnel, 1 gateway", TUNNELED, gateways=1, limit=0.8),
-    _tunnel_target("Tunnel, 3 gateways", TUNNELED, gateways=3, limit=0.9),
-    _tunnel_target("Tunnel, 3 gateways, 1 connection", TUNNELED_SERIAL, gateways=3, limit=1.3),
-    _tunnel_target("Tunnel, 1 MiB downloads", TUNNELED_DOWNLOAD, gateways=1),
-    Target("Plain HTTP/1.1, relative to nginx", _ONE_PROCESS, (VARIED, "nginx"), 2.0),
-    Target("Plain HTTP/1.1, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy"), 0.5),
-    Target("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy"), 0.7),
-    Target("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS),
-    Target(
+COMPARISONS = (
+    _tunnel_comparison("Tunnel, 1 gateway", TUNNELED, gateways=1),
+    _tunnel_comparison("Tunnel, 3 gateways", TUNNELED, gateways=3),
+    _tunnel_comparison("Tunnel, 3 gateways, 1 connection", TUNNELED_SERIAL, gateways=3),
+    _tunnel_comparison("Tunnel, 1 MiB downloads", TUNNELED_DOWNLOAD, gateways=1),
+    Comparison("Plain HTTP/1.1, relative to nginx", _ONE_PROCESS, (VARIED, "nginx")),
+    Comparison("Plain HTTP/1.1, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy")),
+    Comparison("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy")),
+    Comparison("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS),
+    Comparison(
         "Forward over TLS, relative to two Envoys in a row",
         (VARIED, "smartgw_forward-tls"),
         (VARIED, "envoy_forward-tls"),
-        0.75,
     ),
     *(
-        Target(
+        Comparison(
             f"Tunnel, 1 gateway, relative to {plot.PROXIES[proxy]} with `ssh -R`",
             (TUNNELED, "smartgw_init-1"),
             (TUNNELED, f"{proxy}_ssh"),
@@ -83,7 +74,7 @@ TARGETS = (
 ROWS = frozenset(
     {
         *(setup.key(proxy) for setup in plot.SETUPS for proxy in plot.PROXIES),
-        *(key for target in TARGETS for key in (target.row, target.baseline)),
+        *(key for comparison in COMPARISONS for key in (comparison.row, comparison.baseline)),
         _UNCOMPILED,
     }
 )
@@ -155,20 +146,15 @@ def render(root: Path) -> dict[Path, str]:
     page = (root / PAGE).read_text()
     for name, section in (
         ("results", _results),
-        ("targets", _targets),
+        ("ratios", _ratios),
         ("sizing", _sizing),
         ("compiling", _compiling),
         ("conditions", _conditions),
     ):
         page = with_section(page, name, section(results) if rows else _NO_RESULTS)
-    releases = (root / HISTORY).read_text()
     if rows:
-        releases = history.with_release(releases, results.run["release"], rows)
-    return {
-        root / CHART: plot.svg(rows),
-        root / PAGE: page,
-        root / HISTORY: releases,
-    }
+        page = history.with_release(page, results.run["release"], rows)
+    return {root / CHART: plot.svg(rows), root / PAGE: page}
 
 
 def with_section(page: str, name: str, text: str) -> str:
@@ -205,27 +191,20 @@ def _results(results: Results) -> str:
     return "\n\n".join(parts)
 
 
-def _targets(results: Results) -> str:
+def _ratios(results: Results) -> str:
     lines = []
-    for target in TARGETS:
-        value = results.cpu_us(target.row)
-        base = results.cpu_us(target.baseline)
-        verdict = "unknown"
-        if target.limit is None:
-            verdict = ""
-        elif value and base:
-            verdict = "yes" if value / base <= target.limit else "no"
+    for comparison in COMPARISONS:
+        value = results.cpu_us(comparison.row)
+        base = results.cpu_us(comparison.baseline)
         lines.append(
             [
-                target.description,
+                comparison.description,
                 _microseconds(value),
                 _microseconds(base),
                 _multiple(value, base),
-                "none" if target.limit is None else f"{target.limit:.2f}x",
-                verdict,
             ]
         )
-    titles = ["Comparison", "Smart Gateway", "Baseline", "Ratio", "Target", "Met"]
+    titles = ["Comparison", "Smart Gateway", "Baseline", "Ratio"]
     return report.table(titles, lines)
 
 

@@ -21,7 +21,7 @@ from tests.support.paths import REPO
 
 pytestmark = pytest.mark.extended
 
-FILES = (publish.DATA, publish.CHART, publish.PAGE, publish.HISTORY)
+FILES = (publish.DATA, publish.CHART, publish.PAGE)
 CPU_US = {
     "nginx": 50.0,
     "envoy": 160.0,
@@ -93,18 +93,18 @@ def test_the_chart_run_measures_exactly_the_published_rows(root: Path) -> None:
 
 
 def test_one_run_updates_every_figure(root: Path) -> None:
-    """The chart, the tables, the targets and the history."""
+    """The chart, the tables, the ratios and the history."""
     assert run_chart(ROWS) == 0
     files = contents(root)
     page = files[publish.PAGE]
     assert "| Direct host, TLS, 2 workers | 50 µs | 100 µs | 120 µs | 160 µs |" in page
-    assert "to nginx | 100 µs | 50 µs | 2.00x | 2.00x | yes |" in page
-    assert "to Envoy | 100 µs | 160 µs | 0.62x | 0.50x | no |" in page
-    assert "in a row | 240 µs | 400 µs | 0.60x | 0.75x | yes |" in page
+    assert "to nginx | 100 µs | 50 µs | 2.00x |\n" in page
+    assert "to Envoy | 100 µs | 160 µs | 0.62x |\n" in page
+    assert "in a row | 240 µs | 400 µs | 0.60x |\n" in page
     assert "| Direct host, plain HTTP/1.1 | 5,000 | 80 MiB |" in page
     assert "250 µs instead of 100 µs (2.50x)" in page
     assert "`./run bench --chart`." in page
-    assert " 2.40 |" in files[publish.HISTORY]
+    assert " 2.40 |" in page
     assert "120 (2.4x)" in files[publish.CHART]
     assert not any("no result" in text.lower() for text in files.values())
 
@@ -140,7 +140,7 @@ def test_a_failed_stage_keeps_the_earlier_results(root: Path) -> None:
     assert "plain HTTP/1.1 | 50 µs | 100 µs | 100 µs |" in page
     for setup in plot.SETUPS:
         assert (f"| {setup.title} |{' no result |' * 6}" in page) == (setup.case != VARIED)
-    assert "| no result | 0.70x | unknown |" in page
+    assert f"| Page load, relative to Envoy |{' no result |' * 3}" in page
     assert f"`envoy` was not measured in `{PAGE_LOAD}`." in page
 
 
