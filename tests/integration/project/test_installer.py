@@ -417,7 +417,10 @@ def test_a_unit_repairs_its_environment(
     # Anyone can write to a parent of the directory, so root must not run the script.
     assert f'ExecStartPre="{broken / installer.PRESTART}" %n' in unit.read_text()
     (tmp_path / "systemctl").symlink_to("/bin/true")
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    for program in ("chmod", "sync"):
+        (tmp_path / program).symlink_to(f"/bin/{program}")
+    # The installer prefers uv if it is on the PATH, but the default tier must not use uv.
+    monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(installer, "UNITS", tmp_path)
     assert installer.main(["--repair", unit.name]) == 0
     assert installer._unit_command(unit) == [str(environment / "bin/python")]
