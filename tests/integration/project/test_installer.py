@@ -419,7 +419,7 @@ def test_a_unit_repairs_its_environment(
     (tmp_path / "systemctl").symlink_to("/bin/true")
     for program in ("chmod", "sync"):
         (tmp_path / program).symlink_to(f"/bin/{program}")
-    # The installer prefers uv if it is on the PATH, but the default tier must not use uv.
+    # The repair runs in this process, where the default tier forbids uv, so hide uv from it.
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(installer, "UNITS", tmp_path)
     assert installer.main(["--repair", unit.name]) == 0
