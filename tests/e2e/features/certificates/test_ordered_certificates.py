@@ -25,6 +25,7 @@ from smartgw.cli import main
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
+from tests.support.buckets import read_bucket
 from tests.support.certs.acme2certifier import CAA_IDENTITY, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
@@ -513,12 +514,8 @@ async def _store(server: Nats, record: CertificateRecord) -> None:
 
 async def _stored(server: Nats) -> dict[str, bytes]:
     """Return the contents of the certificate bucket by key."""
-    client = await nats.connect(server.url)
-    try:
-        bucket = await client.jetstream().key_value("smartgw-certs")
-        return {key: (await bucket.get(key)).value or b"" for key in await bucket.keys()}
-    finally:
-        await client.close()
+    latest = dict(await read_bucket(server.url, "smartgw-certs"))
+    return {key: value for key, value in latest.items() if value is not None}
 
 
 def test_internal_ca(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

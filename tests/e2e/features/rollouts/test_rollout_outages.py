@@ -10,6 +10,7 @@ import pytest
 from smartgw.features.rollouts.records import HEAD_PIECE, piece_key, rollout_in
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode
+from tests.support.buckets import read_bucket
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
 from tests.support.rollout_gateways import (
     RolloutDriver,
@@ -68,13 +69,12 @@ async def contradictions(url: str, rollout_id: str, names: Sequence[str]) -> int
     """Count the stored steps that changed a gateway's assignment or moved backward."""
     key, found = piece_key(rollout_id, HEAD_PIECE), 0
     shares_by_step: dict[int, list[int]] = {}
-    async with await nats.connect(url) as client:
-        for entry in await (await client.jetstream().key_value("smartgw")).history(key):
-            state, _ = ConfigState().with_change({key: decode(key, entry.value or b"")})
-            rollout = rollout_in(state, rollout_id)
-            assert rollout is not None
-            step, shares = rollout.progress.step, [*map(rollout.progress.share, names)]
-            found += shares_by_step.setdefault(step, shares) != shares or step < max(shares_by_step)
+    for _key, value in await read_bucket(url, "smartgw", key):
+        state, _ = ConfigState().with_change({key: decode(key, value or b"")})
+        rollout = rollout_in(state, rollout_id)
+        assert rollout is not None
+        step, shares = rollout.progress.step, [*map(rollout.progress.share, names)]
+        found += shares_by_step.setdefault(step, shares) != shares or step < max(shares_by_step)
     assert sorted(shares_by_step) == [0, 1, 2, 3], shares_by_step
     return found
 
