@@ -103,6 +103,28 @@ def read_values(nats_port: int, bucket: str) -> dict[str, bytes]:
     return values
 
 
+def read_history(nats_port: int, bucket: str, key: str) -> list[bytes]:
+    """Return the stored values of a key, oldest first. A deletion has an empty value.
+
+    Don't use nats-py's `history()` or `keys()` instead. They sometimes find nothing, because the
+    server can report that no message is pending before the first one has arrived.
+    """
+    subject, stream = jetstream.subject(bucket, key), jetstream.stream(bucket)
+    values = []
+    with _requests(nats_port, WAIT_TIMEOUT) as request:
+
+        def read(**query: object) -> Any:
+            response = request(f"$JS.API.STREAM.MSG.GET.{stream}", json.dumps(query).encode())
+            return response["message"]
+
+        sequence, last_sequence = 0, read(last_by_subj=subject)["seq"]
+        while sequence < last_sequence:
+            message = read(seq=sequence + 1, next_by_subj=subject)
+            values.append(base64.b64decode(message.get("data", "")))
+            sequence = message["seq"]
+    return values
+
+
 @contextmanager
 def _requests(nats_port: int, timeout: float) -> Iterator[Callable[..., dict[str, Any]]]:
     """Connect to NATS, and yield a function that sends a JetStream request."""

@@ -25,7 +25,6 @@ from smartgw.cli import main
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
-from tests.support.buckets import read_bucket
 from tests.support.certs.acme2certifier import CAA_IDENTITY, Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
@@ -38,6 +37,7 @@ from tests.support.gateway import (
     wait_until,
 )
 from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.shared_state import read_values
 from tests.support.tls import TlsDownstream, write_certificate
 from tests.support.upstreams import Connection, Upstream
 
@@ -271,7 +271,7 @@ def test_a_challenge_is_not_redirected(site: Site) -> None:
     site.app(name)
     site.wait_until_valid(name)
     wait_until(lambda: gateway.request(name).status == 308)
-    record = CertificateRecord.decode(key, asyncio.run(_stored(site.nats))[key])
+    record = CertificateRecord.decode(key, _stored(site.nats)[key])
     ordering = replace(record, holder="three/gateway", answers=(("token", "token.print"),))
     asyncio.run(_store(site.nats, ordering))
     wait_until(lambda: gateway.request(name, path).body == b"token.print")
@@ -469,7 +469,7 @@ def test_an_unused_certificate_is_deleted(site: Site) -> None:
     """Its key is deleted too, and a name that returns gets a new certificate as usual."""
     name, ended = "gone.here.example.com", int(time.time()) - 31 * 86_400
     asyncio.run(_store(site.nats, CertificateRecord((name,), not_before=1, not_after=ended)))
-    wait_until(lambda: certificate_key(name) not in asyncio.run(_stored(site.nats)))
+    wait_until(lambda: certificate_key(name) not in _stored(site.nats))
     site.app(name)
     site.wait_until_valid(name)
 
@@ -479,7 +479,7 @@ def test_private_keys_are_never_exposed(site: Site, tmp_path: Path) -> None:
     encryption_key_file = Encryptor([keyfile.load(site.encryption_key_file)])
     secrets = {
         record: encryption_key_file.open(record, json.loads(value)["key"])
-        for record, value in asyncio.run(_stored(site.nats)).items()
+        for record, value in _stored(site.nats).items()
         if json.loads(value).get("key")
     }
     assert len(secrets) >= 3
@@ -512,10 +512,9 @@ async def _store(server: Nats, record: CertificateRecord) -> None:
         await client.close()
 
 
-async def _stored(server: Nats) -> dict[str, bytes]:
+def _stored(server: Nats) -> dict[str, bytes]:
     """Return the contents of the certificate bucket by key."""
-    latest = dict(await read_bucket(server.url, "smartgw-certs"))
-    return {key: value for key, value in latest.items() if value is not None}
+    return read_values(server.port, "smartgw-certs")
 
 
 def test_internal_ca(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -590,7 +589,7 @@ def test_a_persistent_dns_record_validates_a_domain(tmp_path: Path) -> None:
 
         def stored() -> dict[str, Any]:
             key = certificate_key(name)
-            found: dict[str, Any] = json.loads(asyncio.run(_stored(server)).get(key, b"{}"))
+            found: dict[str, Any] = json.loads(_stored(server).get(key, b"{}"))
             return found
 
         wait_until(lambda: any(stored().get("window", ())))

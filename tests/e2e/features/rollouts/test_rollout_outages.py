@@ -10,7 +10,6 @@ import pytest
 from smartgw.features.rollouts.records import HEAD_PIECE, piece_key, rollout_in
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode
-from tests.support.buckets import read_bucket
 from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
 from tests.support.rollout_gateways import (
     RolloutDriver,
@@ -23,6 +22,7 @@ from tests.support.rollout_gateways import (
     wait_for_all_reports,
 )
 from tests.support.servers import Nats
+from tests.support.shared_state import read_history
 
 pytestmark = pytest.mark.slow
 
@@ -65,12 +65,12 @@ async def keep_history(url: str) -> None:
         await client.jetstream().update_stream(config, max_msgs_per_subject=64)
 
 
-async def contradictions(url: str, rollout_id: str, names: Sequence[str]) -> int:
+def contradictions(nats_port: int, rollout_id: str, names: Sequence[str]) -> int:
     """Count the stored steps that changed a gateway's assignment or moved backward."""
     key, found = piece_key(rollout_id, HEAD_PIECE), 0
     shares_by_step: dict[int, list[int]] = {}
-    for _key, value in await read_bucket(url, "smartgw", key):
-        state, _ = ConfigState().with_change({key: decode(key, value or b"")})
+    for value in read_history(nats_port, "smartgw", key):
+        state, _ = ConfigState().with_change({key: decode(key, value)})
         rollout = rollout_in(state, rollout_id)
         assert rollout is not None
         step, shares = rollout.progress.step, [*map(rollout.progress.share, names)]
@@ -121,9 +121,9 @@ def test_an_accepted_action_survives_an_outage(
         rollout.wait_for_state(state)
     wait_until(lambda: served_markers(gateways, app) == [{expected_marker}] * len(gateways))
     stored = call(rollout.gateway, "GET", f"apps/{app}/rules")
-    url, names = gateways[0].cluster.nats.url, [*map(gateway_name, gateways)]
+    nats_port, names = gateways[0].cluster.nats.port, [*map(gateway_name, gateways)]
     assert f"'{expected_marker}'" in str(stored)
-    assert asyncio.run(contradictions(url, rollout.id, names)) == 0
+    assert contradictions(nats_port, rollout.id, names) == 0
 
 
 def test_rollouts_complete_during_other_writes(gateways: Sequence[Gateway]) -> None:
