@@ -29,7 +29,7 @@ from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, OwnedRRset, ZoneCatalog
 from smartgw_dns.zones.zone import wire_of
 from tests.support.cases.files import Outcome, lines
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 # Separates the records of an answer. The rdata may also contain a `;`.
 _RECORD_SEPARATOR = re.compile(r";(?=[A-Z][A-Z0-9]*:)")
@@ -189,7 +189,9 @@ class SocketBackend(PacketBackend):
         assert self._started.wait(WAIT_TIMEOUT)
 
     async def _serve(self) -> None:
-        server = Server(self.responder, [bind("127.0.0.1", 0)])
+        # Both dig and the server set SO_REUSEPORT. If the server had an ephemeral port, the kernel
+        # could give dig the same one, and dig would receive its own query.
+        server = Server(self.responder, [bind("127.0.0.1", free_port())])
         await server.start()
         self.address, self.port = server.addresses[0]
         self._started.set()
