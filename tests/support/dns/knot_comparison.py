@@ -373,6 +373,7 @@ EXPECTED_DIFFERENCES = (
         "First query with a client cookie",
         lambda difference: (
             difference.part == "said"
+            and not difference.ours
             and all("cookie" in line.lower() for line in difference.theirs)
         ),
     ),
@@ -412,6 +413,14 @@ EXPECTED_DIFFERENCES = (
     ),
     ExpectedDifference(
         "CH", lambda difference: _has_arguments(difference, "TXT") and ("CH" in difference.words)
+    ),
+    ExpectedDifference(
+        "PROXY protocol header",
+        lambda difference: (
+            any(word.startswith("+proxy=") for word in difference.words)
+            and difference.ours == {"WARNING: reply ID"}
+            and not difference.theirs
+        ),
     ),
 )
 
