@@ -95,7 +95,7 @@ def read_values(nats_port: int, bucket: str) -> dict[str, bytes]:
     values = {}
     with _requests(nats_port, WAIT_TIMEOUT) as request:
         info = request(f"$JS.API.STREAM.INFO.{stream}", b'{"subjects_filter":">"}')
-        for subject in info["state"]["subjects"]:
+        for subject in info["state"].get("subjects", ()):
             query = json.dumps({"last_by_subj": subject}).encode()
             message = request(f"$JS.API.STREAM.MSG.GET.{stream}", query)["message"]
             if "data" in message:
