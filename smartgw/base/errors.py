@@ -430,7 +430,7 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         phrase="Service Unavailable",
         source=_INTERNAL,
         error="destination_unavailable",
-        text="Writes are paused while this app moves to another cluster; try again in a moment.",
+        text="Writes are paused while this app moves to another cluster.",
     ),
     Reason.APP_RETIRED: ErrorSpec(
         status=503,

@@ -53,6 +53,7 @@ _REASONS_WITH_DETAIL = frozenset(
 _GRPC_REJECTION_STATUSES: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
 """Statuses with which an HTTP/1 server rejects a gRPC call."""
 _NO_RESPONSE: Final = (Reason.UPSTREAM_MALFORMED, Reason.UPSTREAM_RESET)
+_ENDED_BY_MOVE: Final = "the move ended this request, but the app may still have processed it"
 _MAX_SDK_WAIT: Final = 60
 """The most seconds that a model SDK should wait. Anthropic's would sleep until the next month."""
 
@@ -72,6 +73,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     answer = error_response_for(exchange, reason)
     request = exchange.request
     as_html = prefers_html(exchange)
+    is_sent_write = exchange.sent is not Sent.NONE and request.method not in SAFE_METHODS
+    is_ended_by_move = reason is Reason.APP_MOVING and is_sent_write
     wait = 0
     if reason is Reason.RATE_LIMITED or reason is Reason.TOO_MANY_GUESSES:
         wait, detail = exchange.retry_after, exchange.detail
@@ -79,6 +82,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         detail = detail or exchange.detail
     elif reason in _NO_RESPONSE and _is_grpc_over_http1(exchange):
         detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
+    elif is_ended_by_move:
+        detail = _ENDED_BY_MOVE
     vhost, extra_fields = exchange.vhost, None
     if is_model_api(exchange):
         as_html = False
@@ -97,6 +102,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     ]
     if answer.status == 308:
         lines.append(b"Location: " + detail.encode("latin-1"))
+    elif is_ended_by_move:
+        pass  # Retry-After would invite the client to repeat a write that may have run
     elif answer.status == 503 or reason is Reason.SATURATED:
         lines.append(b"Retry-After: 1")
     elif wait:

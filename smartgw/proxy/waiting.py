@@ -1,6 +1,6 @@
 """Lets a request wait for a host that is restarting or briefly silent, instead of failing it.
 
-A write waits in the same way, and within the same limits, while its app's owner is in doubt.
+A write waits in the same way while its app's owner is in doubt.
 
 A host is silent if its tunnels are open but have failed a liveness check. It is reconnecting if it
 has no tunnel but is expected to open one. These attributes of `Exchange` recur:
@@ -24,7 +24,7 @@ from smartgw.proxy.write_fence import WriteFence
 from smartgw.routing.clusters.failover import (
     AttemptOutcome,
 )
-from smartgw.routing.clusters.placement import BEHIND_DETAIL
+from smartgw.routing.clusters.placement import BEHIND_DETAIL, MOVE_SECONDS
 from smartgw.routing.clusters.retries import (
     MAX_RESETS,
     OUTCOMES,
@@ -170,6 +170,8 @@ class RestartWaiter:
         limit = 0.0 if _sender_can_retry(exchange) else self.restarts.timeout
         if doubt is Reason.NOT_READY:
             limit = max(limit, _CATCH_UP_SECONDS)
+        elif doubt is Reason.APP_MOVING and limit > 0:
+            limit += MOVE_SECONDS  # leaves the whole timeout for promoting a database
         now = self._loop.time()
         return _waited(exchange, now) < limit and self._polls_before_deadline(exchange, now)
 
@@ -208,7 +210,9 @@ class RestartWaiter:
 
     def _poll_delay(self, exchange: Exchange, now: float) -> float:
         """Return the seconds until the next poll. Thousands of fast polls would delay all apps."""
-        backoff_delay = _POLL_BACKOFF * _waited(exchange, now)
+        # A write that backed off could sleep from the end of one move into the next move.
+        backs_off = not exchange.track_attempts().waits_for_owner
+        backoff_delay = _POLL_BACKOFF * _waited(exchange, now) if backs_off else 0.0
         waiting = self._waiting_by_tenant.get(exchange.tenant, 0)
         crowd_delay = min(1.0, waiting / _CROWD)  # grows with the tenant's queue, up to a second
         return max(POLL_SECONDS, backoff_delay, crowd_delay)

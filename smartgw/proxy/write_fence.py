@@ -5,11 +5,12 @@ app's writes, so requests cost nothing extra until an app moves.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
-from smartgw.routing.clusters.placement import STEPS_PER_MOVE, is_behind
+from smartgw.routing.clusters.placement import DRAIN_SECONDS, STEPS_PER_MOVE, DrainedApp, is_behind
 from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
 from smartgw.transport.upgrade import UpgradeRelay
@@ -17,14 +18,29 @@ from smartgw.transport.upgrade import UpgradeRelay
 _KEEP_SECONDS: Final = 3600.0
 """How long after a move a request that began before its end is still routed again."""
 _MAX_ABANDONED: Final = 10_000
-_MIN_ABANDONED_SECONDS: Final = 2.0
-"""The least time that a host gets to notice that a write was canceled."""
+_SENDER_SECONDS: Final = 1.0
+"""The extra time in which a forwarded write's sender can end it, so that it is counted once."""
 
 
 def is_write(exchange: Exchange) -> bool:
     """Return whether a request can change its app's data. A WebSocket can carry writes too."""
     unsafe = exchange.request.method not in SAFE_METHODS or exchange.upgrade is not None
     return unsafe and upstreams.is_owned(exchange)
+
+
+@dataclass(slots=True)
+class _Pause:
+    """The write pause of a moving app.
+
+    Attributes:
+        drain_ends: When the writes that are still in flight are ended.
+        ended_writes: How many writes have been ended in that way.
+    """
+
+    owner_epoch: int
+    drain_ends: float
+    in_flight: list[Exchange] = field(default_factory=list)
+    ended_writes: int = 0
 
 
 class WriteFence:
@@ -48,8 +64,7 @@ class WriteFence:
         self._hold = hold
         self._missed = MissedMoves()
         self._cutoffs: dict[str, float] = {}
-        self._epochs: dict[str, int] = {}
-        self._in_flight: dict[str, list[Exchange]] = {}
+        self._pauses: dict[str, _Pause] = {}
         self._abandoned: dict[str, float] = {}
         self._evicted_until = 0.0
 
@@ -71,7 +86,7 @@ class WriteFence:
         config = target.config
         if token is not None and is_behind(config, token.owner_epoch):
             return Reason.NOT_READY
-        if target.app_id in self._epochs or config.moving_to is not None:
+        if target.app_id in self._pauses or config.moving_to is not None:
             return Reason.APP_MOVING
         if exchange.attempts is not None and config.owner_epoch < exchange.attempts.min_epoch:
             return exchange.attempts.move_reason
@@ -98,7 +113,7 @@ class WriteFence:
 
     def is_paused(self, app_id: str) -> bool:
         """Return whether an app's writes are paused."""
-        return app_id in self._epochs
+        return app_id in self._pauses
 
     def pause(
         self,
@@ -113,17 +128,17 @@ class WriteFence:
             exchanges: All requests in progress.
             relays: All upgraded connections.
         """
-        self._epochs.update(epochs)
+        drain_ends = self._clock() + DRAIN_SECONDS
+        for app_id, epoch in epochs.items():
+            self._pauses[app_id] = _Pause(epoch, drain_ends)
         self._update_active()
-        for app_id in epochs:
-            self._in_flight[app_id] = []
         writes = [item for item in exchanges if item.app_id in epochs and is_write(item)]
         # Queued writes go first, so that none takes a connection that is freed below.
         self._hold_queued(writes)
         for exchange in filter(_is_in_flight, writes):
             if exchange.upgrade is not None and exchange.request.method in SAFE_METHODS:
                 self._fail(exchange)
-            self._in_flight[exchange.app_id].append(exchange)
+            self._pauses[exchange.app_id].in_flight.append(exchange)
         for relay in [relay for relay in relays if relay.app_id in epochs]:
             relay.go_away()
             relay.close()
@@ -135,9 +150,9 @@ class WriteFence:
             moved: The owner has changed, so any write that the old owner still has is aborted.
                 Only a forced move leaves such writes.
         """
-        del self._epochs[app_id]
+        pause = self._pauses.pop(app_id)
         self._cutoffs[app_id] = self._clock()
-        for exchange in self._in_flight.pop(app_id):
+        for exchange in pause.in_flight:
             if moved and _is_in_flight(exchange):
                 self._fail(exchange)
         if moved:
@@ -174,31 +189,45 @@ class WriteFence:
         """Record a request that is canceled before its response, because it may still be running.
 
         No response will tell when the host has finished a canceled write, so the write counts as
-        in flight until its response deadline.
+        in flight for as long as a drain lasts.
         """
         if exchange.sent is not Sent.FULL or exchange.status or exchange.to_peer is not None:
             return
         if not is_write(exchange) or (exchange.call is not None and exchange.call.repeatable):
             return
-        until = max(exchange.response_deadline, self._clock() + _MIN_ABANDONED_SECONDS)
-        self._abandoned[exchange.app_id] = max(until, self._abandoned.pop(exchange.app_id, 0.0))
+        self._abandoned.pop(exchange.app_id, None)  # keeps the table in order of time
+        self._abandoned[exchange.app_id] = self._clock() + DRAIN_SECONDS
         if len(self._abandoned) > _MAX_ABANDONED:
-            evicted = self._abandoned.pop(next(iter(self._abandoned)))
-            self._evicted_until = max(self._evicted_until, evicted)
+            self._evicted_until = self._abandoned.pop(next(iter(self._abandoned)))
 
-    def drained(self) -> dict[str, int]:
-        """Return the ownership epoch of each paused app that has no write in flight."""
+    def drain(self) -> dict[str, DrainedApp]:
+        """End the writes that have outlasted a drain, and return the apps that have none left.
+
+        The control plane polls this method for as long as an app is draining.
+        """
         now = self._clock()
-        found: dict[str, int] = {}
-        for app_id, epoch in self._epochs.items():
-            writes = list(filter(_is_in_flight, self._in_flight[app_id]))
-            self._in_flight[app_id] = writes
-            if not writes and now >= max(self._abandoned.get(app_id, 0.0), self._evicted_until):
-                found[app_id] = epoch
-        return found
+        drained: dict[str, DrainedApp] = {}
+        for app_id, pause in self._pauses.items():
+            self._end_overdue_writes(pause, now)
+            abandoned_until = self._abandoned.get(app_id, self._evicted_until)
+            awaits_canceled_write = now < min(abandoned_until, pause.drain_ends)
+            if not pause.in_flight and not awaits_canceled_write:
+                drained[app_id] = DrainedApp(pause.owner_epoch, pause.ended_writes)
+        return drained
+
+    def _end_overdue_writes(self, pause: _Pause, now: float) -> None:
+        running: list[Exchange] = []
+        for exchange in filter(_is_in_flight, pause.in_flight):
+            extra_seconds = 0.0 if exchange.forward_token is None else _SENDER_SECONDS
+            if now < pause.drain_ends + extra_seconds:
+                running.append(exchange)
+            else:
+                self._fail(exchange)
+                pause.ended_writes += 1
+        pause.in_flight = running
 
     def _update_active(self) -> None:
-        self.is_active = bool(self._epochs or self._cutoffs) or not self._missed.is_empty
+        self.is_active = bool(self._pauses or self._cutoffs) or not self._missed.is_empty
 
     def _hold_queued(self, exchanges: Iterable[Exchange]) -> None:
         # Any other unsent write is checked when its next attempt starts.

@@ -10,13 +10,21 @@ from tests.support.upstreams import Connection, Request, accept_websocket, per_r
 
 
 class Shop:
-    """An app whose hosts answer with their cluster. Requests to /slow wait for `release`."""
+    """An app whose hosts answer with their cluster.
+
+    Requests to /slow wait for `release`, and so do those to /stream once their response has begun.
+
+    Attributes:
+        begun: The targets of the requests whose head has reached a host.
+        received: The cluster and target of each request that has reached a host in full.
+    """
 
     def __init__(self, federation: Federation, owner: str, *others: str, **record: object) -> None:
         self.federation = federation
         self.id = federation.app(owner)
         self.hostname = federation.hostname(self.id)
         self.release = threading.Event()
+        self.begun: list[str] = []
         self.received: list[tuple[str, str]] = []
         assert self.api("PUT", "?wait=10", record)[0] == 200
         self.hosts = {cluster: self._host(cluster) for cluster in (owner, *others)}
@@ -27,8 +35,14 @@ class Shop:
                 accept_websocket(connection, request)
                 connection.wait_closed()
                 return
+            self.begun.append(request.raw_target.decode())
             connection.read_body(request)
             self.received.append((cluster, request.raw_target.decode()))
+            if request.raw_target == b"/stream":
+                connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n1")
+                self.release.wait(60)
+                connection.send(b"2")
+                return
             if request.raw_target == b"/slow":
                 self.release.wait(60)
             connection.reply(cluster.encode())

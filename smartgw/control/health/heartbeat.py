@@ -248,6 +248,7 @@ class GatewayReport(ReportModel):
         leads: The gateway holds the rollout lease.
         drained: The gateway accepts no requests, so rollouts exclude it.
         draining: Digests of the moving apps whose writes have not stopped yet.
+        ended_writes: How many writes the drain of each moving app has ended, by the app's digest.
         nonce: The nonce of the gateway's last probe.
         probed: The outcome for each hostname whose probe result has just changed.
         tenants: The tenants of a remote gateway. Empty for other gateways.
@@ -279,6 +280,7 @@ class GatewayReport(ReportModel):
     leads: bool = False
     drained: bool = False
     draining: Annotated[tuple[Name, ...], Field(max_length=MAX_DRAINING)] = ()
+    ended_writes: Annotated[dict[Name, Count], Field(max_length=MAX_DRAINING)] = {}
     nonce: Name = ""
     probed: Annotated[dict[Name, Name], Field(max_length=MAX_PROBED)] = {}
     tenants: tuple[Name, ...] = ()
@@ -315,6 +317,7 @@ class GatewayReport(ReportModel):
             leaving=self.leaving,
             drained=self.drained,
             draining=self.draining,
+            ended_writes=self.ended_writes,
             problems=(),
             upstreams=self.upstreams,
             outcomes=self.outcomes,

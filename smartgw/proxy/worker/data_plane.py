@@ -24,6 +24,7 @@ from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import TableUpdater
 from smartgw.routing.clusters.forward_tokens import Keyring
+from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
@@ -407,8 +408,8 @@ class LocalDataPlane:
         timeout = self.listeners.server.timeouts.response_head
         return await Explanation(self.proxy, query, now).build(client, self.bounds, timeout)
 
-    async def _drained_apps(self, _: None) -> dict[str, int]:
-        return self.proxy.targets.fence.drained()
+    async def _drained_apps(self, _: None) -> dict[str, DrainedApp]:
+        return self.proxy.targets.fence.drain()
 
     async def _busy_host_causes(self, _: None) -> list[str]:
         return self.pools.causes.addresses(self.pools.loop.time())

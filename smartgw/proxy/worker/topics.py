@@ -16,6 +16,7 @@ from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.change_queue import Update
 from smartgw.routing.access_config import BudgetGroup
+from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.routing.clusters.recent_moves import MissedMoves, RecentMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
@@ -210,8 +211,8 @@ COMPLETE: Final = Topic[bool]("complete", Stage.COMPLETE)
 APPLIED_BARRIER: Final = Topic[None]("applied", Stage.LAST, acknowledged=True)
 """A barrier that a worker acknowledges once everything published earlier is applied."""
 EXPLAIN: Final = Rpc[ExplainRequest, dict[str, Any] | None]("explain")
-DRAINED_APPS: Final = Rpc[None, dict[str, int]]("drained apps")
-"""Returns the ownership epoch of each moving app that has no write in flight."""
+DRAINED_APPS: Final = Rpc[None, dict[str, DrainedApp]]("drained apps")
+"""Ends the writes that have outlasted a move's drain, and returns the apps that have none left."""
 FAILING_URLS: Final = Rpc[None, list[tuple[str, str]]]("failing URLs")
 """Returns the tenant and URL of each upstream that is ejected or recently refused to connect."""
 LOST_HOSTS: Final = Rpc[None, tuple[str, list[str]]]("lost hosts")

@@ -1,7 +1,7 @@
 """Decides whether a gateway may accept a write to a pinned or moved app."""
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
 from smartgw.routing.app_config import AppConfig
@@ -12,8 +12,24 @@ from smartgw_hosts.protocol.ids import ANY_CLUSTER
 BEHIND_DETAIL: Final = "this gateway may not have the app's latest owner yet"
 STEPS_PER_MOVE: Final = 2
 """How much a whole move or a takeover raises the ownership epoch. A pin raises it by one."""
+DRAIN_SECONDS: Final = 5.0
+"""How long a move lets running writes finish before it ends them."""
+MOVE_SECONDS: Final = 2 * DRAIN_SECONDS
+"""The time allowed for a move itself: its drain, and the confirmations of both of its steps."""
 _OWNERSHIP_EPOCH: Final = re.compile(rb"; epoch=([0-9]{1,10})\Z")
 """The epoch of a cluster list does not match, because it has 16 digits."""
+
+
+class DrainedApp(NamedTuple):
+    """A moving app that has no more writes in flight.
+
+    Attributes:
+        owner_epoch: The ownership epoch of the pause.
+        ended_writes: How many writes were ended because they outlasted the drain.
+    """
+
+    owner_epoch: int
+    ended_writes: int
 
 
 def guard_epoch(header_value: bytes) -> int:

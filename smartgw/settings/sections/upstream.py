@@ -56,8 +56,8 @@ class UpstreamConfig(Section):
         le=300,
         description=(
             "Seconds for which requests that nothing else can serve wait for a restarting app or "
-            "host, and for which writes wait while their app moves. With 0, requests wait only "
-            "for a tunnel that is reconnecting."
+            "host. While an app moves, its writes wait 10 seconds longer, which covers the move "
+            "itself. With 0, requests wait only for a tunnel that is reconnecting."
         ),
     )
     url_check_interval: Seconds = Field(

@@ -7,6 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from smartgw.base.errors import Reason
+from smartgw.proxy.waiting import POLL_SECONDS
+from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.routing.clusters.recent_moves import MissedMoves, app_digest
 from smartgw.routing.clusters.view import ClusterView, Mode
 from tests.support.scripted_router import Scenario, Script
@@ -17,6 +19,10 @@ FORWARDED = replace(LOCAL, forwarded=True, sender_epoch=0)
 UPLOAD = replace(REMOTE, uploading=True)
 
 
+def drained(ended: int) -> dict[str, DrainedApp]:
+    return {"shop": DrainedApp(owner_epoch=1, ended_writes=ended)}
+
+
 @pytest.mark.parametrize(
     ("scenario", "events", "destinations", "result"),
     [
@@ -25,7 +31,8 @@ UPLOAD = replace(REMOTE, uploading=True)
         (LOCAL, "pause resume_at_c1 poll send 200", "h0 h0", 200),
         (REMOTE, "pause resume_at_c2 pause poll resume_at_c3 poll send 200", "c2 c3", 200),
         (UPLOAD, "pause large_body resume_at_c1 poll send body_end 200", "c2 h0", 200),
-        (LOCAL, "pause wait_15s poll", "h0", Reason.APP_MOVING),
+        (LOCAL, "pause wait_15s poll resume_at_c2 poll send 200", "h0 c2", 200),
+        (LOCAL, "pause wait_15s wait_15s poll", "h0", Reason.APP_MOVING),
         (replace(LOCAL, method=b"GET"), "pause send 200", "h0", 200),
         # A write that waits for a restarting host follows the move too.
         (LOCAL, "refuse revoke pause poll resume_at_c2 poll send 200", "h0 c2", 200),
@@ -35,7 +42,7 @@ UPLOAD = replace(REMOTE, uploading=True)
         (REMOTE, "send moving poll pause poll resume_at_c1 poll send 200", "c2 h0", 200),
         (REMOTE, "send pause moving resume_at_c3 poll send 200", "c2 c3", 200),
         (LOCAL, "send moving poll pause resume_at_c2 poll send 200", "h0 c2", 200),
-        (REMOTE, "send moving wait_15s poll", "c2", Reason.APP_MOVING),
+        (REMOTE, "send moving wait_15s wait_15s poll", "c2", Reason.APP_MOVING),
         # Only a complete write that no app has received can wait.
         (REMOTE, "send pause moving_but_ran", "c2", Reason.APP_MOVING),
         (UPLOAD, "send large_body moving", "c2", Reason.APP_MOVING),
@@ -57,9 +64,64 @@ def test_script(scenario: Scenario, events: str, destinations: str, result: int 
 def test_a_write_stops_delaying_the_move_once_it_waits() -> None:
     script = Script(REMOTE)
     script.play("send pause")
-    assert script.targets.fence.drained() == {}
+    assert script.targets.fence.drain() == {}
     script.play("moving")
-    assert (script.targets.fence.drained(), script.result) == ({"shop": 1}, None)
+    assert (script.targets.fence.drain(), script.result) == (drained(ended=0), None)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "seconds"), [(LOCAL, 5), (REMOTE, 5), (UPLOAD, 5), (FORWARDED, 6)]
+)
+def test_a_write_is_ended_when_the_drain_is_over(scenario: Scenario, seconds: int) -> None:
+    script = Script(scenario)
+    fence = script.targets.fence
+    script.play("send pause")
+    script.now = seconds - 0.1
+    assert (fence.drain(), script.result) == ({}, None)
+    script.now = seconds
+    assert (fence.drain(), script.result) == (drained(ended=1), Reason.APP_MOVING)
+    assert fence.drain() == drained(ended=1)
+
+
+def test_an_aborted_move_lets_a_write_finish() -> None:
+    script = Script(LOCAL)
+    script.play("send pause resume_at_c1 wait_15s")
+    assert (script.targets.fence.drain(), script.result) == ({}, None)
+
+
+@pytest.mark.parametrize(("canceled_at", "drained_at"), [(7, 12), (14, 15)])
+def test_a_canceled_write_counts_briefly_and_never_lengthens_the_drain(
+    canceled_at: int, drained_at: int
+) -> None:
+    script = Script(LOCAL)
+    fence = script.targets.fence
+    script.play("send")
+
+    def cancel() -> None:
+        fence.abandon(script.exchange)
+        script.exchange.end()
+
+    def pause() -> None:
+        fence.pause({"shop": 1}, [script.exchange], ())
+
+    for now, step in sorted({canceled_at: cancel, 10: pause}.items()):
+        script.now = now
+        step()
+    script.now = drained_at - 0.1
+    assert fence.drain() == {}
+    script.now = drained_at
+    assert fence.drain() == drained(ended=0)
+
+
+@pytest.mark.parametrize(("seconds", "result"), [(19.9, None), (20, Reason.APP_MOVING)])
+def test_a_write_waits_for_the_move_and_the_whole_restart_timeout(
+    seconds: float, result: Reason | None
+) -> None:
+    script = Script(LOCAL)
+    script.play("pause")
+    script.now = seconds
+    script.play("poll")
+    assert (script.result, script.last_delay) == (result, POLL_SECONDS)
 
 
 @pytest.mark.parametrize(

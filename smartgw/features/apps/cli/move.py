@@ -12,13 +12,13 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import argument
 
-_STEP_SECONDS: Final = 15
+_STEP_SECONDS: Final = 20
 """The longest time that the gateway may wait for other gateways during one request."""
 _QUIET_SECONDS: Final = 2.0
 """How long the command waits for a response before it prints a progress message."""
 _REASONS: Final = {
     "pending": "has not applied the change yet",
-    "draining": "has writes in flight (a write whose client left counts until its timeout)",
+    "draining": "is giving running writes a few seconds to finish",
     "silent": "is not reporting",
     "stopped": "is stopped, and would start with the old owner in its saved state",
     "rejected": "rejected the change; see smartgw gateways",
@@ -109,6 +109,12 @@ def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]
     if move["unconfirmed"]:
         yield "Continued without confirmation from:"
         yield from _gateway_lines(move["unconfirmed"])
+    if ended := move["ended_writes"]:
+        requests, them = ("1 request", "it") if ended == 1 else (f"{ended} requests", "them")
+        yield (
+            f"This move ended {requests} that did not finish within 5 seconds. "
+            f"The old owner may still be working on {them}."
+        )
     match move["phase"]:
         case "unchanged" if args.unpin:
             yield f"{args.app} is not pinned, and is owned by {owner}."

@@ -7,7 +7,7 @@ compare-and-swap that requires the ownership epoch which the step was decided on
 import asyncio
 import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from itertools import count
 from typing import Any, Final, Literal
@@ -32,6 +32,7 @@ from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport
 from smartgw.features.apps.moves.confirmations import (
     Obstacle,
     absent_gateways,
+    ended_writes_of,
     obstacle_of,
     unheard_gateways,
     writing_clusters,
@@ -40,6 +41,7 @@ from smartgw.features.apps.placement import changing_owner, move_command
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.proxy.worker.topics import HOST_COUNT
+from smartgw.routing.clusters.placement import DRAIN_SECONDS
 from smartgw.routing.clusters.view import Mode
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -82,8 +84,8 @@ class MoveWrite(Model):
     force: bool = Field(
         default=False,
         description=(
-            "Continue without the gateways that do not confirm within three seconds. They may "
-            "still send writes to the old owner."
+            "Continue without the gateways that do not confirm within three seconds, or eight "
+            "if they are draining. They may still send writes to the old owner."
         ),
     )
     owner_epoch: int | None = Field(
@@ -127,6 +129,13 @@ class Move(Model):
     not_resumed: list[UnconfirmedGateway] = Field(
         description="The gateways that have not applied the end of the move yet."
     )
+    ended_writes: int = Field(
+        examples=[0],
+        description=(
+            "How many writes the move has ended because they were still running after five "
+            "seconds. The old owner may still be working on them."
+        ),
+    )
 
 
 _MOVE: Final = ResponseSpec(200, "The progress of the move.", Move)
@@ -154,7 +163,7 @@ class MovesApi(Endpoints, tag="apps"):
 
         Pauses the app's writes, waits up to three seconds for every gateway to confirm that it has
         none in flight, and then changes the owner. Repeat the request to continue an unfinished
-        move, on any gateway.
+        move, on any gateway. Writes that are still running five seconds into the pause are ended.
         """
         app = await self._current(call)
         if app.moving_to is None and app.owner == body.to:
@@ -177,6 +186,11 @@ class MovesApi(Endpoints, tag="apps"):
                 call, app, "move_start", owner=app.owner, moving_to=target, unpinning=not body.to
             )
         unconfirmed = await self._wait_for_gateways(app)
+        if body.force and Obstacle.DRAINING in unconfirmed.values():
+            # A drain ends by itself, so `force` has no reason to skip a gateway that works.
+            skipped = [name for name, why in unconfirmed.items() if why is not Obstacle.DRAINING]
+            unconfirmed = await self._wait_for_gateways(app, skipped, timeout=DRAIN_SECONDS)
+        ended = self._ended_writes(app, unconfirmed)
         # The move may have been aborted, or completed by another request, in the meantime.
         latest = await self._current(call)
         if latest.moving_to is None and latest.owner == body.to:
@@ -184,17 +198,17 @@ class MovesApi(Endpoints, tag="apps"):
         if latest.owner_epoch != app.owner_epoch:
             raise _superseded(app.app_id)
         if unconfirmed and not body.force:
-            return self._reply(call, app, "pausing", unconfirmed)
+            return self._reply(call, app, "pausing", unconfirmed, ended_writes=ended)
         if body.hold:
-            return self._reply(call, app, "held", unconfirmed)
+            return self._reply(call, app, "held", unconfirmed, ended_writes=ended)
         await self._check_move(app, body)
         if call.request.transport is None:
             # Whoever interrupted the command expects that the move can still be aborted.
-            return self._reply(call, app, "pausing", unconfirmed)
+            return self._reply(call, app, "pausing", unconfirmed, ended_writes=ended)
         action = "move_force" if unconfirmed else "move"
         app = await self._step(call, app, action, owner=body.to, moving_to=None)
         not_resumed = await self._wait_for_gateways(app, skipped=unconfirmed)
-        return self._reply(call, app, "moved", unconfirmed, not_resumed)
+        return self._reply(call, app, "moved", unconfirmed, not_resumed, ended_writes=ended)
 
     @endpoint("DELETE", _PATH, _MOVE, ResponseSpec(409, "The app is not moving."))
     async def abort_move(self, call: ApiRequest) -> Reply:
@@ -366,28 +380,43 @@ class MovesApi(Endpoints, tag="apps"):
                 "reaching the others, it can send writes to the old owner, where they may be lost",
             )
 
-    async def _wait_for_gateways(self, app: App, skipped: Obstacles | None = None) -> Obstacles:
+    async def _wait_for_gateways(
+        self, app: App, skipped: Collection[str] = (), timeout: float = CONFIRM_SECONDS
+    ) -> Obstacles:
         """Wait for the gateways to confirm the app's record, and return those that have not."""
         state = store_of(self._context).state
         stored = state.stored(app_key(app.app_id))
         if stored is None:
             raise _superseded(app.app_id)
         generation = stored.revision + state.generation_offset
-        remote = {
-            name: app.effective_tenant in tenants
-            for name, tenants in self._context.extensions.remote_gateways.registered().items()
-        }
-        deadline = time.monotonic() + CONFIRM_SECONDS
+        remote = self._remote_gateways(app)
+        deadline = time.monotonic() + timeout
         # While this task waits, gateways report the generation as soon as they have applied it.
-        expediting = asyncio.create_task(self._context.acks.wait(generation, CONFIRM_SECONDS))
+        expediting = asyncio.create_task(self._context.acks.wait(generation, timeout))
         try:
             while True:
                 obstacles = self._obstacles(app, generation, remote)
-                if obstacles.keys() <= (skipped or {}).keys() or time.monotonic() >= deadline:
+                if obstacles.keys() <= set(skipped) or time.monotonic() >= deadline:
                     return obstacles
                 await asyncio.sleep(_POLL_SECONDS)
         finally:
             await cancel_and_wait(expediting)
+
+    def _remote_gateways(self, app: App) -> dict[str, bool]:
+        """Return whether each registered remote gateway serves an app."""
+        return {
+            name: app.effective_tenant in tenants
+            for name, tenants in self._context.extensions.remote_gateways.registered().items()
+        }
+
+    def _ended_writes(self, app: App, unconfirmed: Obstacles) -> int:
+        """Return how many writes were ended by the gateways that have confirmed an app's pause."""
+        remote = self._remote_gateways(app)
+        return sum(
+            ended_writes_of(report, app.app_id)
+            for report, _ in self._context.heartbeat.state_peers()
+            if _serves_app(report, remote) and report.name not in unconfirmed
+        )
 
     def _obstacles(self, app: App, generation: int, remote: Mapping[str, bool]) -> Obstacles:
         heartbeat = self._context.heartbeat
@@ -397,7 +426,7 @@ class MovesApi(Endpoints, tag="apps"):
         obstacles = {
             report.name: obstacle
             for report in reports
-            if (not report.tenants or remote.get(report.gateway))
+            if _serves_app(report, remote)
             and (
                 obstacle := obstacle_of(
                     report, app.app_id, generation, silent=report.name in silent
@@ -426,6 +455,7 @@ class MovesApi(Endpoints, tag="apps"):
         phase: str,
         unconfirmed: Obstacles | None = None,
         not_resumed: Obstacles | None = None,
+        ended_writes: int = 0,
     ) -> Reply:
         return Reply(
             {
@@ -437,6 +467,7 @@ class MovesApi(Endpoints, tag="apps"):
                 "moving_to": app.moving_to,
                 "unconfirmed": self._rows(call, unconfirmed or {}),
                 "not_resumed": self._rows(call, not_resumed or {}),
+                "ended_writes": ended_writes,
             }
         )
 
@@ -462,6 +493,10 @@ class MovesApi(Endpoints, tag="apps"):
             }
             for name, obstacle in sorted(obstacles.items())
         ]
+
+
+def _serves_app(report: GatewayReport, remote: Mapping[str, bool]) -> bool:
+    return not report.tenants or remote.get(report.gateway, False)
 
 
 def _is_own_remote(call: ApiRequest, report: GatewayReport) -> bool:

@@ -12,6 +12,7 @@ from typing import Final
 
 from smartgw.control.health.heartbeat import MAX_DRAINING, GatewayReport
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING
+from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.routing.clusters.view import ClusterView
 from smartgw_hosts.ownership.clusters import DirectoryCluster
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -36,6 +37,17 @@ class Obstacle(StrEnum):
 def draining_digests(app_ids: Collection[str]) -> tuple[str, ...]:
     """Return `GatewayReport.draining`. Digests keep the report small, as app ids can be long."""
     return (_ALL_APPS,) if len(app_ids) > MAX_DRAINING else tuple(sorted(map(_digest, app_ids)))
+
+
+def ended_by_digest(drained: Mapping[str, DrainedApp]) -> dict[str, int]:
+    """Return `GatewayReport.ended_writes` for the apps that a gateway has drained."""
+    affected = [app_id for app_id, app in drained.items() if app.ended_writes]
+    return {_digest(app_id): drained[app_id].ended_writes for app_id in affected[:MAX_DRAINING]}
+
+
+def ended_writes_of(report: GatewayReport, app_id: str) -> int:
+    """Return how many writes a gateway has ended in the drain of a moving app."""
+    return report.ended_writes.get(_digest(app_id), 0)
 
 
 def _digest(app_id: str) -> str:

@@ -20,8 +20,8 @@ from smartgw.state import predecessor
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 
-UNFINISHED_SECONDS: Final = 10.0
-"""A move that takes longer than this is reported as a problem."""
+UNFINISHED_SECONDS: Final = 20.0
+"""A longer move is a problem, because by default that is when waiting writes begin to fail."""
 _MARKER: Final = "running"
 """A file in `state.dir` that a graceful shutdown removes, so that a restart can detect a crash."""
 _UNKNOWN_PROCESS: Final = (0, "")

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from smartgw.control.context import Context
-from smartgw.features.apps.moves.confirmations import draining_digests
+from smartgw.features.apps.moves.confirmations import draining_digests, ended_by_digest
 from smartgw.features.apps.queries import MOVING
 from smartgw.proxy.worker.topics import DRAINED_APPS
+from smartgw.routing.clusters.placement import DrainedApp
 from smartgw_hosts.tasks import cancel_and_wait
 
 _POLL_SECONDS: Final = 0.05
@@ -57,6 +58,10 @@ def _remove(path: Path | None) -> None:
             path.unlink()
 
 
+def _has_drained(drained: Mapping[str, DrainedApp], app_id: str, owner_epoch: int) -> bool:
+    return app_id in drained and drained[app_id].owner_epoch == owner_epoch
+
+
 class DrainReporter:
     """Lists a moving app in this gateway's reports until every process has drained its writes.
 
@@ -67,17 +72,19 @@ class DrainReporter:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._drained: dict[str, int] = {}
+        self._drained: dict[str, DrainedApp] = {}
         self._predecessors: list[Predecessor] = []
         self._unknown_until = 0.0
         self._own_file: Path | None = None
         self._task: asyncio.Task[None] | None = None
-        context.heartbeat.reporters.append(lambda: {"draining": draining_digests(self._draining())})
+        context.heartbeat.reporters.append(self._report_fields)
 
     def update(self) -> None:
         """Follow a change of the shared state."""
         moving, before = self._moving(), self._drained
-        self._drained = {app: epoch for app, epoch in before.items() if moving.get(app) == epoch}
+        self._drained = {
+            app_id: app for app_id, app in before.items() if moving.get(app_id) == app.owner_epoch
+        }
         if self._own_file is not None and self._drained != before:
             self._report()  # An app that is deleted and created again repeats its epochs.
         if self._draining() and (self._task is None or self._task.done()):
@@ -121,14 +128,19 @@ class DrainReporter:
         number = "".join(filter(str.isdigit, namespace))
         return Path(f"{self._context.settings.processes.handover_socket}.drained-{number}-{pid}")
 
-    def _drained_by(self, predecessor: Predecessor) -> dict[str, int] | None:
+    def _drained_by(self, predecessor: Predecessor) -> dict[str, DrainedApp] | None:
         """Return a predecessor's `DRAINED_APPS`, or None if its file is missing or incomplete."""
         try:
-            return dict(
-                json.loads(self._file_of(predecessor.pid, predecessor.namespace).read_text())
-            )
+            apps = json.loads(self._file_of(predecessor.pid, predecessor.namespace).read_text())
         except (OSError, ValueError):
             return None
+        return {app_id: DrainedApp(*fields) for app_id, fields in apps.items()}
+
+    def _report_fields(self) -> dict[str, Any]:
+        return {
+            "draining": draining_digests(self._draining()),
+            "ended_writes": ended_by_digest(self._drained),
+        }
 
     def _report(self) -> None:
         if self._own_file is None:
@@ -141,7 +153,11 @@ class DrainReporter:
         return dict(self._context.state.index(MOVING).items())
 
     def _draining(self) -> list[str]:
-        return [app for app, epoch in self._moving().items() if self._drained.get(app) != epoch]
+        return [
+            app_id
+            for app_id, epoch in self._moving().items()
+            if not _has_drained(self._drained, app_id, epoch)
+        ]
 
     async def _poll(self) -> None:
         while self._draining():
@@ -150,8 +166,9 @@ class DrainReporter:
             before = self._draining()
             if time.monotonic() >= self._unknown_until:
                 for app_id, epoch in self._moving().items():
-                    if all(answer and answer.get(app_id) == epoch for answer in answers):
-                        self._drained[app_id] = epoch
+                    if all(answer and _has_drained(answer, app_id, epoch) for answer in answers):
+                        ended = sum(answer[app_id].ended_writes for answer in answers if answer)
+                        self._drained[app_id] = DrainedApp(epoch, ended)
             if self._draining() != before:
                 self._report()
             await asyncio.sleep(_POLL_SECONDS)

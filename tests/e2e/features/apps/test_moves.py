@@ -103,7 +103,7 @@ def test_held_move_pauses_only_writes_until_it_is_aborted(federation: Federation
         assert gateway.request(shop.hostname).body == b"c1"
     assert other.writers() == [b"c1", b"c1"]
     assert shop.move("any") == "move_in_progress"
-    wait_until(lambda: "move_unfinished" in federation.gateways["c2"].problems(), 40)
+    wait_until(lambda: "move_unfinished" in federation.gateways["c2"].problems(), 50)
     problem = federation.gateways["c2"].problems()["move_unfinished"]
     assert f"smartgw apps move {shop.id} --to c2" in problem["next_step"]
 
@@ -143,6 +143,7 @@ def test_commands_show_a_held_move(
 
 def test_queued_writes_are_rejected_and_sent_ones_finish(federation: Federation) -> None:
     shop = Shop(federation, "c1", "c2")
+    assert shop.move("c1")["phase"] == "moved"  # waits until the gateway has finished starting
 
     def in_flight() -> float | None:
         return federation.metric("c1", "smartgw_requests_in_flight")
@@ -188,14 +189,52 @@ def test_interrupted_request_does_not_change_the_owner(federation: Federation) -
     assert shop.writers() == [b"c1", b"c1"]
 
 
-def test_write_whose_client_left_delays_the_move(federation: Federation) -> None:
+def test_write_whose_client_left_delays_the_move_briefly(federation: Federation, cli: Cli) -> None:
     shop = Shop(federation, "c2", "c1", timeouts={"response_headers": 600})
+    assert shop.move("c2")["phase"] == "moved"  # waits until the gateway has finished starting
     with shop.start_write("c1", "/slow"):
         wait_until(lambda: shop.received)
-    wait_until(lambda: federation.metric("c2", "smartgw_requests_in_flight") == 0)
     assert shop.move("c1")["unconfirmed"] == waiting_for(federation.gateways["c2"], "draining")
-    assert shop.api("DELETE", "/move")[1]["phase"] == "aborted"
+    code, output = cli(shop.id, "--to", "c1")
+    assert code == 0
+    assert "ended" not in output
     shop.release.set()
+
+
+@pytest.mark.parametrize("options", [(), ("--hold", "--force")], ids=["planned", "forced"])
+def test_writes_that_outlast_the_drain_are_ended_and_counted(
+    federation: Federation, cli: Cli, options: tuple[str, ...]
+) -> None:
+    shop = Shop(federation, "c2", "c1")
+    other = Shop(federation, "c2")
+    assert shop.move("c2")["phase"] == "moved"  # waits until the gateway has finished starting
+    with ExitStack() as stack:
+        unrelated = stack.enter_context(other.start_write("c1", "/slow"))
+        # The host has two connections, so each case uses two of the three kinds of write.
+        unanswered = stack.enter_context(federation.gateways["c1"].downstream())
+        body, sent = (b"1", "partial") if options else (b"12", "full")
+        head = f"POST /slow HTTP/1.1\r\nHost: {shop.hostname}\r\nContent-Length: 2\r\n\r\n"
+        stream = stack.enter_context(shop.start_write("c2", "/stream"))
+        assert stream.head().status == 200
+        unanswered.send(head.encode(), body)
+        wait_until(lambda: len(shop.begun) == 2)
+
+        code, output = cli(shop.id, "--to", "c1", *options)
+        assert code == 0
+        assert "This move ended 2 requests" in output
+        assert "without confirmation" not in output
+        shop.release.set()
+        other.release.set()
+        ended = unanswered.read_response("POST")
+        assert (ended.status, ended.header("x-smartgw-request-sent")) == (503, sent)
+        assert b"may still have processed it" in ended.body
+        assert not ended.header("retry-after")
+        assert stream.read_to_end() == b"1"
+        assert unrelated.read_response("POST").status == 200
+    assert cli(shop.id, "--to", "c1")[0] == 0
+    assert len(shop.begun) == 2
+    assert shop.writers() == [b"c1", b"c1"]
+    assert shop.move("c2")["ended_writes"] == 0
 
 
 def test_websockets_are_closed_and_cannot_reopen_during_the_pause(federation: Federation) -> None:

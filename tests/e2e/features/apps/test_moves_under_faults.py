@@ -51,8 +51,6 @@ CONTROL = "east-1"
 """The gateway that commands call. It never fails."""
 THINK_SECONDS = 0.2
 MAX_SLOW_WRITE_SECONDS = 0.8
-RESPONSE_TIMEOUT = 8
-"""A move waits this long for a write whose sender was killed."""
 OBSERVE_SECONDS = 1.0
 """How long a hold or a fault is left in place, so that every client sends several requests."""
 
@@ -119,7 +117,7 @@ class Installation(ExitStack):
             gateway.spawn()
         for gateway in self.gateways.values():
             gateway.wait_ready()
-        app = {"owner": EAST, "timeouts": {"response_headers": RESPONSE_TIMEOUT}}
+        app = {"owner": EAST}
         status, body = self.gateways[CONTROL].internal(f"/api/v3/apps/{APP}", "PUT", app)
         assert status == 201, body
         for cluster in clusters:

@@ -116,6 +116,7 @@ def test_move_waits_only_for_its_own_writes_in_a_replaced_process(platform: Plat
     after = Successor(before)
     try:
         app, other = SlowApp(platform), SlowApp(platform)
+        move(platform, SlowApp(platform).id)  # waits until the gateway has finished starting
         with before.downstream() as client, before.downstream() as other_client:
             client.send(app.post.encode())
             other_client.send(other.post.encode())
@@ -127,8 +128,8 @@ def test_move_waits_only_for_its_own_writes_in_a_replaced_process(platform: Plat
             assert client.read_response("POST").status == 200
             wait_until(lambda: move(platform, app.id)["phase"] == "moved")
             assert move(platform, other.id)["unconfirmed"] == draining
+            assert other_client.read_response("POST").status == 503  # ended after the drain
             other.release.set()
-            assert other_client.read_response("POST").status == 200
         assert exit_code(before) == 0
         assert move(platform, other.id)["phase"] == "moved"
     finally:

@@ -22,7 +22,7 @@ const UNPIN = "(unpin)";
 /** @type {Record<string, string>} */
 const OBSTACLES = {
   pending: "has not applied the change yet",
-  draining: "still has writes in flight",
+  draining: "is giving running writes a few seconds to finish",
   silent: "is not reporting",
   stopped: "is stopped, and would start with the old owner in its saved state",
   rejected: "rejected the change",
@@ -85,7 +85,7 @@ function startMove(app, targets) {
     title: `Move ${app.app_id}`,
     submitLabel: "Move app",
     body: html`
-      <p>New writes wait until every gateway has finished its writes in flight, usually for under a second. Reads continue.</p>
+      <p>Reads continue, and new writes wait. WebSockets are closed, and running writes are ended if they do not finish within five seconds.</p>
       ${field({ name: "to", label: "New owner", options })}
       ${field({
         name: "hold",
@@ -172,6 +172,7 @@ class Mover {
       const skipped = describeObstacles(move.unconfirmed);
       toast(`Continued without confirmation: ${skipped}.${next}`, "warning");
     }
+    if (move.ended_writes) toast(endedMessage(move.ended_writes), "warning");
     if (move.phase === "held") toast(`Writes to ${this.appId} are paused.`);
     else toast(`${this.appId} is now owned by ${clusterName(move.owner)}.`);
   }
@@ -183,6 +184,12 @@ class Mover {
     this.epoch = move.owner_epoch;
     return move;
   }
+}
+
+/** @param {number} count */
+function endedMessage(count) {
+  const [requests, them] = count === 1 ? ["1 request", "it"] : [`${count} requests`, "them"];
+  return `This move ended ${requests} that did not finish within 5 seconds. The old owner may still be working on ${them}.`;
 }
 
 /** @param {{gateway: string, reason: string}[]} gateways */
