@@ -1,7 +1,10 @@
 """Follows docs/guides/second-cluster.md, with one gateway in each of two regions, 100 ms apart."""
 
+import hashlib
 import os
+import re
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -23,6 +26,7 @@ from tests.support.postgres.machines import (
 )
 from tests.support.postgres.writers import Writer
 from tests.support.production_guide import retry
+from tests.support.workload.traffic import WRITE_BODY, Workload
 
 pytestmark = [*MARKS, pytest.mark.alone, pytest.mark.needs("pg_ctlcluster", "sshd", "openssl")]
 
@@ -121,27 +125,40 @@ def check_lagging_replica_is_not_promoted(operator: Operator, recovery: Command)
 
 
 def check_moves_fail_no_write(operator: Operator, move: Command) -> None:
-    """Ten moves and an aborted move, at 50 writes a second and with uploads during the pause."""
-    writer = Writer(operator["visitor"], SHOP, [operator[name] for name in GATEWAYS])
+    """Ten moves and an aborted move, under the workload and with uploads during the pause."""
+    visitor = operator["visitor"]
+    addresses = [(operator[name].address, 443) for name in GATEWAYS]
+    workload = Workload(SHOP, addresses, tls=visitor.trust, rate=50, write_path="/rows/{id}")
+    writer = Writer(visitor, SHOP, [operator[name] for name in GATEWAYS])
     large_body = os.urandom(10_000_000)
 
-    with writer.running(per_second=50), ThreadPoolExecutor() as threads:
+    with workload.running(visitor.network), ThreadPoolExecutor() as threads:
         for number, (cluster, server) in enumerate([("west", "shop-2"), ("east", "shop-1")] * 5):
+            workload.wait_until_active()
+            started = time.monotonic()
             job = operator.start(fill(move, "west", cluster))
             job.wait_for("are paused, and")
             uploads = writer.upload(large_body if number < 2 else b"an order")
             assert f"now owned by {cluster}" in job.finish()
+            ended = re.search(r"ended \d+ requests", job.output)
+            assert ended, job.output
+            print(f"The script took {time.monotonic() - started:.1f} s, and {ended[0]}")
             assert [upload.response for upload in uploads] == [server, server]
 
+        workload.wait_until_active()
         operator.type("laptop", "smartgw apps move shop --to west --hold")
         waiting = threads.submit(writer.upload, large_body)
-        operator.type("laptop", "sleep 1 && smartgw apps move shop --abort")
+        # With the two commands, this takes most of the ten seconds that the guide allows.
+        operator.type("laptop", "sleep 7 && smartgw apps move shop --abort")
         assert [upload.response for upload in waiting.result()] == ["shop-1", "shop-1"]
 
-    for size in sorted({write.size for write in writer.writes}):
-        seconds = [write.seconds for write in writer.writes if write.size == size]
-        print(f"{len(seconds)} writes of {size} bytes, and the longest took {max(seconds):.1f} s")
+    ordinary = [result for result in workload.results if result.method == "POST"]
+    print(workload.summary())
+    print(f"The longest of {len(ordinary)} writes took {max(w.seconds for w in ordinary):.1f} s")
+    assert workload.failures() == []
     assert [write for write in writer.writes if write.status != 200] == []
-    rows = sorted(write.row for write in writer.writes)
+    digest = hashlib.sha256(WRITE_BODY).hexdigest()
+    rows = [f"{write.id}|{digest}" for write in ordinary] + [write.row for write in writer.writes]
+    rows.sort()
     assert sorted(query(operator["shop-1"], "TABLE writes")) == rows
     wait_until(lambda: sorted(query(operator["shop-2"], "TABLE writes")) == rows)

@@ -1,4 +1,4 @@
-"""An app on port 3000 that stores rows in its machine's PostgreSQL. Run this file as a script.
+"""An app on port 3000 that stores rows in its machine's PostgreSQL. Run it with `python -m`.
 
 `POST /rows/NAME` inserts the name and the body's SHA-256 digest. It never retries, so a write that
 reaches a replica or a stopped database fails. Every successful response is the machine's name.
@@ -10,6 +10,8 @@ import socket
 import struct
 
 from aiohttp import web
+
+from tests.support.workload.app import add_routes
 
 _SOCKET = "/run/postgresql/.s.PGSQL.5432"
 _POOL_SIZE = 4
@@ -69,6 +71,7 @@ def main() -> None:
         return web.Response(text=socket.gethostname())
 
     app = web.Application()
+    add_routes(app, socket.gethostname())
     app.router.add_route("*", "/", index)
     app.router.add_get("/healthz", index)
     app.router.add_post("/rows/{name:[a-z0-9-]+}", insert)

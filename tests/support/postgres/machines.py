@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.support.guides import Command, Guide, Operator
 from tests.support.internet import Job, LinuxMachine
+from tests.support.paths import REPO
 from tests.support.servers import find_binary
 
 PEERS = {"shop-1": "shop-2", "shop-2": "shop-1"}
@@ -95,7 +96,7 @@ def query(machine: LinuxMachine, statement: str) -> list[str]:
 
 def start_app(machine: LinuxMachine) -> Job:
     """Start the app in `app.py`, and wait until it listens."""
-    job = machine.start("exec python -", Path(__file__).with_name("app.py").read_text())
+    job = machine.start(f"cd {shlex.quote(str(REPO))} && exec python -m tests.support.postgres.app")
     job.wait_for("Running on")
     return job
 

@@ -1,15 +1,11 @@
-"""Sends writes to the app in `app.py` at a fixed rate, even while earlier writes are waiting."""
+"""Uploads bodies of any size to the app in `app.py`."""
 
 import asyncio
 import hashlib
 import io
 import itertools
 import ssl
-import threading
-import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import aiohttp
@@ -23,10 +19,8 @@ class Write:
     """A finished request. `row` is what it should have stored, and `status` is 0 after an error."""
 
     row: str
-    size: int
     status: int
     response: str
-    seconds: float
 
 
 class Writer:
@@ -41,29 +35,6 @@ class Writer:
         self._gateways = gateways
         self._tls = ssl.create_default_context(cafile=client.trust)
         self._numbers = itertools.count()
-
-    @contextmanager
-    def running(self, per_second: int) -> Iterator[None]:
-        """Send small writes to the gateways in turn. Leaving the block waits for the responses."""
-        stop = threading.Event()
-
-        async def send() -> None:
-            async with self._session() as session, asyncio.TaskGroup() as tasks:
-                gateways = itertools.cycle(self._gateways)
-                due = time.monotonic()
-                while not stop.is_set():
-                    tasks.create_task(self._write(session, next(gateways), b"an order"))
-                    due += 1 / per_second
-                    await asyncio.sleep(due - time.monotonic())
-
-        with ThreadPoolExecutor() as threads:
-            with self._client.network.inside():
-                sending = threads.submit(lambda: uvloop.run(send()))
-            try:
-                yield
-            finally:
-                stop.set()
-                sending.result()
 
     def upload(self, body: bytes) -> list[Write]:
         """Send a body to all gateways at once, and wait for the responses."""
@@ -88,7 +59,6 @@ class Writer:
     ) -> Write:
         name = f"{gateway.name}-{next(self._numbers)}"
         url = f"https://{gateway.address}/rows/{name}"
-        started_at = time.monotonic()
         try:
             async with session.post(
                 url, data=io.BytesIO(body), server_hostname=self._hostname
@@ -100,10 +70,8 @@ class Writer:
             text = repr(error)
         write = Write(
             row=f"{name}|{hashlib.sha256(body).hexdigest()}",
-            size=len(body),
             status=status,
             response=text,
-            seconds=time.monotonic() - started_at,
         )
         self.writes.append(write)
         return write
