@@ -32,6 +32,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory
 from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
 from smartgw_hosts.tunnel.handshake import COPY_FIX
@@ -132,6 +133,10 @@ HEARTBEAT_INTERVAL: Final = 5.0
 """Maximum seconds between heartbeats. Jitter shortens each interval by up to 10%."""
 LEAVE_TIMEOUT: Final = 2.0
 """Timeout for sending the leave message at shutdown."""
+LEAVE_PROPAGATION_SECONDS: Final = 1.0
+"""Time for the leave message to reach the gateways, and for their last requests to arrive."""
+SIGNAL_TIMEOUT: Final = 4.0
+"""Maximum seconds for which a shutdown signal is held back. It allows for a NATS failover."""
 WATCH_INTERVAL: Final = 1.0
 """Interval between checks for missing challenges."""
 SKEW_LOG_INTERVAL: Final = 60.0
@@ -162,6 +167,7 @@ class HostAgent:
         pin_file: stores the keys from a rotation. The default is in `~/.local/state/smartgw`.
         remote_pin: the public keys of the remote gateways that the host also serves.
         check_in: obtains the NATS servers, credentials, keys and cluster list. `join` sets it.
+        handle_signals: on SIGTERM or Ctrl-C, call `leave` before the app receives the signal.
 
     Raises:
         ValueError: if an argument has a value that gateways would reject.
@@ -191,6 +197,7 @@ class HostAgent:
         pin_file: Path | None = None,
         remote_pin: Iterable[PublicKey] = (),
         check_in: CheckInClient | None = None,
+        handle_signals: bool = True,
     ) -> None:
         default_pin_file = state_directory() / f"{identity.public_key.key_id}.pins"
         self._pins = PinnedKeys(pin, pin_file or default_pin_file)
@@ -206,6 +213,9 @@ class HostAgent:
         self._sequence = 0
         self._old_addresses: dict[str, float] = {}
         self._left_at: float | None = None
+        self._is_leave_sent = False
+        self._handle_signals = handle_signals
+        self._leave_on_signal = LeaveOnSignal(self.leave, SIGNAL_TIMEOUT)
         self._description = messages.Description(
             address=self._checked_address(address),
             apps=check_app_ids(apps),
@@ -266,7 +276,7 @@ class HostAgent:
             key_file: the host's key, which is created if it is missing and must survive restarts.
                 The default is a file in `~/.local/state/smartgw`.
             gateway_tls: verifies the gateways' certificates if the token pins no key.
-            **options: `weight`, `region`, `version`, `http2` or `heartbeat`.
+            **options: `weight`, `region`, `version`, `http2`, `heartbeat` or `handle_signals`.
 
         Raises:
             ValueError: if the token or another argument is invalid.
@@ -391,23 +401,44 @@ class HostAgent:
     async def __aenter__(self) -> Self:
         self._begin_boot()
         self._left_at = None
+        self._is_leave_sent = False
         self._heartbeat_task = asyncio.create_task(
             self._send_heartbeats(), name="smartgw-host-heartbeats"
         )
         self._watch_task = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
         (self.renewal or self.guard).start()
         await self.nats.start()
+        if self._handle_signals:
+            self._leave_on_signal.start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await run_cleanup(self._shut_down())
+        try:
+            await run_cleanup(self._shut_down())
+        finally:
+            self._leave_on_signal.stop()
 
-    async def _shut_down(self) -> None:
+    async def leave(self) -> None:
+        """Leave the rotation for good, and return when the server can stop accepting requests.
+
+        This takes about a second. Requests in progress continue, and so does the write guard.
+        """
+        await run_cleanup(self._withdraw())
+        if self.responder.signed_at is not None:  # otherwise, no gateway routes to this host
+            await asyncio.sleep(LEAVE_PROPAGATION_SECONDS)
+
+    async def _withdraw(self) -> None:
         tasks = self._heartbeat_task, self._watch_task
         self._heartbeat_task = self._watch_task = None
         await cancel_and_wait(*tasks)
-        self._left_at = time.monotonic()
-        await self._leave()
+        if self._left_at is None:
+            self._left_at = time.monotonic()
+        if not self._is_leave_sent:
+            await self._send_leave()
+            self._is_leave_sent = self.nats.connected
+
+    async def _shut_down(self) -> None:
+        await self._withdraw()
         await (self.renewal or self.guard).stop()
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT):
@@ -415,7 +446,7 @@ class HostAgent:
         except Exception as close_error:
             _log.warning("the NATS connection did not close cleanly: %r", close_error)
 
-    async def _leave(self) -> None:
+    async def _send_leave(self) -> None:
         """Send the leave message, and resend it through another server if there is no response."""
         self._send(MessageKind.LEAVE)
         if len(self.nats.configured) == 1 and not self.nats.advertised:

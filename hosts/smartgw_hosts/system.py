@@ -33,6 +33,7 @@ else:
 IS_LINUX: Final = sys.platform == "linux"
 """Whether this machine can also run a gateway, a container agent or a systemd service."""
 HAS_UNIX_SOCKETS: Final = sys.platform != "win32"
+HAS_LOOP_SIGNAL_HANDLERS: Final = sys.platform != "win32"
 
 _DEFAULT_OPEN_FILES: Final = 10_240
 """OPEN_MAX of macOS. It also serves as the limit on Windows, which has none for sockets."""
@@ -357,12 +358,28 @@ def new_event_loop() -> "asyncio.AbstractEventLoop":
     return asyncio.new_event_loop()
 
 
+def shutdown_signals() -> list[signal.Signals]:
+    """Return SIGTERM and the signals for Ctrl-C and, on Windows, Ctrl-Break."""
+    signals = [signal.SIGTERM, signal.SIGINT]
+    if sys.platform == "win32":
+        signals.append(signal.SIGBREAK)
+    return signals
+
+
+def signal_own_process(number: int) -> None:
+    """Send a signal to this process from any thread."""
+    if sys.platform == "win32":
+        signal.raise_signal(number)  # `os.kill` would end the process without running a handler
+    else:
+        os.kill(os.getpid(), number)  # this also interrupts a system call in the main thread
+
+
 def on_shutdown_signal(callback: Callable[[int], object]) -> None:
     """Call `callback` on the first SIGTERM, Ctrl-C or Ctrl-Break. A second one exits at once."""
     import asyncio
 
     loop = asyncio.get_running_loop()
-    signals = [signal.SIGTERM, signal.SIGINT]
+    signals = shutdown_signals()
 
     def handle_signal(number: int) -> None:
         for signum in signals:
@@ -372,9 +389,58 @@ def on_shutdown_signal(callback: Callable[[int], object]) -> None:
         callback(number)
 
     if sys.platform == "win32":
-        signals.append(signal.SIGBREAK)
         for number in signals:
             signal.signal(number, lambda got, _: loop.call_soon_threadsafe(handle_signal, got))
     else:
         for number in signals:
             loop.add_signal_handler(number, handle_signal, number)
+
+
+class WakeupFilter:
+    """Takes the place of the event loop's wakeup descriptor, and forwards signal numbers to it.
+
+    It requires `HAS_LOOP_SIGNAL_HANDLERS` and the main thread.
+    """
+
+    def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
+        self._loop = loop
+        self._target = -1
+        self._dropped = b""
+        reader, writer = socket.socketpair()
+        self._reader = reader
+        self._writer = writer
+        self._reader.setblocking(False)
+        self._writer.setblocking(False)
+        loop.add_reader(self._reader, self._forward)
+
+    def install(self) -> bool:
+        """Become the wakeup descriptor. Return whether the filter was already in place."""
+        previous = signal.set_wakeup_fd(self._writer.fileno())
+        if previous == self._writer.fileno():
+            return True
+        self._target = previous
+        return False
+
+    def drop(self, number: int) -> bool:
+        """Hide the signal that has just arrived. Return false if the event loop already has it."""
+        if not self.install():
+            return False
+        self._dropped = bytes([number])
+        return True
+
+    def _forward(self) -> None:
+        self.install()  # the event loop may have replaced its descriptor
+        with suppress(OSError):
+            numbers = self._reader.recv(4096)
+            if self._dropped and self._dropped in numbers:
+                numbers = numbers.replace(self._dropped, b"", 1)
+                self._dropped = b""
+            if numbers and self._target != -1:
+                os.write(self._target, numbers)
+
+    def close(self) -> None:
+        self._forward()
+        signal.set_wakeup_fd(self._target)
+        self._loop.remove_reader(self._reader)
+        self._reader.close()
+        self._writer.close()

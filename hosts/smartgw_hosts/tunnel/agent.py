@@ -30,6 +30,7 @@ from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory, use_bbr_if_distant
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
@@ -256,7 +257,7 @@ class TunnelClient(ABC):
             connection = await self._dialer.connect(urls, 0, {})
             self.attempted_url = str(connection.url)
             await self._open_tunnel(connection, _DialResult())
-        await self._leave()
+        await self._drain_tunnels()
 
     def _begin_boot(self) -> None:
         self._boot = next_boot(self._boot_file)
@@ -283,10 +284,14 @@ class TunnelClient(ABC):
     async def __aexit__(self, *_: object) -> None:
         await run_cleanup(self._shut_down())
 
-    async def _shut_down(self) -> None:
+    async def leave(self) -> None:
+        """Leave the rotation for good, and give requests `shutdown_timeout` seconds to finish."""
         self._stopping = True
         await cancel_and_wait(*self._tasks, *self._dials)
-        await self._leave()
+        await run_cleanup(self._drain_tunnels())
+
+    async def _shut_down(self) -> None:
+        await self.leave()
         for timer in self._extra_timers.values():
             timer.cancel()
         if self.guard is not None:
@@ -302,7 +307,7 @@ class TunnelClient(ABC):
     async def _close(self) -> None:
         """Release everything, after the last tunnel has closed."""
 
-    async def _leave(self) -> None:
+    async def _drain_tunnels(self) -> None:
         """Drain all tunnels and wait for requests in progress to finish."""
         for tunnel in self._open:
             tunnel.leave()
@@ -717,6 +722,7 @@ class TunnelAgent(TunnelClient):
         http2: whether the app speaks HTTP/2, which gRPC requires.
         deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
+        handle_signals: on SIGTERM or Ctrl-C, call `leave` before the app receives the signal.
         options: see `TunnelOptions`.
 
     Raises:
@@ -734,6 +740,7 @@ class TunnelAgent(TunnelClient):
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
+        handle_signals: bool = True,
         **options: Unpack[TunnelOptions],
     ) -> None:
         key = options["identity"].public_key
@@ -743,6 +750,20 @@ class TunnelAgent(TunnelClient):
         super().__init__(description, options)
         self._app = pool_for(to, deployments, provider, http2=http2)
         self.pool = self._app
+        self._handle_signals = handle_signals
+        self._leave_on_signal = LeaveOnSignal(self.leave, self._shutdown_timeout)
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        if self._handle_signals:
+            self._leave_on_signal.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await super().__aexit__()
+        finally:
+            self._leave_on_signal.stop()
 
     def update(self, *, ready: bool, reason: str = APP_UNREACHABLE) -> None:
         """Report to gateways whether the app is ready and, if not, the reason."""

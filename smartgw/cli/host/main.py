@@ -405,6 +405,7 @@ def _create_agent(args: argparse.Namespace) -> HostAgent:
             host_id=args.id,
             key_file=key,
             gateway_tls=gateway_tls,
+            handle_signals=False,
             **description,
         )
     return HostAgent(
@@ -422,6 +423,7 @@ def _create_agent(args: argparse.Namespace) -> HostAgent:
         remote_pin=args.remote_pin or (),
         gateways=() if args.raw or args.http2 else args.gateway or (),
         gateway_tls=gateway_tls,
+        handle_signals=False,
         **description,
     )
 

@@ -111,6 +111,7 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
     except ModuleNotFoundError as error:
         raise CommandError(f"{error.name} is missing: {install_command('tunnel')}") from None
     return TunnelAgent(
+        handle_signals=False,
         to=(args.to.host, args.to.port),
         apps=args.app,
         weight=args.weight,

@@ -1,10 +1,13 @@
-"""FastAPI and Starlette apps act as hosts through the SDK, under a real uvicorn."""
+"""Apps act as hosts through the SDK, under their real servers."""
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -12,7 +15,8 @@ import pytest
 from tests.support.gateway import BASE_DOMAIN, Cluster, identity_of, seed_file, wait_until
 from tests.support.plain_app import EXPECTED_APP_RESULTS, exercise_app
 from tests.support.process_logs import ProcessLog
-from tests.support.servers import die_with, free_port
+from tests.support.programs import Program
+from tests.support.servers import WAIT_TIMEOUT, die_with, free_port
 
 AGENT = """
 import contextlib, hashlib, sys
@@ -76,6 +80,58 @@ SERVE = """
 import uvicorn
 uvicorn.run(app, host="127.0.0.1", port=int(address.rpartition(":")[2]), timeout_keep_alive=90)
 """
+HOLD = """
+import asyncio, os
+
+port = int(address.rpartition(":")[2])
+
+async def hold():
+    print("holding", flush=True)
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.02)
+"""
+HOLDING_FASTAPI = """
+import uvicorn
+
+app.post("/hold")(hold)
+uvicorn.run(app, port=port, access_log=False)
+"""
+AIOHTTP = """
+from aiohttp import web
+
+async def respond(request):
+    if request.path == "/hold":
+        await hold()
+    return web.Response()
+
+app = web.Application()
+app.router.add_route("*", "/{path:.*}", respond)
+"""
+RUN_APP = """
+from smartgw_hosts.middleware import aiohttp_middleware
+
+async def run_agent(app):
+    async with agent:
+        yield
+
+app.middlewares.append(aiohttp_middleware(agent))
+app.cleanup_ctx.append(run_agent)
+web.run_app(app, host="127.0.0.1", port=port, print=None)
+"""
+RUN_TUNNEL = """
+from smartgw_hosts.tunnel.agent import TunnelAgent
+
+async def main():
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", port).start()
+    async with TunnelAgent(gateways=[sys.argv[6]], to=("127.0.0.1", port), apps=[name],
+                           host_id=host_id, identity=load("host.seed"),
+                           shutdown_timeout=60) as host:
+        await host.wait()
+
+asyncio.run(main())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -127,3 +183,40 @@ def test_framework_app_serves_as_a_host(cluster: Cluster, tmp_path: Path, text: 
         checked_log.close()
         server.kill()
         server.wait()
+
+
+@pytest.mark.parametrize(
+    ("text", "status"),
+    [
+        pytest.param(FASTAPI + HOLDING_FASTAPI, -signal.SIGTERM, id="fastapi"),
+        pytest.param(AIOHTTP + RUN_APP, 0, id="aiohttp"),
+        pytest.param(AIOHTTP + RUN_TUNNEL, -signal.SIGTERM, id="tunnel"),
+    ],
+)
+def test_sigterm_takes_a_host_out_of_rotation_while_a_write_finishes(
+    cluster: Cluster, tmp_path: Path, text: str, status: int
+) -> None:
+    [gateway] = cluster.gateways
+    name = cluster.new_app()
+    hostname = f"{name}.{BASE_DOMAIN}"
+    host_id = cluster.new_host_id()
+    seed_file(tmp_path / "host.seed", host_id)
+    argv = [sys.executable, "-c", AGENT + HOLD + text, name, host_id]
+    argv += [f"http://127.0.0.1:{free_port()}", cluster.nats.url]
+    argv += [identity_of("cluster c1").public_key.text, f"http://127.0.0.1:{gateway.port}"]
+    server = Program(argv, cwd=tmp_path)
+    with ThreadPoolExecutor() as threads, ExitStack() as stack:
+        stack.callback(server.communicate)
+        stack.callback(server.kill)
+        wait_until(lambda: gateway.request(hostname).status == 200)
+        write = threads.submit(gateway.request, hostname, "/hold", method="POST")
+        assert server.stdout.readline() == "holding\n"
+        server.terminate()
+        # A tunneled host is listed as having left only when its last tunnel has closed.
+        if RUN_TUNNEL not in text:
+            wait_until(lambda: gateway.reason(host_id) == "left")
+        wait_until(lambda: gateway.request(hostname).status == 503)
+        (tmp_path / "release").touch()
+        assert write.result().status == 200
+        assert server.wait(WAIT_TIMEOUT) == status
+        wait_until(lambda: gateway.reason(host_id) == "left")

@@ -1,6 +1,7 @@
 """The SDK's agent against a real nats-server."""
 
 import asyncio
+import signal
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -79,6 +80,31 @@ async def test_announces_sends_heartbeats_and_leaves() -> None:
     assert agent.description.apps == ("shop", "blog")
     assert (agent.description.weight, agent.description.region) == (7, "eu")
     assert agent.description.key == identity_of("h1").public_key
+
+
+async def test_a_host_that_has_left_sends_nothing_more() -> None:
+    async with Nats() as nats, listening(nats.url) as collector:
+        async with make_agent(nats.url) as agent:
+            await collector.until(1)
+            await agent.leave()
+            await collector.until(2)
+            agent.update(ready=True)
+            await agent.leave()
+        async with make_agent(nats.url):
+            await collector.until(3)
+    assert collector.kinds()[:3] == [MessageKind.ANNOUNCE, MessageKind.LEAVE, MessageKind.ANNOUNCE]
+
+
+async def test_the_app_receives_its_signal_although_nats_is_unreachable() -> None:
+    loop = asyncio.get_running_loop()
+    received = asyncio.Event()
+    previous = signal.signal(signal.SIGTERM, lambda *_: loop.call_soon_threadsafe(received.set))
+    try:
+        async with make_agent(f"nats://127.0.0.1:{free_port()}"):
+            signal.raise_signal(signal.SIGTERM)
+            await until(received.is_set)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 async def test_update_announces_at_once() -> None:
