@@ -1,8 +1,6 @@
 """The client of the failover benchmark."""
 
-import asyncio
-import itertools
-import ssl
+import math
 import threading
 import time
 from collections import Counter
@@ -10,15 +8,14 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-import aiohttp
-
-from tests.bench.failover_impact import READ, SLOW_SECONDS, WRITE, Request
+from tests.bench.failover_impact import SLOW_SECONDS, Request
 from tests.support.gateway import wait_until
 from tests.support.networks import Machine
+from tests.support.workload.traffic import Result, Workload
 
 RATE = 20
 """Reads per second, and also writes per second."""
-_TIMEOUT = 15.0
+TIMEOUT = 30.0
 """This is longer than a gateway holds a request during a move or a restart."""
 _WARM_UP_SECONDS = 3.0
 
@@ -37,91 +34,41 @@ def in_background(network: Machine, work: Callable[[threading.Event], None]) -> 
             future.result()
 
 
-async def _without_retry(
-    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
-) -> aiohttp.ClientResponse:
-    """Keep aiohttp from repeating a read whose connection was closed, which hides a failure."""
-    try:
-        return await send(request)
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise aiohttp.ClientConnectionError(str(error)) from error
+def _as_request(result: Result) -> Request:
+    request = Request(result.method, result.due, result.finished)
+    if result.error:
+        request.error = f"{result.method} {result.error}"
+    elif math.isfinite(request.finished):
+        # The app responds with its machine's name, such as `east-shop-1`.
+        request.region = result.response.partition("-")[0]
+    return request
 
 
 class Load:
-    """Sends reads and writes on schedule, even while earlier ones are waiting, and never retries.
+    """Shows which region served each ordinary request of a workload."""
 
-    Args:
-        addresses: Returns the gateways to use now. They get requests in turn.
-    """
+    def __init__(self, workload: Workload) -> None:
+        self._workload = workload
 
-    def __init__(
-        self, hostname: str, tls: ssl.SSLContext, addresses: Callable[[], Sequence[str]]
-    ) -> None:
-        self.requests: list[Request] = []
-        self._hostname = hostname
-        self._tls = tls
-        self._addresses = addresses
-
-    def run(self, stop: threading.Event) -> None:
-        """Send requests until `stop` is set, and then wait for their responses."""
-        asyncio.run(self._run(stop))
+    def requests(self) -> list[Request]:
+        """Return the current state of every request."""
+        return [_as_request(result) for result in self._workload.results]
 
     def errors(self) -> dict[str, int]:
         """Count the failed requests by their cause."""
-        return dict(Counter(request.error for request in self.requests if request.error))
+        return dict(Counter(request.error for request in self.requests() if request.error))
 
     def warm_up(self, region: str) -> None:
         """Wait until a region serves normally, so that no event is blamed for an earlier one."""
 
         def is_normal() -> bool:
             end = time.monotonic() - SLOW_SECONDS
-            recent = [item for item in self.requests if item.finished >= end - _WARM_UP_SECONDS]
+            recent = [item for item in self.requests() if item.finished >= end - _WARM_UP_SECONDS]
             return all(item.is_normal(region) for item in recent if item.due <= end)
 
+        self._workload.wait_until_active(timeout=120)
         time.sleep(_WARM_UP_SECONDS)
         wait_until(is_normal, 120, lambda: f"normal service from {region}; errors: {self.errors()}")
-
-    async def _run(self, stop: threading.Event) -> None:
-        session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=self._tls, limit=0),
-            headers={"Host": self._hostname},
-            middlewares=[_without_retry],
-        )
-        async with session, asyncio.TaskGroup() as tasks:
-            start = time.monotonic()
-            for number in itertools.count():
-                due = start + number / RATE
-                await asyncio.sleep(due - time.monotonic())
-                if stop.is_set():
-                    break
-                addresses = self._addresses()
-                address = addresses[number % len(addresses)]
-                for method in (READ, WRITE):
-                    request = Request(method, due)
-                    self.requests.append(request)
-                    tasks.create_task(self._send(session, address, request))
-
-    async def _send(self, session: aiohttp.ClientSession, address: str, request: Request) -> None:
-        try:
-            async with (
-                asyncio.timeout(_TIMEOUT),
-                session.request(
-                    request.method,
-                    f"https://{address}/",
-                    data=b"an order" if request.method == WRITE else None,
-                    server_hostname=self._hostname,
-                ) as response,
-            ):
-                text = await response.text()
-        except (aiohttp.ClientError, TimeoutError) as error:
-            request.error = f"{request.method} {type(error).__name__}"
-        else:
-            if response.status == 200:
-                # The app responds with its machine's name, such as `east-shop-1`.
-                request.region = text.partition("-")[0]
-            else:
-                request.error = f"{request.method} {response.status}"
-        request.finished = time.monotonic()
 
 
 class AddressCache:

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,11 +12,13 @@ import dns.exception
 import dns.message
 import dns.query
 
-from tests.bench.failover_load import AddressCache, Load, in_background
+from tests.bench.failover_load import RATE, TIMEOUT, AddressCache, Load, in_background
 from tests.chaos.installation import find_token, retry
 from tests.support.gateway import wait_until
 from tests.support.internet import COMMAND_TIMEOUT, Internet, LinuxMachine
-from tests.support.postgres.machines import start_app
+from tests.support.paths import REPO
+from tests.support.workload.app import PREFIX
+from tests.support.workload.traffic import Workload
 
 PROGRAMS = ("ip", "tc", "unshare", "nsenter", "named", "pebble")
 DOMAIN = "apps.example.test"
@@ -38,7 +39,7 @@ class Stage:
 
     def __init__(self, internet: Internet) -> None:
         self._internet = internet
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._root = internet.trust.with_name("gateway-root.pem")
         self._tokens: dict[str, str] = {}
         self._client = internet.add_machine("client").network
         regions = [[internet.add_machine(name) for name in names] for names in (EAST, _WEST)]
@@ -64,10 +65,11 @@ class Stage:
         document = json.dumps({"apps": {"shop": {"owner": "east"}}})
         self._administer(f"echo '{document}' | smartgw apply -")
         self._administer("smartgw zones wildcard")
-        self._tls.load_verify_locations(cadata=self._administer("smartgw certs root"))
+        self._root.write_text(self._administer("smartgw certs root"))
         for name in (*EAST, *_WEST):
             if name not in GATEWAYS:
-                start_app(self[name])
+                app = f"cd {REPO} && exec python -m tests.support.workload.app 3000 {name}"
+                self[name].start(app).wait_for("Running on")
                 invite = f"smartgw invite host --app shop --cluster {_region(name)}"
                 self._tokens[name] = find_token(self._administer(invite))
         self._wait_for_gateways()
@@ -120,9 +122,16 @@ class Stage:
 
     @contextlib.contextmanager
     def _load(self, addresses: Callable[[], Sequence[str]]) -> Iterator[Load]:
-        load = Load(_HOSTNAME, self._tls, addresses)
-        with in_background(self._client, load.run):
-            yield load
+        workload = Workload(
+            _HOSTNAME,
+            lambda: [(address, 443) for address in addresses()],
+            tls=self._root,
+            rate=RATE,
+            write_path=f"{PREFIX}/reply",
+            timeout=TIMEOUT,
+        )
+        with workload.running(self._client):
+            yield Load(workload)
 
     def _administer(self, line: str) -> str:
         """Repeat a command until it succeeds, because changes pause after a machine joins."""

@@ -11,6 +11,7 @@ from pathlib import Path
 from aiohttp import web
 
 from tests.chaos.topology import CALL_TOKENS, STREAM_EVENTS, WRITE_SECONDS
+from tests.support.workload.app import add_routes
 
 LEDGER = "ledger"
 _SHUTDOWN_SECONDS = 2
@@ -29,6 +30,7 @@ def create_app(name: str) -> web.Application:
         return web.Response(status=499)
 
     app = web.Application()
+    add_routes(app)
     app.router.add_route("*", "/{path:.*}", handle)
     return app
 

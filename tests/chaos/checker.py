@@ -8,13 +8,25 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import product
 from math import inf
 from typing import get_args
 
 from tests.chaos import topology
-from tests.chaos.history import AppStatus, Delivery, Event, History, Problem, Request, RequestKind
+from tests.chaos.history import (
+    AppStatus,
+    Delivery,
+    Event,
+    History,
+    Problem,
+    Request,
+    RequestKind,
+    visitor_name,
+)
 from tests.chaos.schedule import DISK_REPLACEMENTS, FAULTS, STOPS, Step
 from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, MOVED_APPS
+from tests.support.workload.client import PROTOCOLS
+from tests.support.workload.unruly import KINDS
 
 Verdicts = Iterator[str | None]
 
@@ -272,6 +284,13 @@ def workload(history: History) -> Verdicts:
     for kind in get_args(RequestKind):
         served = any(request.succeeded for request in history.of_kind(kind))
         yield _verdict(served, history.duration, f"no {kind} request succeeded")
+    succeeded = {(each.kind, each.protocol) for each in history.requests if each.succeeded}
+    for kind, protocol in product(("read", "write"), PROTOCOLS):
+        violation = f"no {kind} succeeded over {protocol}"
+        yield _verdict((kind, protocol) in succeeded, history.duration, violation)
+    for app, kind, protocol in product(MOVED_APPS.values(), KINDS, PROTOCOLS):
+        name = visitor_name(app, kind, protocol)
+        yield _verdict(history.visits.get(name), history.duration, f"no visitor achieved a {name}")
 
 
 def status(history: History) -> Verdicts:

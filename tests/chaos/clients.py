@@ -2,14 +2,11 @@
 
 import asyncio
 import json
-import ssl
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from itertools import count, product
 from random import Random
 from typing import Any, NamedTuple
-
-import aiohttp
 
 from tests.chaos.history import AppStatus, History, Problem, Request, RequestKind, Status
 from tests.chaos.installation import Installation
@@ -22,11 +19,13 @@ from tests.chaos.topology import (
     OPEN_APPS,
     RATE_LIMITS,
 )
+from tests.support.workload.client import CLIENT_ERRORS, HTTP1, PROTOCOLS, Client, Exchange
 
-CLIENT_ERRORS = (aiohttp.ClientError, OSError)
-_TIMEOUT = aiohttp.ClientTimeout(total=20, sock_connect=5)
-"""Longer than the ten seconds for which a write may wait for a host or for its app's owner."""
-_FEED_TIMEOUT = aiohttp.ClientTimeout(sock_connect=5, sock_read=20)
+_CONNECT_TIMEOUT = 5
+_READ_TIMEOUT = 20
+"""Seconds for a whole read, or for the next event of a feed."""
+_WRITE_TIMEOUT = 30
+"""Longer than a write may wait for a host or for its app's owner."""
 _RECONNECT_SECONDS = 2
 _COMPARE_SECONDS = 4
 _KEYS = "/api/v3/keys"
@@ -40,7 +39,7 @@ class ApiKey(NamedTuple):
 
 
 class Clients:
-    """The workload. It never retries, so the history has exactly one entry for each request.
+    """The ordinary clients. They never retry, so the history has one entry for each request.
 
     Each request has its own task, and connections are unlimited, so one that waits delays no other.
 
@@ -62,8 +61,7 @@ class Clients:
         self._old_keys: list[ApiKey] = []
         self._latest_results: dict[tuple[str, str], Request] = {}
         self._stopping = False
-        self._tls = ssl.create_default_context(cafile=installation.internet.trust)
-        self._sessions: dict[str, aiohttp.ClientSession] = {}
+        self._clients: dict[tuple[str, str], Client] = {}
 
     async def run(self) -> None:
         """Send requests until `stop` is called, and then wait for the outstanding ones."""
@@ -100,8 +98,8 @@ class Clients:
         self._stopping = True
 
     async def close(self) -> None:
-        for session in self._sessions.values():
-            await session.close()
+        for client in self._clients.values():
+            await client.aclose()
 
     async def unserved(self) -> str:
         """Describe a hostname that some gateway does not serve yet, or return an empty string."""
@@ -110,9 +108,9 @@ class Clients:
         for hostname in (CUSTOM_DOMAIN, *hostnames):
             for gateway in self._installation.members:
                 try:
-                    async with await self._open(gateway, hostname, "GET", "/") as response:
+                    async with self._open(gateway, hostname, "GET", "/") as response:
                         if response.status >= 500:
-                            return f"{hostname} at {gateway}: {await response.text()}"
+                            return f"{hostname} at {gateway}: {await response.read_body()!r}"
                 except CLIENT_ERRORS as error:
                     return f"{hostname} at {gateway}: {error!r}"
         return ""
@@ -177,8 +175,8 @@ class Clients:
     async def _probe(self, gateway: str, app: str) -> bool:
         async def reaches_app(method: str) -> bool:
             with suppress(*CLIENT_ERRORS):
-                async with await self._open(gateway, f"{app}.{BASE_DOMAIN}", method, "/") as reply:
-                    return await reply.text() == "ok"
+                async with self._open(gateway, f"{app}.{BASE_DOMAIN}", method, "/") as reply:
+                    return await reply.read_body() == b"ok"
             return False
 
         return all(await asyncio.gather(reaches_app("GET"), reaches_app("POST")))
@@ -274,6 +272,7 @@ class Clients:
     def _new(self, kind: RequestKind, app: str, key: str = "", *, gateway: str = "") -> Request:
         gateway = gateway or self._random.choice(self._installation.members.copy())
         request = Request(next(self._ids), kind, app, gateway, start=self._clock(), key=key)
+        request.protocol = self._random.choice(PROTOCOLS)
         self._history.requests.append(request)
         return request
 
@@ -292,18 +291,25 @@ class Clients:
             headers["Authorization"] = f"Bearer {token}"
         hostname = hostname or f"{request.app}.{BASE_DOMAIN}"
         try:
-            response = await self._open(request.gateway, hostname, method, path, headers, body)
-            async with response:
+            async with self._open(
+                request.gateway,
+                hostname,
+                method,
+                path,
+                headers=headers,
+                body=body,
+                protocol=request.protocol,
+            ) as response:
                 request.status = response.status
-                request.sent = response.headers.get("X-Smartgw-Request-Sent", "")
+                request.sent = response.headers.get("x-smartgw-request-sent", "")
                 if response.ok:
-                    async for chunk in response.content.iter_any():
+                    while chunk := await asyncio.wait_for(response.read(), _READ_TIMEOUT):
                         request.body += chunk.decode()
                         if request.kind == "feed" and self._stopping:
                             request.abandoned = True
                             break
                 else:
-                    request.detail = await response.text()
+                    request.detail = (await response.read_body()).decode()
                     with suppress(ValueError, KeyError):
                         problem = json.loads(request.detail)["error"]
                         request.error = problem.get("reason") or problem["code"]
@@ -317,31 +323,40 @@ class Clients:
 
     async def _get_api(self, gateway: str, path: str) -> Any:
         headers = {"Authorization": f"Bearer {self._installation.api_token}"}
-        response = await self._open(gateway, f"api.{BASE_DOMAIN}", "GET", path, headers)
-        async with response:
-            response.raise_for_status()
-            return await response.json()
+        hostname = f"api.{BASE_DOMAIN}"
+        async with self._open(gateway, hostname, "GET", path, headers=headers) as response:
+            body = await response.read_body()
+        if not response.ok:
+            raise ConnectionError(f"{path} responded with {response.status}: {body!r}")
+        return json.loads(body)
 
+    @asynccontextmanager
     async def _open(
         self,
         gateway: str,
         hostname: str,
         method: str,
         path: str,
+        *,
         headers: dict[str, str] | None = None,
         body: object = None,
-    ) -> aiohttp.ClientResponse:
-        # Connections are pooled by address, so each hostname needs a session for its TLS name.
-        if hostname not in self._sessions:
-            connector = aiohttp.TCPConnector(ssl=self._tls, limit=0)
-            session = aiohttp.ClientSession(connector=connector)
-            session._retry_connection = False  # aiohttp has no public option for this.
-            self._sessions[hostname] = session
-        return await self._sessions[hostname].request(
-            method,
-            f"https://{self._installation[gateway].address}{path}",
-            headers={"Host": hostname, **(headers or {})},
-            json=body,
-            server_hostname=hostname,
-            timeout=_FEED_TIMEOUT if path == "/feed" else _TIMEOUT,
-        )
+        protocol: str = HTTP1,
+    ) -> AsyncIterator[Exchange]:
+        if (hostname, protocol) not in self._clients:
+            trust = self._installation.internet.trust
+            self._clients[hostname, protocol] = Client(
+                hostname, protocol, tls=trust, connect_timeout=_CONNECT_TIMEOUT
+            )
+        client = self._clients[hostname, protocol]
+        address = self._installation[gateway].address, 443
+        content = b""
+        if body is not None:
+            content = json.dumps(body).encode()
+            headers = {"Content-Type": "application/json", **(headers or {})}
+        async with (
+            asyncio.timeout(_READ_TIMEOUT if method == "GET" else _WRITE_TIMEOUT) as timeout,
+            client.request(address, method, path, body=content, headers=headers) as response,
+        ):
+            if path == "/feed" and response.ok:
+                timeout.reschedule(None)
+            yield response

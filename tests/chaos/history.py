@@ -7,6 +7,7 @@ from typing import Literal
 from pydantic import TypeAdapter
 
 from tests.chaos.schedule import Step
+from tests.support.workload.client import HTTP1
 
 RequestKind = Literal[
     "read", "write", "stream", "feed", "limited", "model", "create-key", "use-key", "revoke-key"
@@ -44,6 +45,7 @@ class Request:
     key: str = ""
     dropped: bool = False
     abandoned: bool = False
+    protocol: str = HTTP1
 
     @property
     def succeeded(self) -> bool:
@@ -57,7 +59,8 @@ class Request:
 
     def __str__(self) -> str:
         outcome = f"{self.status} {self.error} {self.detail}".strip()
-        return f"{self.kind} {self.id} of {self.app} through {self.gateway} ({outcome})"
+        path = f"through {self.gateway} over {self.protocol}"
+        return f"{self.kind} {self.id} of {self.app} {path} ({outcome})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +145,10 @@ class Usage:
     descriptors: int
 
 
+def visitor_name(app: str, kind: str, protocol: str) -> str:
+    return f"{kind} of {app} over {protocol}"
+
+
 @dataclass(slots=True)
 class History:
     """The record of a run.
@@ -150,6 +157,7 @@ class History:
         command: The command that repeats the schedule.
         only_check: For a planted bug, the one check that the run lasted long enough for.
         started_at: The Unix time at which the run began.
+        visits: How often each kind of unruly visitor achieved its behavior, by `visitor_name`.
         usage: The samples of each process.
         final_problems: What each gateway still reported at the end.
         final_keys: For each gateway, the API keys that it lists and whether they are revoked.
@@ -165,6 +173,7 @@ class History:
     deliveries: list[Delivery] = field(default_factory=list)
     statuses: list[Status] = field(default_factory=list)
     app_statuses: list[AppStatus] = field(default_factory=list)
+    visits: dict[str, int] = field(default_factory=dict)
     usage: dict[str, list[Usage]] = field(default_factory=dict)
     tracebacks: list[str] = field(default_factory=list)
     final_problems: dict[str, list[Problem]] = field(default_factory=dict)

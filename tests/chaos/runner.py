@@ -9,20 +9,32 @@ from itertools import product
 from pathlib import Path
 
 from tests.chaos.app import LEDGER
-from tests.chaos.clients import CLIENT_ERRORS, Clients
-from tests.chaos.history import Delivery, Event, History, Usage
+from tests.chaos.clients import Clients
+from tests.chaos.history import Delivery, Event, History, Usage, visitor_name
 from tests.chaos.installation import Installation, find_processes
 from tests.chaos.nemesis import Nemesis
 from tests.chaos.planted import Bug
 from tests.chaos.schedule import Episode, Step
-from tests.chaos.topology import CERTIFICATE_SECONDS, CLONE, CUSTOM_DOMAIN, GATEWAYS, HOSTS
+from tests.chaos.topology import (
+    BASE_DOMAIN,
+    CERTIFICATE_SECONDS,
+    CLONE,
+    CUSTOM_DOMAIN,
+    GATEWAYS,
+    HOSTS,
+    MOVED_APPS,
+)
 from tests.support.internet import run_internet
 from tests.support.process_logs import find_tracebacks
+from tests.support.workload.client import CLIENT_ERRORS
+from tests.support.workload.traffic import Workload
 
 _EPISODE_SECONDS = 60
 _QUIET_SECONDS = 24
 """The minimum time without faults at the end of an episode."""
 _WARMUP_SECONDS = 10
+_VISIT_SECONDS = 45
+"""Longer than any drain, and short enough for visitors to reach a host that has recovered."""
 _OLD_OWNER_SECONDS = 4
 """How long a cluster serves an app's writes before an episode moves the app away from it."""
 _SETTLE_SECONDS = 120
@@ -70,6 +82,18 @@ class _Run:
         self._origin = time.monotonic()
         self._history = History(only_check=bug.check if bug else "")
         self._clients = Clients(installation, self._history, self._clock, seed)
+        self._visitors = {
+            app: Workload(
+                f"{app}.{BASE_DOMAIN}",
+                lambda: [(installation[name].address, 443) for name in installation.members.copy()],
+                tls=installation.internet.trust,
+                rate=0,
+                hold_seconds=_VISIT_SECONDS,
+                seed=seed + number,
+            )
+            for number, app in enumerate(MOVED_APPS.values())
+            if bug is None  # The check of a planted bug needs only the ordinary clients.
+        }
         self._nemesis = Nemesis(installation, self._clock)
         self._threads = ThreadPoolExecutor(len(GATEWAYS) + len(HOSTS))
 
@@ -84,6 +108,8 @@ class _Run:
             self._clients.extra_writes += product(self._installation.members, self._bug.busy_apps)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._clients.run())
+            for app, visitors in self._visitors.items():
+                tasks.create_task(self._run_visitors(app, visitors))
             sampler = tasks.create_task(self._sample_forever())
             await asyncio.sleep(_WARMUP_SECONDS)
             for episode in schedule:
@@ -93,6 +119,8 @@ class _Run:
             if self._bug is None:
                 await self._settle()
             self._clients.stop()
+            for visitors in self._visitors.values():
+                visitors.stop()
             sampler.cancel()
         history.duration = self._clock()
         await asyncio.sleep(2)  # The last change needs time to reach every gateway.
@@ -109,6 +137,12 @@ class _Run:
 
     def _report(self, text: str) -> None:
         print(f"{time.strftime('%H:%M:%S')} {self._clock():5.0f} s  {text}", flush=True)
+
+    async def _run_visitors(self, app: str, visitors: Workload) -> None:
+        await visitors.run()
+        self._report(f"unruly visitors of {app}:\n{visitors.summary()}")
+        for (kind, protocol), tally in visitors.tallies.items():
+            self._history.visits[visitor_name(app, kind, protocol)] = tally.achieved
 
     async def _run_episode(self, episode: Episode) -> None:
         end = self._clock() + (_EPISODE_SECONDS if len(episode) > 1 else 0)

@@ -7,6 +7,8 @@ from contextlib import suppress
 
 from aiohttp import web
 
+from tests.support.workload.app import add_routes
+
 PAGE = b"x" * 2000
 LAST_EVENT = b"data: [DONE]\n\n"
 _USAGE = {"choices": [], "usage": {"prompt_tokens": 10, "completion_tokens": 40}}
@@ -43,21 +45,12 @@ async def _send_events(request: web.Request, events: Iterable[object]) -> web.St
     return response
 
 
-async def _websocket(request: web.Request) -> web.WebSocketResponse:
-    socket = web.WebSocketResponse()
-    with suppress(ConnectionError):
-        await socket.prepare(request)
-        async for message in socket:
-            await socket.send_str(str(message.data))
-    return socket
-
-
 def main() -> None:
     app = web.Application(client_max_size=1 << 24)
     app.router.add_post("/echo", _echo)
     app.router.add_post("/v1/chat/completions", _complete)
     app.router.add_get("/stream", _stream)
-    app.router.add_get("/websocket", _websocket)
+    add_routes(app)
     app.router.add_get("/{path:.*}", _page)
     web.run_app(app, host="127.0.0.1", port=3000, access_log=None)
 

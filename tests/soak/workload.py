@@ -1,6 +1,7 @@
 """The requests and changes of the soak test. A failure is recorded, and never ends the run."""
 
 import asyncio
+import math
 import random
 import secrets
 import ssl
@@ -16,11 +17,14 @@ import aiohttp
 from tests.chaos.topology import BASE_DOMAIN
 from tests.soak.app import LAST_EVENT, PAGE
 from tests.soak.installation import Installation
+from tests.support.workload import traffic
+from tests.support.workload.app import PREFIX
 
 Action = Callable[[], Awaitable[object]]
 
 _TIMEOUT = 30
 _PROPAGATION_SECONDS = 5
+_ORDINARY_RATE = 20
 _LONG_WEBSOCKETS = 30
 _UPLOAD = random.randbytes(1 << 20)
 
@@ -50,13 +54,10 @@ class Workload:
         self._key = (await self._create_key())["key"]
         temporary_host = partial(asyncio.to_thread, self._installation.run_temporary_host)
         schedule: dict[str, tuple[float, Action]] = {
-            "HTTP/1 read": (0.05, partial(self._read, "shop")),
-            "HTTP/1 write": (0.2, partial(self._echo, PAGE)),
             "read that closes its connection": (0.5, partial(self._read, "shop", close=True)),
             "read with an API key": (0.2, partial(self._read, "private", token=self._key)),
             "1 MiB upload and download": (3, partial(self._echo, _UPLOAD)),
             "stream": (1, self._stream),
-            "abandoned stream": (2, self._abandon_stream),
             "model call": (0.5, partial(self._call_model, self._key)),
             "short WebSocket": (1, partial(self._use_websocket, "shop", messages=2)),
             "key created, exhausted and revoked": (30, self._cycle_key),
@@ -77,10 +78,7 @@ class Workload:
                 tasks.create_task(repeat(kind, interval, action))
             for _ in range(_LONG_WEBSOCKETS):
                 tasks.create_task(self._hold_websocket())
-            for gateway in self._installation.gateways:
-                tasks.create_task(self._use_http2("HTTP/2 read", gateway.address, "5/s", "/page"))
-                write = ("1/s", "/echo", "--data", PAGE.decode())
-                tasks.create_task(self._use_http2("HTTP/2 write", gateway.address, *write))
+            tasks.create_task(self._run_background_traffic())
         for session in self._sessions.values():
             await session.close()
 
@@ -112,10 +110,6 @@ class Workload:
         async with self._request("shop", "GET", "/stream") as response:
             assert (await response.read()).endswith(LAST_EVENT), "incomplete stream"
 
-    async def _abandon_stream(self) -> None:
-        async with self._request("shop", "GET", "/stream") as response:
-            await response.content.readline()
-
     async def _call_model(self, key: str, *, expected: tuple[int, ...] = (200,)) -> int:
         streamed = random.random() < 0.5
         messages = [{"role": "user", "content": "Hello"}]
@@ -127,25 +121,36 @@ class Workload:
             assert not response.ok or (LAST_EVENT if streamed else b"usage") in body, body
             return response.status
 
-    async def _use_http2(self, kind: str, address: str, rate: str, path: str, *extra: str) -> None:
-        """Keep one connection busy with curl, which handles GOAWAY as browsers do."""
-        command = ["curl", "--silent", "--rate", rate, "--max-time", str(_TIMEOUT), *extra]
-        command += ["--noproxy", "*", "--connect-to", f"::{address}:"]
-        command += ["--cacert", str(self._installation.internet.trust), "--write-out"]
-        command.append("%{stderr}HTTP/%{http_version} %{http_code} %{size_download} %{errormsg}\n")
-        command.append(f"https://shop.{BASE_DOMAIN}{path}?n=[1-100000000]")
-        curl = await asyncio.create_subprocess_exec(
-            *command, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
+    async def _run_background_traffic(self) -> None:
+        background = traffic.Workload(
+            f"shop.{BASE_DOMAIN}",
+            [(gateway.address, 443) for gateway in self._installation.gateways],
+            tls=self._installation.internet.trust,
+            rate=_ORDINARY_RATE,
+            write_path="/echo",
+            timeout=_TIMEOUT,
         )
-        assert curl.stderr is not None
-        async for line in curl.stderr:
-            result = line.decode().strip()
-            succeeded = result == f"HTTP/2 200 {len(PAGE)}"
-            self._record(kind, "" if succeeded else f"{result} at {address}")
+        sending = asyncio.create_task(background.run())
+        recorded = 0
+        while not sending.done():
             if not self.running:
-                curl.terminate()
-                break
-        await curl.wait()
+                background.stop()
+            await asyncio.wait([sending], timeout=1)
+            for result in background.results[recorded:]:
+                if math.isinf(result.finished):
+                    break
+                self._record_ordinary(result)
+                recorded += 1
+        sending.result()
+        report(background.summary())
+        for (kind, protocol), tally in background.tallies.items():
+            failure = "" if tally.achieved else f"no {kind} over {protocol}"
+            self._record("kind of unruly visitor", failure)
+
+    def _record_ordinary(self, result: traffic.Result) -> None:
+        expected = "ok" if result.method == "GET" else traffic.WRITE_BODY.decode()
+        succeeded = not result.error and result.response == expected
+        self._record(f"{result.method} over {result.protocol}", "" if succeeded else str(result))
 
     async def _hold_websocket(self) -> None:
         while self.running:
@@ -155,7 +160,7 @@ class Workload:
     async def _use_websocket(self, app: str, messages: int) -> None:
         address = random.choice(self._installation.gateways).address
         async with self._session(app).ws_connect(
-            f"wss://{address}/websocket", server_hostname=f"{app}.{BASE_DOMAIN}"
+            f"wss://{address}{PREFIX}/websocket", server_hostname=f"{app}.{BASE_DOMAIN}"
         ) as socket:
             for number in range(messages):
                 await socket.send_str(str(number))

@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -111,13 +112,15 @@ def _measure(
             end = time.monotonic()
             time.sleep(SLOW_SECONDS)  # Any request that is still waiting after this is slow.
             observations = {
-                title: Observation(load.requests, start, end, region=after, methods=methods)
+                title: Observation(load.requests(), start, end, region=after, methods=methods)
                 for title, load in loads.items()
             }
             recovery = max(observation.recovery() for observation in observations.values())
             if math.isfinite(recovery) or end - start > _MAX_WAIT_SECONDS:
                 break
-    for title, observation in observations.items():
+    for title, earlier in observations.items():
+        # The requests that were still waiting have finished by now.
+        observation = replace(earlier, requests=loads[title].requests())
         impact = observation.impact()
         line = "{}: normal after {} s, {} reads and {} writes failed, slowest success {} s"
         print(line.format(title, *_cells([impact])), file=sys.stderr)

@@ -6,11 +6,13 @@ It reuses connections, never retries, and shares no code with the gateway.
 import asyncio
 import socket
 import ssl
+import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import h2.config
 import h2.connection
@@ -27,7 +29,10 @@ WEBSOCKET = "WEBSOCKET"
 """Pass this as the method to send the protocol's WebSocket handshake."""
 CLIENT_ERRORS = (OSError, EOFError, h11.RemoteProtocolError)
 
-_CONNECT_TIMEOUT = 15
+_IDLE_SECONDS = 15
+"""An older idle connection is not reused, because its server may have lost power meanwhile."""
+_UNACKNOWLEDGED_MS = 10_000
+"""When to give up a silent HTTP/2 connection. Browsers use pings for the same purpose."""
 _READ_BYTES = 64 * 1024
 _TCP_ESTABLISHED = b"\x01"
 _FRAME_HEADER_BYTES = 9
@@ -40,6 +45,10 @@ class Exchange(ABC):
     def __init__(self) -> None:
         self.status = 0
         self.headers: dict[str, str] = {}
+
+    @property
+    def ok(self) -> bool:
+        return 200 <= self.status < 300
 
     @abstractmethod
     async def send(self, data: bytes, *, last: bool = False) -> None:
@@ -134,6 +143,15 @@ def _is_established(writer: asyncio.StreamWriter) -> bool:
     return bool(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == _TCP_ESTABLISHED)
 
 
+class _IdleConnection(NamedTuple):
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    since: float
+
+    def is_usable(self) -> bool:
+        return time.monotonic() - self.since < _IDLE_SECONDS and _is_established(self.writer)
+
+
 class _Http2Exchange(Exchange):
     def __init__(self, connection: "_Http2Connection", stream_id: int) -> None:
         super().__init__()
@@ -201,8 +219,16 @@ class _Http2Connection:
         self._writer = writer
         self._exchanges: dict[int, _Http2Exchange] = {}
         self._received_frame = asyncio.Event()
+        self._used_at = time.monotonic()
+        if _is_established(writer):
+            connection = writer.get_extra_info("socket")
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)
         self.state.initiate_connection()
         self.receiving = asyncio.create_task(self._receive())
+
+    def close_if_idle(self) -> None:
+        if not self._exchanges and time.monotonic() - self._used_at >= _IDLE_SECONDS:
+            self.close()
 
     def has_room(self) -> bool:
         limit = min(100, self.state.remote_settings.max_concurrent_streams)
@@ -228,6 +254,7 @@ class _Http2Connection:
 
     def release(self, stream_id: int) -> None:
         del self._exchanges[stream_id]
+        self._used_at = time.monotonic()
         self._close_if_drained()
 
     def flush(self) -> None:
@@ -293,11 +320,15 @@ class Client:
 
     Args:
         tls: False for plain HTTP, True for TLS without verification, or the CA file to trust.
+        connect_timeout: Seconds for connecting, including the TLS handshake.
     """
 
-    def __init__(self, hostname: str, protocol: str, *, tls: bool | Path = False) -> None:
+    def __init__(
+        self, hostname: str, protocol: str, *, tls: bool | Path = False, connect_timeout: float = 50
+    ) -> None:
         self.protocol = protocol
         self._hostname = hostname
+        self._connect_timeout = connect_timeout
         self._tls: ssl.SSLContext | None = None
         if tls:
             self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -307,8 +338,7 @@ class Client:
                 self._tls.verify_mode = ssl.CERT_NONE
             else:
                 self._tls.load_verify_locations(tls)
-        self._idle: dict[Address, list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
-        self._idle = defaultdict(list)
+        self._idle: dict[Address, list[_IdleConnection]] = defaultdict(list)
         self._multiplexed: dict[_Http2Connection, Address] = {}
 
     @asynccontextmanager
@@ -350,8 +380,8 @@ class Client:
 
     async def aclose(self) -> None:
         for connections in self._idle.values():
-            for _, writer in connections:
-                writer.transport.abort()
+            for idle in connections:
+                idle.writer.transport.abort()
         for connection in list(self._multiplexed):
             connection.close()
             await connection.receiving
@@ -362,16 +392,20 @@ class Client:
         self, address: Address, method: str, path: str, headers: dict[str, str]
     ) -> AsyncIterator[Exchange]:
         idle = self._idle[address]
-        while idle and not _is_established(idle[-1][1]):
-            idle.pop()[1].transport.abort()
-        reader, writer = idle.pop() if idle else await self._connect(address)
+        for stale in [connection for connection in idle if not connection.is_usable()]:
+            idle.remove(stale)
+            stale.writer.transport.abort()
+        if idle:
+            reader, writer, _ = idle.pop()
+        else:
+            reader, writer = await self._connect(address)
         exchange = _Http1Exchange(reader, writer)
         try:
             exchange.start(method, path, headers)
             yield exchange
         finally:
             if exchange.is_reusable():
-                idle.append((reader, writer))
+                idle.append(_IdleConnection(reader, writer, time.monotonic()))
             else:
                 writer.transport.abort()
 
@@ -387,6 +421,8 @@ class Client:
             exchange.close()
 
     async def _http2_connection(self, address: Address) -> _Http2Connection:
+        for existing in self._multiplexed:
+            existing.close_if_idle()
         for existing, peer in self._multiplexed.items():
             if peer == address and existing.has_room():
                 return existing
@@ -397,7 +433,7 @@ class Client:
 
     async def _connect(self, address: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         server_name = self._hostname if self._tls else None
-        async with asyncio.timeout(_CONNECT_TIMEOUT):
+        async with asyncio.timeout(self._connect_timeout):
             return await asyncio.open_connection(
                 *address, ssl=self._tls, server_hostname=server_name
             )

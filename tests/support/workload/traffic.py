@@ -225,7 +225,7 @@ class Workload:
             result.error = type(error).__name__
             result.response = str(error)
         else:
-            if 200 <= result.status < 300:
+            if exchange.ok:
                 self._served_at[result.method, result.protocol, result.address] = result.due
             else:
                 result.error = str(result.status)

@@ -88,6 +88,16 @@ def test_a_run_must_compare_the_status_of_every_app() -> None:
     ]
 
 
+@pytest.mark.parametrize("count", [0, 1])
+def test_a_run_needs_unruly_visitors_and_http2(count: int) -> None:
+    writes = [replace(request("write", status=200), protocol="h2")] * count
+    history = History(requests=writes, visits={"slow_upload of shop over h2": count})
+    violations = "\n".join(checker.check(history)["workload"].violations)
+    assert ("slow_upload of shop over h2" in violations) == (count == 0)
+    assert ("no write succeeded over h2" in violations) == (count == 0)
+    assert "slow_upload of shop over http/1.1" in violations
+
+
 def test_rejecting_every_request_does_not_pass() -> None:
     assert violated(requests=[request("read", status=401)]) == ["availability"]
     results = checker.check(History(requests=[request("model", status=429)]))
