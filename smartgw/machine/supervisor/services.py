@@ -13,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from smartgw.base.os import scratch
+from smartgw.base.os import resources, scratch
 from smartgw.base.os.notify import ReadyListener
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
@@ -23,7 +23,11 @@ from smartgw.machine.supervisor.liveness import Probe
 from smartgw.machine.supervisor.native import native_environment
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.steps import LocalMachine
-from smartgw.machine.supervisor.workers import workers_environment
+from smartgw.machine.supervisor.workers import (
+    effective_workers,
+    max_predecessors,
+    workers_environment,
+)
 from smartgw.settings.values import split_host_port
 from smartgw_hosts.tasks import wait_at_most
 
@@ -32,6 +36,7 @@ NATS: Final = "nats"
 VALKEY: Final = "valkey"
 HOST_PREFIX: Final = "app-"
 HANDOVER_SECONDS: Final = 120.0
+_PREDECESSOR_STOP_SECONDS: Final = 30.0
 
 _log = logging.getLogger(__name__)
 
@@ -115,6 +120,7 @@ class GatewayService(Service):
             HandoverError: The previous process is still serving, or is being restarted.
         """
         async with self._handover:
+            await self._stop_excess_predecessors()
             command = self.command(python)
             self._cancel_restart()
             await self._wait_until_serving(self.process)
@@ -134,12 +140,26 @@ class GatewayService(Service):
                 raise
             finally:
                 self._successor = None
-            self._draining = [process for process in self._draining if process.code is None]
             if self.process is not None:
                 self.process.on_exit = lambda process: None
                 self._draining.append(self.process)
             self._command = command
             self._watch(successor)
+
+    async def _stop_excess_predecessors(self) -> None:
+        """Make room for one more predecessor.
+
+        A single stream keeps a replaced gateway running for minutes, so a series of handovers
+        would otherwise exhaust the machine's memory.
+        """
+        limit = max_predecessors(effective_workers(self._directory.config), resources.memory())
+        self._draining = [process for process in self._draining if process.code is None]
+        while len(self._draining) >= limit:
+            oldest = self._draining[0]
+            _log.info("gateway: stopping the oldest draining process (pid %d)", oldest.pid)
+            oldest.signal(signal.SIGTERM)
+            await oldest.wait_or_kill(_PREDECESSOR_STOP_SECONDS)
+            self._draining.remove(oldest)
 
     async def stop(self, number: int = signal.SIGTERM) -> None:
         """Drain the gateway, and cut its predecessors' long drains short."""

@@ -13,6 +13,11 @@ _BYTES_PER_PROCESS: Final = 448 << 20
 """Leaves room for connections and buffers, and for a second set of processes during an upgrade."""
 _MAX_DEFAULT_WORKERS: Final = 8
 """Every host keeps tunnels to every worker, so unused workers are not free."""
+MAX_PREDECESSORS: Final = 4
+"""A key rotation replaces the gateway up to four times, which should not end any stream."""
+_IDLE_PROCESS_BYTES: Final = 128 << 20
+_SERVERS_BYTES: Final = 192 << 20
+"""For the supervisor, NATS and Valkey."""
 
 
 def default_workers(cores: float, memory_bytes: int) -> int:
@@ -22,6 +27,21 @@ def default_workers(cores: float, memory_bytes: int) -> int:
     """
     processes = min(int(cores), memory_bytes // _BYTES_PER_PROCESS)
     return max(1, min(processes - 1, _MAX_DEFAULT_WORKERS))
+
+
+def max_predecessors(workers: int, memory_bytes: int) -> int:
+    """Return how many replaced gateways may finish their streams next to the serving gateway."""
+    processes = workers + 1 if workers > 1 else 1
+    gateways = (memory_bytes - _SERVERS_BYTES) // (processes * _IDLE_PROCESS_BYTES)
+    return max(1, min(gateways - 1, MAX_PREDECESSORS))
+
+
+def effective_workers(config: Path) -> int:
+    """Return the number of workers that the next gateway gets, if its settings are valid."""
+    chosen = str(os.environ.get(_VARIABLE) or configured_workers(config))
+    if chosen.isdecimal():
+        return int(chosen)
+    return default_workers(resources.cores(), resources.memory())
 
 
 def configured_workers(config: Path) -> object:

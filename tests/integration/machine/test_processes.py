@@ -15,11 +15,12 @@ from smartgw.base.build.compiler import installation_note
 from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.machine.supervisor import native, processes, systemd, upgrade
+from smartgw.machine.supervisor import native, processes, services, systemd, upgrade
 from smartgw.machine.supervisor.main import Supervisor
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.services import GatewayService, MachineServices
 from smartgw.machine.supervisor.start import check_config
+from smartgw.machine.supervisor.workers import max_predecessors
 from tests.support.paths import REPO
 from tests.support.state_stores import until
 from tests.support.syscall_filter import allowed_syscalls
@@ -123,6 +124,30 @@ async def test_a_handover_waits_for_a_stopping_gateway(gateway: GatewayService) 
     old.kill()
     await asyncio.gather(stopping, replacing)
     assert gateway.endpoint() is not None
+
+
+async def test_a_handover_stops_the_oldest_predecessor_if_there_are_too_many(
+    gateway: GatewayService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(services, "max_predecessors", lambda *_: 2)
+    monkeypatch.setattr(services, "_PREDECESSOR_STOP_SECONDS", 0.1)
+    assert gateway.process is not None
+    gateway.process.signal(signal.SIGSTOP)  # Even a frozen process must make room.
+    replaced = []
+    for _ in range(3):
+        replaced.append(gateway.process)
+        await gateway.replace()
+    assert [process.code for process in replaced] == [-signal.SIGKILL, None, None]
+
+
+@pytest.mark.parametrize(
+    ("workers", "memory_mib", "expected"),
+    [(1, 256, 1), (1, 512, 1), (1, 950, 4), (3, 1792, 2), (8, 65536, 4)],
+)
+def test_a_small_machine_keeps_fewer_predecessors(
+    workers: int, memory_mib: int, expected: int
+) -> None:
+    assert max_predecessors(workers, memory_mib << 20) == expected
 
 
 async def test_a_gateway_that_starts_during_a_stop_becomes_ready(gateway: GatewayService) -> None:
