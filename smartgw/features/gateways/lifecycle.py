@@ -52,6 +52,8 @@ Placement = Annotated[
 ]
 _EXPIRY_CHECK_SECONDS: Final = 10.0
 _HOST_CHECK_SECONDS: Final = 5.0
+_DIRECTORY_UPDATE_SECONDS: Final = 3.0
+"""How long other gateways may keep forwarding to a cluster whose last machine is leaving."""
 _MAX_FORMER_MACHINES: Final = 16
 _log = logging.getLogger(__name__)
 
@@ -82,7 +84,11 @@ class MachineLifecycle(BackgroundService):
         if store is None or membership is None or own is None:
             return
         self._forget_departed(membership)
-        if store.live and (self._task is None or self._task.done()):
+        if self._task is not None and not self._task.done():
+            return
+        if own.state == "leaving":
+            self._task = asyncio.create_task(self._drain(membership, own), name="machines")
+        elif store.live:
             self._task = asyncio.create_task(self._run(store, membership, own), name="machines")
 
     def _forget_departed(self, membership: Membership) -> None:
@@ -93,6 +99,13 @@ class MachineLifecycle(BackgroundService):
             if not report.tenants and report.name not in names:
                 heartbeat.forget(report)
 
+    async def _drain(self, membership: Membership, own: Machine) -> None:
+        """Drain a leaving machine's gateway, also after a restart has ended an earlier drain."""
+        if own.cluster not in changes.serving_clusters(membership):
+            await asyncio.sleep(_DIRECTORY_UPDATE_SECONDS)
+        if self._context.drain.phase is Phase.SERVING:
+            await self._context.drain.begin()
+
     async def _run(self, store: JetStreamStore, membership: Membership, own: Machine) -> None:
         context = self._context
         try:
@@ -102,8 +115,6 @@ class MachineLifecycle(BackgroundService):
                 await self._forget_locked_out(store, membership.cluster(own.cluster))
             elif own.state == "joining" and not own.ready and context.readiness.ready:
                 await _update(store, own, lambda _, machine: _put(replace(machine, ready=True)))
-            elif own.state == "leaving" and context.drain.phase is Phase.SERVING:
-                await context.drain.begin()  # a drain does not survive a restart
         except (ChangeRefused, Conflict, StateUnavailable) as error:
             self._warn(logging.WARNING, "retry", f"a machine's state cannot change yet: {error}")
 

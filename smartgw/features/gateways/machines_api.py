@@ -75,6 +75,13 @@ class Departure(Model):
     """A machine that is leaving."""
 
     machine: Id = Field(examples=["gw-2"])
+    hands_over_apps: bool = Field(
+        examples=[False],
+        description=(
+            "Whether it is the last machine of a cluster that owns apps. Writes to those apps fail "
+            "if its gateway is drained before it leaves."
+        ),
+    )
 
 
 class TakenOverApp(Model):
@@ -148,10 +155,11 @@ class MachinesApi(Endpoints, tag="gateways"):
         await self._warn_about_local_apps(state, machine)
         if not body.dry_run:
             store = store_of(self._context)
-            await pin_apps(store, moving)
+            if body.placement == "pin":
+                await pin_apps(store, moving)
             if (await store.commit(plan)).change:
                 await self._audit(call, "machine.leave", {"placement": body.placement})
-        return Reply(Departure(machine=machine.id))
+        return Reply(Departure(machine=machine.id, hands_over_apps=bool(owned)))
 
     @endpoint(
         "POST",
@@ -287,9 +295,7 @@ class MachinesApi(Endpoints, tag="gateways"):
     async def _forecast(
         self, state: ConfigState, call: ApiRequest, body: DepartureWrite
     ) -> list[Move]:
-        """Return the apps that would move, unless the caller has accepted that they do."""
-        if body.placement == "rebalance":
-            return []
+        """Return the apps that would move. If there are any, a placement is required."""
         membership, machine = _find(state, call)
         before = changes.serving_clusters(membership)
         after = changes.serving_clusters(membership, without=machine.id)

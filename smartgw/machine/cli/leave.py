@@ -39,6 +39,8 @@ examples:
 """
 _DRAIN_TIMEOUT_SECONDS: Final = 3_600.0
 """Longer than any drain, which the gateway ends by itself."""
+_DIVERT_POLL_SECONDS: Final = 0.1
+"""Shorter than the time for which a draining gateway still queues new connections."""
 
 
 def run(args: argparse.Namespace) -> int:
@@ -119,13 +121,16 @@ def _leave(
             )
         api = ApiClient(ApiEndpoint(status.api, timeout=60.0))
         path = f"/api/v3/gateways/{machine.id}/leave"
-        api.post(path, {"placement": placement, "dry_run": True})
+        planned = api.post(path, {"placement": placement, "dry_run": True})
         try:
-            wait_until(
-                "open requests to finish",
-                lambda: api.post("/api/v3/drain", {})["phase"] == "drained",
-                _DRAIN_TIMEOUT_SECONDS,
-            )
+            if planned["hands_over_apps"]:
+                _divert_clients(api)
+            else:
+                wait_until(
+                    "open requests and streams to finish (at most 5 minutes by default)",
+                    lambda: api.post("/api/v3/drain", {})["phase"] == "drained",
+                    _DRAIN_TIMEOUT_SECONDS,
+                )
             # The dry run has already named the apps that lose their hosts.
             api.result(api.request("POST", path, {"placement": placement}, intended="removed"))
         except (CommandError, KeyboardInterrupt):
@@ -137,6 +142,21 @@ def _leave(
         "the other machines to take over the shared state",
         lambda: _is_gone(directory, membership, machine),
     )
+
+
+def _divert_clients(api: ApiClient) -> None:
+    """Wait until DNS failover and load balancers have dropped the gateway, but keep it serving.
+
+    Other clusters forward writes to this gateway until its apps have new owners. A full drain would
+    refuse those writes for as long as any client keeps a stream open.
+    """
+    wait_until(
+        "clients to move to other gateways",
+        lambda: api.post("/api/v3/drain", {})["phase"] != "unready",
+        _DRAIN_TIMEOUT_SECONDS,
+        interval=_DIVERT_POLL_SECONDS,
+    )
+    api.post("/api/v3/drain", {"undo": True})
 
 
 def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machine) -> bool:
