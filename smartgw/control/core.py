@@ -138,7 +138,12 @@ class Core(Context):
         )
         self.acks = AckTracker(self.heartbeat, self.applier, self.store, settings.state.bucket)
         self.health = GatewayHealth(self, self.readiness, lambda: self.credentials.findings())
-        self.monitor = HealthMonitor(self, self.health, lambda: self.extensions.runtime)
+        self.monitor = HealthMonitor(
+            self,
+            self.health,
+            runtime=lambda: self.extensions.runtime,
+            is_expected=lambda problem_id: self.extensions.is_expected_problem(problem_id),
+        )
 
     def _create_dependent_services(self, settings: Settings, features: Features) -> None:
         """Create the services that are built from what the features provide."""

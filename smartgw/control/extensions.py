@@ -107,5 +107,7 @@ class Extensions:
     """Returns whether this machine's disk is too full for NATS, which explains failed writes."""
     lost_quorum: Callable[[], LostQuorum | None] = lambda: None
     """Explains a lost quorum in terms of machines, which a manual setup does not have."""
+    is_expected_problem: Callable[[str], bool] = lambda problem_id: False
+    """Returns whether a problem is a normal step of this machine's join or departure."""
     runtime: Runtime = field(default_factory=Runtime)
     """What runs the gateway, which decides the commands in advice."""

@@ -38,6 +38,7 @@ class HealthMonitor(BackgroundService):
 
     Args:
         runtime: Returns what runs the gateway, which decides the commands in advice.
+        is_expected: Returns whether the problem with an ID is part of a planned operation.
 
     Attributes:
         history: The active and recently resolved problems.
@@ -47,13 +48,18 @@ class HealthMonitor(BackgroundService):
     """
 
     def __init__(
-        self, context: Services, health: GatewayHealth, runtime: Callable[[], Runtime]
+        self,
+        context: Services,
+        health: GatewayHealth,
+        runtime: Callable[[], Runtime],
+        is_expected: Callable[[str], bool] = lambda problem_id: False,
     ) -> None:
         self.history = ProblemHistory()
         self.requests = RecentRequestLog()
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
         self.tenant_findings: list[Callable[[Callable[[str], bool]], Iterable[Finding]]] = []
         self._runtime = runtime
+        self._is_expected = is_expected
         self._context = context
         self._health = health
         self._events = context.changes.events
@@ -146,7 +152,9 @@ class HealthMonitor(BackgroundService):
     def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
         has_quorum = self._context.lost_quorum() is None
-        problems = root_causes(findings, self._subject, self._runtime(), has_quorum=has_quorum)
+        causes = root_causes(findings, self._subject, self._runtime(), has_quorum=has_quorum)
+        # An expected problem is dropped only now, so that it still hides its symptoms.
+        problems = tuple(problem for problem in causes if not self._is_expected(problem.id))
         started, ended = self.history.update(problems, wall_time)
         for tracked in started:
             problem = tracked.problem

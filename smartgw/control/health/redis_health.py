@@ -28,7 +28,7 @@ class RedisHealth:
         processes = 1 if self._workers == 1 else self._workers + 1
         disconnected = counters.redis_disconnected
         rejected = self._rejected.increase(counters.budget_check_failures, time.monotonic())
-        if disconnected:
+        if disconnected > counters.redis_starting:
             effect = "Requests that have a budget, such as session DNS queries, would get 503."
             if rejected:
                 effect = f"{rejected:,} requests with a budget got 503 in the last minute."

@@ -28,6 +28,7 @@ MAX_CLOCK_SKEW_SECONDS: Final = 10.0
 """Forward tokens, leases and certificates all assume that the machines' clocks roughly agree."""
 JOIN_TIMEOUT_SECONDS: Final = 900.0
 """How long a machine may stay in the state `joining` before it is removed as abandoned."""
+_USUAL_JOIN_SECONDS: Final = 60.0
 MAX_MACHINES: Final = 100
 
 
@@ -162,6 +163,14 @@ def _use(machine: Machine) -> tuple[str, str]:
 def is_abandoned(machine: Machine, now: float) -> bool:
     """Return whether a machine started to join and is no longer expected to finish."""
     return machine.state == "joining" and now - machine.joined_at > JOIN_TIMEOUT_SECONDS
+
+
+def is_in_transition(machine: Machine | None, now: float) -> bool:
+    """Return whether a machine is leaving, or is joining and has not taken unusually long."""
+    if machine is None:
+        return False
+    is_recent = now - machine.joined_at < _USUAL_JOIN_SECONDS
+    return machine.state == "leaving" or (machine.state == "joining" and is_recent)
 
 
 def machine_ports(machine: Machine, cluster: str) -> tuple[int, ...]:

@@ -8,6 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -18,6 +19,8 @@ from smartgw.control.health.problems import PROCESS_FAILING
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways import locked_out, redundancy
 from smartgw.features.gateways.api import MembershipApi
+from smartgw.features.gateways.changes import is_in_transition
+from smartgw.features.gateways.clusters.problems import DIRECTORY_ERROR
 from smartgw.features.gateways.gateways_api import GatewaysApi
 from smartgw.features.gateways.host_access import InstallationAccess
 from smartgw.features.gateways.join_api import JoinApi
@@ -45,11 +48,14 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.state.problems import DISK_FULL
+from smartgw.state.problems import DISK_FULL, NATS_DOWN
 from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, Subject
+
+_TRANSITION_PROBLEMS = frozenset((NATS_DOWN.id, DIRECTORY_ERROR.id))
+"""While a machine joins or leaves, its NATS server is locked, and its cluster may be unlisted."""
 
 
 class GatewaysFeature(Feature):
@@ -90,6 +96,7 @@ class GatewaysFeature(Feature):
         extensions.host_access = InstallationAccess(self.context, self._directory)
         extensions.members_of = self._members_of
         extensions.lost_quorum = self._lost_quorum
+        extensions.is_expected_problem = self._is_expected_problem
         extensions.is_disk_full = lambda: bool(self._disk_fault())
         if self._directory is not None:
             extensions.runtime = detect_runtime(str(self._directory.root))
@@ -174,6 +181,19 @@ class GatewaysFeature(Feature):
         return redundancy.lost_quorum(
             membership, self._nats_health, context.settings.gateway, running_machines(context)
         )
+
+    def _is_expected_problem(self, problem_id: str) -> bool:
+        if self._directory is None or problem_id not in _TRANSITION_PROBLEMS:
+            return False
+        # The supervisor's copy exists before the gateway has reached NATS for the first time.
+        try:
+            saved = self._directory.load()
+        except (OSError, ValueError, CommandError):
+            return False
+        if saved is None:
+            return False
+        machine_id, membership = saved
+        return is_in_transition(membership.machine(machine_id), time.time())
 
     def _members_of(self, cluster: str) -> list[str]:
         membership = self._membership()

@@ -101,7 +101,7 @@ class ClustersFeature(Feature):
         heartbeat = self.context.heartbeat
         # The probes take several seconds to forget a cluster that has been removed.
         listed = {name: why for name, why in heartbeat.unreachable.items() if self.view.lists(name)}
-        return list(unreachable_findings(listed, heartbeat.reports))
+        return list(unreachable_findings(listed, heartbeat.reports, now))
 
     async def status(self) -> Mapping[str, Any]:
         return {"peers": self.directory.status()}

@@ -26,10 +26,17 @@ DIRECTORY_ERROR = ProblemType(
 
 
 def unreachable_findings(
-    unreachable: Mapping[str, Mapping[str, str]], reports: ReportTable
+    unreachable: Mapping[str, Mapping[str, str]], reports: ReportTable, now: float
 ) -> Iterator[Finding]:
-    """Yield a finding for each cluster in which no gateway responds."""
+    """Yield a finding for each cluster in which no gateway responds. `now` is monotonic."""
     for cluster, errors in unreachable.items():
+        drained = sum(
+            report.drained and is_current
+            for report, is_current in reports.last(now)
+            if report.cluster == cluster and not report.tenants
+        )
+        if drained >= len(errors):
+            continue  # This is intentional, and `app_down` reports any app that the cluster owns.
         # This problem hides the gateways' own problems, so it must name them.
         gateways = frozenset(reports.gateways(cluster))
         names = sorted(gateway.name.partition("/")[2] for gateway in gateways)

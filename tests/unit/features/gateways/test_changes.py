@@ -91,3 +91,13 @@ def test_record_that_would_break_the_other_machines_files_is_rejected() -> None:
     for field, value in invalid:
         with pytest.raises(ValueError, match="keys"):
             changes.check_record(replace(valid, keys=replace(keys, **{field: value})))
+
+
+@pytest.mark.parametrize(
+    ("state", "now", "expected"),
+    [("joining", 59, True), ("joining", 60, False), ("active", 1, False), ("leaving", 900, True)],
+)
+def test_a_stuck_join_is_no_longer_a_transition(
+    state: MachineState, now: float, expected: bool
+) -> None:
+    assert changes.is_in_transition(machine("a", state), now) is expected

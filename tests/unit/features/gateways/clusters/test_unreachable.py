@@ -7,7 +7,7 @@ from smartgw.telemetry.problem import render_finding
 WEST_IS_UNREACHABLE = {"west": {"https://10.0.0.3:8443": "timeout"}}
 
 
-def message(*gateways: str) -> str:
+def message(*gateways: str, drained: bool = False, now: float = 0.0) -> str:
     """Return the problem's message after these gateways, given as `cluster/name`, have reported."""
     reports = ReportTable()
     for cluster, gateway in (name.split("/") for name in gateways):
@@ -19,10 +19,13 @@ def message(*gateways: str) -> str:
             mode="live",
             leaving=False,
             problems=(),
+            drained=drained,
         )
         reports.record(report, now=0.0)
-    (finding,) = unreachable_findings(WEST_IS_UNREACHABLE, reports)
-    return render_finding(finding, gateway_subject("east", "gw-1"), None).message
+    return "".join(
+        render_finding(finding, gateway_subject("east", "gw-1"), None).message
+        for finding in unreachable_findings(WEST_IS_UNREACHABLE, reports, now)
+    )
 
 
 def test_the_problem_names_the_gateways_whose_problems_it_hides() -> None:
@@ -32,3 +35,9 @@ def test_the_problem_names_the_gateways_whose_problems_it_hides() -> None:
 
 def test_the_gateways_may_never_have_reported() -> None:
     assert "requests to its gateways are failing" in message("east/gw-2")
+
+
+def test_a_drained_cluster_is_no_problem_while_it_keeps_reporting() -> None:
+    assert not message("west/gw-3", drained=True)
+    assert message("west/gw-3", drained=True, now=600.0)
+    assert message("east/gw-2", drained=True)
