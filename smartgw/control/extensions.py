@@ -103,6 +103,8 @@ class Extensions:
     host_access: HostAccess | None = None
     members_of: Callable[[str], Collection[str]] = lambda cluster: ()
     """Returns the IDs of a cluster's machines, running or not. A manual setup has none."""
+    has_predecessor: Callable[[], bool] = lambda: False
+    """Returns whether a process that this one has replaced may still be finishing requests."""
     is_disk_full: Callable[[], bool] = lambda: False
     """Returns whether this machine's disk is too full for NATS, which explains failed writes."""
     lost_quorum: Callable[[], LostQuorum | None] = lambda: None

@@ -262,6 +262,7 @@ class ConnectionPool(ABC):
 
     Attributes:
         outstanding: requests and upgraded connections in progress. The router increments it.
+        upgraded: the upgraded connections among them.
         failures: for each app, the number of consecutive 5xx or missing responses.
         suspect: a recent connection failed. The host is chosen last until it is verified again.
         tunneled: the host opened the connections itself.
@@ -278,6 +279,7 @@ class ConnectionPool(ABC):
         "outstanding",
         "suspect",
         "tunneled",
+        "upgraded",
     )
 
     def __init__(self, host_id: str = "", cluster_id: str = "") -> None:
@@ -285,6 +287,7 @@ class ConnectionPool(ABC):
         self.cluster_id = cluster_id
         self.is_sibling = False
         self.outstanding = 0
+        self.upgraded = 0
         self.tunneled = False
         self.suspect = False
         self.failures: dict[str, int] = {}

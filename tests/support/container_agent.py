@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from smartgw.features.hosts.tokens import (
-    FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
 )
 from smartgw_hosts.containers.agent import ContainerAgent
@@ -35,7 +34,7 @@ def join_token(
     policy: str | None = None,
 ) -> str:
     """Create a token like `invite host --kubernetes`, and return what an agent presents."""
-    body = {**FLEET_OPTIONS, "apps": apps, "hostnames": hostnames, "policy": policy}
+    body = {"ephemeral": True, "apps": apps, "hostnames": hostnames, "policy": policy}
     status, response = gateway.internal(f"{JOIN_TOKENS_PATH}?wait=30", "POST", body)
     assert status == 201, response
     return JoinToken.parse(json.loads(response)["join"]).secret

@@ -55,10 +55,10 @@ DOES_IO = _patterns("""
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation
     smartgw.features.gateways.clusters: directory
-    smartgw.features.hosts: cache expiry known_hosts registration siblings status trust
+    smartgw.features.hosts: cache expiry in_flight known_hosts registration siblings status trust
     smartgw.features.hosts.registry: discovery
-    smartgw.features.hosts.tunnels: addresses enrollments handover handshakes inventories joining
-        keys readiness replicas
+    smartgw.features.hosts.tunnels: addresses departures enrollments handover handshakes inventories
+        joining keys readiness replicas
     smartgw.features.models: balances_api remote_api spending uploader
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins

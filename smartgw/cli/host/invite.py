@@ -22,7 +22,6 @@ from smartgw.features.apps.cli.access import (
     user_of,
 )
 from smartgw.features.hosts.tokens import (
-    FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
     MAX_GATEWAY_TTL,
     MAX_GATEWAY_USES,
@@ -255,7 +254,7 @@ def _upgrade(args: argparse.Namespace) -> int:
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
     placement = InstallationClusters.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)
-    defaults = FLEET_OPTIONS if args.agent == "kubernetes" else {}
+    defaults = {"ephemeral": True} if args.agent == "kubernetes" else {}
     result = api.post(JOIN_TOKENS_PATH, {**defaults, **body, "apps": args.apps, "cluster": cluster})
     if args.cluster:
         print_notes(placement.pin(cluster, args.apps))
@@ -337,7 +336,7 @@ _INVITE_HOST = action(
         const="kubernetes",
         dest="agent",
         one_of="agent",
-        help=f"invite a DaemonSet of agents (--ephemeral --uses {MAX_USES})",
+        help="invite a DaemonSet of agents (implies --ephemeral)",
     ),
     argument(
         "--hostname",
@@ -351,14 +350,14 @@ _INVITE_HOST = action(
         "--uses",
         metavar="N",
         type=int_in_range(1, MAX_USES),
-        help="number of hosts that can join with the token (default: 1)",
+        help=f"number of hosts that can join (default: 1, or {MAX_USES} with --ephemeral)",
     ),
     expires_option("24h, or 3650d with --ephemeral"),
     argument("--prefix", metavar="TEXT", help="prefix for the IDs of the hosts that join"),
     argument(
         "--ephemeral",
         action="store_true",
-        help="delete each host's enrollment 5 minutes after it disconnects",
+        help="for hosts that lose their key on restart: new hosts replace disconnected ones",
     ),
     argument(
         "--url",

@@ -8,6 +8,7 @@ from pydantic import Field, ValidationError, create_model
 
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
+    Access,
     ApiRequest,
     BoundOperation,
     Operation,
@@ -39,6 +40,20 @@ class ReadCall:
 
 
 Read = Callable[[ReadCall], Awaitable[Reply]]
+
+
+def gateway_query(name: str, parameter: str) -> Operation:
+    """Return an operation with one path parameter that only other gateways can call."""
+    return Operation(
+        name=name,
+        method="GET",
+        path=f"/{{{parameter}}}",
+        summary="",
+        text="",
+        tag="",
+        access=Access.SERVICE,
+        outcomes=(),
+    )
 
 
 class Relay:
@@ -90,6 +105,11 @@ class Relay:
             return await self.forward(name, operation, call.path, values)
 
         return replace(operation, query=query, outcomes=outcomes), run
+
+    def running_gateways(self, cluster: str) -> list[str]:
+        """Return the other gateways of a cluster that are expected to answer queries."""
+        running = filter(_can_answer, self._gateway.heartbeat.presence())
+        return [item.report.name for item in running if item.report.cluster == cluster]
 
     async def query_all(
         self,

@@ -122,7 +122,15 @@ class JoinTokenWrite(Model):
         examples=[["shop"]],
         description="The apps that the hosts may serve. `*` is a wildcard.",
     )
-    uses: int = Field(default=1, ge=1, le=MAX_USES, description="How many can join.")
+    uses: int | None = Field(
+        default=None,
+        ge=1,
+        le=MAX_USES,
+        description=(
+            f"How many can join. Defaults to 1, or to {MAX_USES} for an ephemeral token with the "
+            "role `host`."
+        ),
+    )
     ttl_seconds: int | None = Field(
         default=None,
         ge=1,
@@ -137,7 +145,10 @@ class JoinTokenWrite(Model):
     prefix: Id | Literal[""] = Field(default="", description="The required prefix of host IDs.")
     ephemeral: bool = Field(
         default=False,
-        description="Whether a host's enrollment is removed five minutes after it disconnects.",
+        description=(
+            "Whether a host's enrollment is removed five minutes after it disconnects, or sooner "
+            "if a new host needs its ID or its use of the token."
+        ),
     )
     hostnames: HostnamePatterns = Field(
         default=[],
@@ -282,7 +293,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             digest=digest_of(secret.partition(".")[2]),
             role=body.role,
             apps=tuple(body.apps),
-            uses=body.uses,
+            uses=body.uses or _default_uses(body),
             expires=int(now) + ttl,
             prefix=body.prefix,
             cluster=body.cluster or self._context.settings.cluster,
@@ -434,6 +445,11 @@ def _require_role(call: ApiRequest, role: Role) -> None:
         require_permission(call.service.permissions, Permission.ADMIN)
 
 
+def _default_uses(body: JoinTokenWrite) -> int:
+    # Each use of an app's token is reserved from its tenant's quota of hosts.
+    return MAX_USES if body.ephemeral and body.role == "host" else 1
+
+
 def _default_ttl(body: JoinTokenWrite) -> int:
     if body.role == "gateway":
         return _GATEWAY_TTL
@@ -445,7 +461,7 @@ def _check_options(body: JoinTokenWrite) -> None:
     if body.role == "gateway":
         if unused := body.model_fields_set - {"role", "uses", "ttl_seconds"}:
             raise BadBody((f"/{min(unused)}", "does not apply to gateways"))
-        if body.uses > MAX_GATEWAY_USES:
+        if (body.uses or 0) > MAX_GATEWAY_USES:
             raise BadBody(("/uses", f"must be at most {MAX_GATEWAY_USES} for gateways"))
         if (body.ttl_seconds or 0) > MAX_GATEWAY_TTL:
             raise BadBody(("/ttl_seconds", f"must be at most {MAX_GATEWAY_TTL} for gateways"))

@@ -67,7 +67,7 @@ def _invite_command(token: EnrollmentToken) -> str:
         words += ["--prefix", token.prefix]
     if token.policy:
         words += ["--policy", token.policy]
-    if token.uses > 1:
+    if token.uses > 1 or token.ephemeral:
         words += ["--uses", str(token.uses)]
     if token.ephemeral:
         words.append("--ephemeral")

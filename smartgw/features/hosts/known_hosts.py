@@ -126,6 +126,10 @@ class KnownHosts:
         self._reroute(host_id)
         return True
 
+    def is_drained(self, host_id: str) -> bool:
+        """Return whether a host or its agent is drained on this gateway."""
+        return _drained_id(host_id, self.drained) is not None
+
     def apply_drains(self, host_ids: set[str]) -> None:
         """Apply the drains in the shared state, which also cover hosts that join later."""
         ended = self._shared_drains - host_ids

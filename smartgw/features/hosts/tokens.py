@@ -20,7 +20,6 @@ DEFAULT_TTL: Final = 86_400
 FLEET_TTL: Final = 3_650 * DEFAULT_TTL
 """The lifetime of an ephemeral token, which its hosts need again after every restart or outage."""
 
-FLEET_OPTIONS: Final = {"uses": MAX_USES, "ephemeral": True}
 MAX_GATEWAY_USES: Final = 20
 MAX_GATEWAY_TTL: Final = 7 * DEFAULT_TTL
 JOIN_TOKENS_PATH: Final = "/api/v3/join-tokens"
@@ -115,6 +114,12 @@ class EnrollmentToken:
     def allows_hostname(self, hostname: str) -> bool:
         """Return whether an agent that joined with this token may use a canonical hostname."""
         return allows(self.hostnames, hostname)
+
+    def must_replace(self, host_id: str, wall: float) -> bool:
+        """Return whether a new host can join at `wall`, but only in place of an enrolled host."""
+        if not self.ephemeral or not self.hosts or self.expires <= wall:
+            return False
+        return self.used >= self.uses or host_id in dict(self.hosts)
 
     def is_exhausted(self, wall: float) -> bool:
         """Return whether the token is used up or has expired at `wall` (Unix seconds)."""

@@ -25,7 +25,6 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import Machine
 from smartgw.features.hosts.tokens import (
-    FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
 )
 from smartgw.machine.supervisor.local_hosts import LocalHost, join_token_ids
@@ -199,7 +198,7 @@ def _create_host(
     host_id = f"{app.name[:50]}-{secrets.token_hex(4)}"
     # The enrollment is ephemeral, so that the host of a lost machine cannot delay a key rotation.
     body = {
-        **FLEET_OPTIONS,
+        "ephemeral": True,
         "role": "app",
         "apps": [app.name],
         "uses": 1,

@@ -24,7 +24,6 @@ from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH
 from smartgw.features.gateways.sealing import seal
 from smartgw.features.hosts.tokens import (
-    FLEET_OPTIONS,
     JOIN_TOKENS_PATH,
     SECRET_BYTES,
     token_text,
@@ -218,7 +217,7 @@ def _ensure_agent_token(machine: LocalMachine, sharing: TokenSharing, stored: st
         secret = token_text(token_id, secrets.token_bytes(SECRET_BYTES))
     if record is None:
         scope = {"apps": sharing.apps, "hostnames": sharing.hostnames}
-        api.post(JOIN_TOKENS_PATH, {**FLEET_OPTIONS, **scope, "secret": secret})
+        api.post(JOIN_TOKENS_PATH, {"ephemeral": True, **scope, "secret": secret})
     keys = next(entry.keys for entry in machine.membership.clusters if entry.id == cluster)
     return JoinToken(
         cluster=cluster,

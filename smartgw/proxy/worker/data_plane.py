@@ -294,6 +294,7 @@ class LocalDataPlane:
         self.handlers.handle(topics.LOST_HOSTS, self._lost_hosts)
         self.handlers.handle(topics.BUSY_HOST_CAUSES, self._busy_host_causes)
         self.handlers.handle(topics.MEMORY_HOLDERS, self._memory_holders)
+        self.handlers.handle(topics.HOST_REQUESTS, self._host_requests)
         self.handlers.handle(topics.HOST_COUNT, self._host_count)
         for module in process.modules:
             importlib.import_module(module).install(self)
@@ -419,6 +420,9 @@ class LocalDataPlane:
 
     async def _lost_hosts(self, _: None) -> tuple[str, list[str]]:
         return self.process.replica_id, self.pools.lost_hosts()
+
+    async def _host_requests(self, host_id: str) -> tuple[int, int]:
+        return self.pools.requests_at(host_id)
 
     async def _host_count(self, app_id: str) -> int:
         vhost = self.routes.snapshot.app(app_id)

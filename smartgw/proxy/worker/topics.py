@@ -221,6 +221,8 @@ BUSY_HOST_CAUSES: Final = Rpc[None, list[str]]("busy host causes")
 """Returns the client addresses that have recently filled a pool. See `RecentCauses`."""
 MEMORY_HOLDERS: Final = Rpc[None, list[str]]("memory holders")
 """Returns the client addresses that have recently lost requests for holding the most memory."""
+HOST_REQUESTS: Final = Rpc[str, tuple[int, int]]("host requests")
+"""The argument and the result of `Pools.requests_at`."""
 HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
 

@@ -750,6 +750,7 @@ class StreamPool(HostPool):
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
         self.outstanding += change
+        self.upgraded += change
 
 
 class Http2HostPool(StreamPool):

@@ -250,6 +250,7 @@ class PoolEndpoint(ConnectionOwner):
     def count_relay(self, change: int) -> None:
         """Count an upgraded connection as load on the pool: +1 when it starts, -1 when it ends."""
         self.pool.outstanding += change
+        self.pool.upgraded += change
 
     def unanswered(self, connection: UpstreamConnection, now: float) -> float:
         """Handle a request whose response is overdue. Return when to call this again."""
@@ -951,6 +952,21 @@ class Pools:
             pool = self._make_pool(self, host)
             host_pools.append(pool)
         return pool
+
+    def requests_at(self, host_id: str) -> tuple[int, int]:
+        """Return a host's requests in progress, and how many of them are upgraded connections.
+
+        Queued requests count too, and an agent's requests are those of its containers.
+        """
+        requests = 0
+        upgraded = 0
+        container_prefix = f"{host_id}."
+        for pool_id, pools in self._by_host.items():
+            if pool_id == host_id or pool_id.startswith(container_prefix):
+                for pool in pools:
+                    requests += pool.outstanding
+                    upgraded += pool.upgraded
+        return requests, upgraded
 
     def lost_hosts(self) -> list[str]:
         """Return the tunneled hosts that have gone silent, or have not reconnected in time."""

@@ -315,12 +315,14 @@ def test_draining_a_host(
         slow = connect(gateway)
         slow.send(f"GET /slow HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode())
         wait_until(lambda: len(host.upstream.requests) == 1)
-        code, output = drain(gateway, host.host_id)
-        assert code == 0, output
+        code, output = drain(gateway, host.host_id, "--timeout=0s")
+        assert code == 1, output
+        assert "1 request in flight" in output
         wait_until(lambda: gateway.request(host.hostname).status == 503)
         assert status(gateway)["gateway"]["drained_hosts"] == [host.host_id]
         release.set()
         assert slow.read_response().body == b"done"
+        assert drain(gateway, host.host_id)[0] == 0
         assert gateway.state(host.host_id) == "drained"
         hosts = json.loads(gateway.internal("/api/v3/hosts")[1])["hosts"]
         output_lines = hosts_table(hosts, len(hosts))

@@ -278,6 +278,9 @@ class FakeGateway:
     async def wait_applied(self) -> None:
         pass
 
+    async def call_all(self, call: object, argument: object) -> list[object]:
+        return []
+
     async def explain(self, question: ExplainRequest) -> dict[str, Any] | None:
         return None if self.broken else dict(self.explained)
 
@@ -298,6 +301,9 @@ class FakeKnownHosts:
 
     def find(self, host_id: str) -> FakeHost | None:
         return next((host for host in self.all() if host.host_id == host_id), None)
+
+    def is_drained(self, host_id: str) -> bool:
+        return False
 
     def drain(self, host_id: str, *, undo: bool) -> bool:
         return self.find(host_id) is not None

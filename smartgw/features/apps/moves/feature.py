@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
 from smartgw.control.handover import Takeover
 from smartgw.features.apps.moves.api import MovesApi
@@ -39,6 +40,9 @@ class MovesFeature(Feature):
         self._watcher = MoveWatcher(context)
         self._first_seen: dict[tuple[str, int], float] = {}
         self._marker: Path | None = None
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.has_predecessor = self._reporter.has_predecessor
 
     def routes(self) -> Iterable[BoundOperation]:
         return MovesApi(self.context).routes()

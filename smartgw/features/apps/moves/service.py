@@ -117,6 +117,10 @@ class DrainReporter:
         self._drained = {}
         self.update()
 
+    def has_predecessor(self) -> bool:
+        """Return whether an earlier process of this gateway may still be running."""
+        return bool(self._running_predecessors())
+
     def _running_predecessors(self) -> list[Predecessor]:
         now = time.time()
         for item in [item for item in self._predecessors if not item.may_be_running(now)]:

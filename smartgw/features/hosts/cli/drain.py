@@ -1,11 +1,17 @@
 """The `drain` and `undrain` actions of `smartgw gateways` and `smartgw hosts`."""
 
 import argparse
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any
 
-from smartgw.client.client import ApiClient, action, connect
+from smartgw.client import progress
+from smartgw.client.client import ApiClient, Unreachable, action, connect, segment
+from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import print_result
-from smartgw.client.parser import Argument, Command, Handler, argument
+from smartgw.client.output import plural, print_result, report
+from smartgw.client.parser import argument
 
 _GATEWAY_HELP = """\
 A drained gateway fails its readiness check, waits for processes.shutdown_delay, and stops accepting
@@ -20,9 +26,14 @@ with --context local.
 _HOST_HELP = """\
 A drained host gets no new requests from any gateway, but its in-flight requests continue. The host
 can be in any cluster. It stays drained until you undrain it, even if it or a gateway restarts.
+
+The command waits until no gateway has a request, stream or WebSocket at the host. After --timeout,
+it lists what remains and exits with 1.
 """
 _TIMEOUT = 20.0
 """Seconds to find the gateway or host, drain it, and wait for confirmation."""
+_WAIT_SECONDS = 60
+_POLL_SECONDS = 1.0
 
 
 def _full_name(api: ApiClient, name: str) -> str:
@@ -54,46 +65,125 @@ def _drain_gateway(args: argparse.Namespace) -> int:
     return print_result(args, answer, [f"{subject} is {status}"])
 
 
-def _drain_host(args: argparse.Namespace) -> int:
-    api = connect(args)
-    body = {"undo": args.action == "undrain", "host": args.host}
+def _change_host(api: ApiClient, args: argparse.Namespace, *, undo: bool) -> Any:
+    body = {"undo": undo, "host": args.host}
     if args.cluster:
         body["cluster"] = args.cluster
-    answer = api.with_timeout(_TIMEOUT).post("/api/v3/drain", body, name=args.host)
-    text = f"host {args.host} is {'out of' if answer['drained'] else 'back in'} use"
-    if answer.get("shared"):
-        lines = [f"{text} in cluster {answer['cluster']}"]
-    else:
-        reason = "the shared state is unavailable, or a gateway is too old"
-        lines = [f"{text} on this gateway only: {reason}"]
+    return api.post("/api/v3/drain", body, name=args.host)
+
+
+def _describe_change(answer: Mapping[str, Any]) -> str:
+    text = f"host {answer['host']} is {'out of' if answer['drained'] else 'back in'} use"
+    if answer["shared"]:
+        return f"{text} in cluster {answer['cluster']}"
+    return f"{text} on this gateway only: the shared state is unavailable, or a gateway is too old"
+
+
+def _undrain_host(args: argparse.Namespace) -> int:
+    answer = _change_host(connect(args).with_timeout(_TIMEOUT), args, undo=True)
+    lines = [_describe_change(answer)]
     if pending := answer.get("pending"):
         lines.append(f"not confirmed yet by {', '.join(pending)}; see smartgw gateways")
     return print_result(args, answer, lines)
 
 
-def _actions(noun: str, epilog: str, run: Handler, *arguments: Argument) -> dict[str, Command]:
-    drain = action(f"take a {noun} out of service until you undrain it", *arguments, run=run)
-    return {
-        "drain": drain._replace(epilog=epilog),
-        "undrain": action(f"return a drained {noun} to service", *arguments, run=run),
-    }
+def _drain_host(args: argparse.Namespace) -> int:
+    api = connect(args).with_timeout(_TIMEOUT)
+    deadline = time.monotonic() + args.timeout
+    answer = _change_host(api, args, undo=False)
+    if not args.json:
+        print(_describe_change(answer), flush=True)
+    path = f"/api/v3/hosts/{segment(args.host)}/drain?cluster={answer['cluster']}"
+    try:
+        status = _wait_until_idle(api, path, deadline, quiet=args.json)
+    finally:
+        progress.clear()
+    answer.pop("pending", None)  # `gateways` is more recent
+    return print_result(args, answer | status, _outcome(status), failed=not status["idle"])
 
 
-GATEWAY_ACTIONS = _actions(
+def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool) -> Any:
+    """Show the progress of a drain, and return its last status. `deadline` is monotonic."""
+    shown = ""
+    while True:
+        try:
+            status = api.get(path)
+        except Unreachable:
+            # The gateway may be restarting, which does not end the drain.
+            if time.monotonic() >= deadline:
+                raise
+            text = "waiting for the gateway to respond"
+        else:
+            if status["idle"] or time.monotonic() >= deadline:
+                return status
+            text = f"waiting for {_remaining(status)}"
+        if text != shown and not quiet:
+            shown = text
+            if sys.stderr.isatty():
+                progress.show(text)
+            else:
+                report([text], sys.stderr)
+        time.sleep(_POLL_SECONDS)
+
+
+def _requests(counts: Mapping[str, Any]) -> str:
+    text = f"{plural(counts['requests'], 'requests')} in flight"
+    if counts["websockets"]:
+        text += f" (including {plural(counts['websockets'], 'WebSockets')})"
+    return text
+
+
+def _remaining(status: Mapping[str, Any]) -> str:
+    parts = [_requests(status)] if status["requests"] else []
+    if not status["confirmed"]:
+        parts.append("confirmation from every gateway")
+    return " and ".join(parts)
+
+
+def _outcome(status: Mapping[str, Any]) -> Iterator[str]:
+    if status["idle"]:
+        yield "no requests are in flight, so you can stop the host"
+        return
+    yield f"timed out waiting for {_remaining(status)}"
+    for entry in status["gateways"]:
+        if entry["requests"]:
+            yield f"  {entry['gateway']} has {_requests(entry)}"
+        if entry["unconfirmed"]:
+            yield f"  {entry['gateway']} {entry['unconfirmed']}"
+    if status["drained"]:
+        yield "The host stays drained. Repeat the command to wait longer, or stop the host anyway."
+    else:
+        yield "The host was undrained in the meantime. Repeat the command to drain it again."
+
+
+_GATEWAY = argument(
     "gateway",
-    _GATEWAY_HELP,
-    _drain_gateway,
-    argument(
-        "gateway",
-        metavar="GATEWAY",
-        nargs="?",
-        help="gateway ID, or CLUSTER/ID (default: this machine's gateway)",
-    ),
+    metavar="GATEWAY",
+    nargs="?",
+    help="gateway ID, or CLUSTER/ID (default: this machine's gateway)",
 )
-HOST_ACTIONS = _actions(
-    "host",
-    _HOST_HELP,
-    _drain_host,
+GATEWAY_ACTIONS = {
+    "drain": action(
+        "take a gateway out of service until you undrain it", _GATEWAY, run=_drain_gateway
+    )._replace(epilog=_GATEWAY_HELP),
+    "undrain": action("return a drained gateway to service", _GATEWAY, run=_drain_gateway),
+}
+_HOST_ARGUMENTS = (
     argument("host", metavar="HOST", help="host ID"),
     argument("--cluster", metavar="ID", help="the host's cluster, if several have this host ID"),
 )
+HOST_ACTIONS = {
+    "drain": action(
+        "take a host out of service and wait for its requests",
+        *_HOST_ARGUMENTS,
+        duration_option(
+            "--timeout",
+            "0s",
+            "1d",
+            default=_WAIT_SECONDS,
+            help=f"how long to wait (default: {_WAIT_SECONDS}s)",
+        ),
+        run=_drain_host,
+    )._replace(epilog=_HOST_HELP),
+    "undrain": action("return a drained host to service", *_HOST_ARGUMENTS, run=_undrain_host),
+}

@@ -103,7 +103,9 @@ def authorize_handshake(
     if enrollment is None and handshake.token is None:
         raise not_enrolled()
     if enrollment is not None and enrollment.key != description.key:
-        raise not_enrolled()
+        if not _shares_ephemeral_token(handshake, trust, enrollment):
+            raise not_enrolled()
+        enrollment = None  # the host joins again, which succeeds only if its predecessor is gone
     if not handshake.is_signed_by(description.key):
         detail = f"not signed by key {description.key.key_id} for this host and cluster"
         raise HandshakeRefused(HandshakeReason.BAD_SIGNATURE, detail)
@@ -155,6 +157,16 @@ def _presented_token(handshake: TunnelHandshake, trust: TunnelTrust) -> Enrollme
     return token if token is not None and token.matches(secret) else None
 
 
+def _shares_ephemeral_token(
+    handshake: TunnelHandshake, trust: TunnelTrust, enrollment: Enrollment
+) -> bool:
+    """Return whether a handshake contains the ephemeral token that created an enrollment."""
+    token = _presented_token(handshake, trust)
+    if token is None or not token.ephemeral:
+        return False
+    return (enrollment.host_id, enrollment.key) in token.hosts
+
+
 def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) -> EnrollmentToken:
     """Validate and return the token of a handshake. Raises HandshakeRefused."""
     token = _presented_token(handshake, trust)
@@ -162,7 +174,7 @@ def _valid_token(handshake: TunnelHandshake, trust: TunnelTrust, wall: float) ->
         raise not_enrolled()
     if handshake.description.key.key_id in token.revoked:
         raise host_revoked()
-    if token.is_exhausted(wall):
+    if token.is_exhausted(wall) and not token.must_replace(handshake.claims.host_id, wall):
         raise token_exhausted()
     if not trust.can_store:
         raise HandshakeRefused(
@@ -181,6 +193,15 @@ def token_exhausted() -> HandshakeRefused:
     return HandshakeRefused(
         HandshakeReason.TOKEN_OVER, "the enrollment token is used up or has expired"
     )
+
+
+def predecessor_connected() -> HandshakeRefused:
+    """Return the error for a host that can join once a host of its ephemeral token is gone."""
+    detail = (
+        "connected hosts hold this host's ID or every use of its ephemeral token; stop one, or "
+        "use another --id or a token with more --uses"
+    )
+    return HandshakeRefused(HandshakeReason.OVERLOADED, detail)
 
 
 def host_revoked() -> HandshakeRefused:

@@ -14,6 +14,7 @@ from smartgw.features.hosts.data.extension import HANDOVER_BEGAN
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tunnels.api import ClusterKeysApi
+from smartgw.features.hosts.tunnels.departures import CONNECTIONS_QUERY
 from smartgw.features.hosts.tunnels.replicas import own_replicas
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
@@ -57,6 +58,8 @@ class TunnelsFeature(Feature):
         return keys.cluster_keys
 
     def routes(self) -> Iterable[BoundOperation]:
+        departures = self.service.admission.departures
+        self.context.api.relay.register(CONNECTIONS_QUERY, departures.respond)
         return ClusterKeysApi(self.context, self.service.keys, self.service.tokens).routes()
 
     async def load(self) -> None:

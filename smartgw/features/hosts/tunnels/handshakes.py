@@ -26,6 +26,7 @@ from smartgw.features.hosts.tunnels.admission import (
     not_enrolled,
 )
 from smartgw.features.hosts.tunnels.anonymous_limit import HandshakeLimiter
+from smartgw.features.hosts.tunnels.departures import Departures
 from smartgw.features.hosts.tunnels.enrollments import HostGrants, JoinTokens
 from smartgw.features.hosts.tunnels.joining import (
     HostClaim,
@@ -45,6 +46,12 @@ from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
 
+_TEMPORARY: Final = (
+    HandshakeReason.STATE_UNAVAILABLE,
+    HandshakeReason.NOT_READY,
+    HandshakeReason.OVERLOADED,
+)
+"""Refusals that do not count against the address of a host with a valid token."""
 _MAX_TUNNELS_PER_HOST: Final = 64
 """Maximum tunnels from one host to one process. A host needs two, plus any that are draining."""
 _MAX_OPENS_PER_MINUTE: Final = 120
@@ -129,6 +136,7 @@ class TunnelAdmission:
         self.configure()
         self._open_rate_limit = HandshakeLimiter(handshakes=_MAX_OPENS_PER_MINUTE, failures=0)
         self._shares: dict[str, _TunnelShares] = {}
+        self.departures = Departures(gateway, pool, hosts, tokens, has_all_hosts)
         self._joins = JoinWriter(lambda: pool.enrollments)
         self._rate_limited_log = RateLimitedLogger(REPORT_SECONDS, _log)
 
@@ -318,12 +326,19 @@ class TunnelAdmission:
                     host_id=claims.host_id,
                     key=description.key,
                 )
+                if admission.token.must_replace(claims.host_id, wall):
+                    # Uses do not limit replacements, each of which queries the other gateways.
+                    account = f"token:{admission.token.token_id}"
+                    if wait := self._open_rate_limit.wait(account, now, known=False):
+                        detail = "the hosts of this ephemeral token try to join too often"
+                        return RefusedTunnel(HandshakeReason.TOO_MANY, detail, wait)
+                    request.departed = await self.departures.find(admission.token)
                 await self._joins.join(durable, request)
             elif admission.unconfirmed:
                 claim = HostClaim(claims.host_id, description.key, handshake.token)
                 allowed_apps(await self._grants.verifier.verify(claim), description)
         except HandshakeRefused as rejection:
-            if not (has_valid_token and rejection.reason is HandshakeReason.STATE_UNAVAILABLE):
+            if not (has_valid_token and rejection.reason in _TEMPORARY):
                 self._anonymous_limit.record_result(caller, now, succeeded=False)
             _log.info("rejected a handshake from %s: %s", claims.host_id, rejection)
             return RefusedTunnel(rejection.reason, rejection.detail)

@@ -27,7 +27,12 @@ from smartgw.features.hosts.records import token_key
 from smartgw.features.hosts.registry.timers import Timers
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.features.hosts.tunnels.admission import host_revoked, not_enrolled, token_exhausted
+from smartgw.features.hosts.tunnels.admission import (
+    host_revoked,
+    not_enrolled,
+    predecessor_connected,
+    token_exhausted,
+)
 from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, Stored
@@ -180,11 +185,16 @@ _MAX_BACKOFF_SECONDS: Final = 0.1
 
 @dataclass(slots=True, eq=False)
 class HostJoinRequest:
-    """A host that has proved its key and presented a valid token."""
+    """A host that has proved its key and presented a valid token.
+
+    Attributes:
+        departed: the entries of an ephemeral token's `hosts` that this host may replace.
+    """
 
     token: EnrollmentToken
     host_id: str
     key: PublicKey
+    departed: frozenset[tuple[str, PublicKey]] = frozenset()
     decided: bool = False
     refusal: HandshakeRefused | None = None
 
@@ -283,12 +293,19 @@ def _with_host(
     key = dict(token.hosts).get(request.host_id)
     if key is None and (enrollment := enrollments.get(request.host_id)) is not None:
         key = enrollment.key if enrollment.cluster == token.cluster else None
-    if key is not None:
-        if key != request.key:
-            raise not_enrolled()
+    if key == request.key:
         return token  # another tunnel of the same host came first
+    is_restart = token.ephemeral and (request.host_id, key) in token.hosts
+    if key is not None and not is_restart:
+        raise not_enrolled()
     if request.key.key_id in token.revoked:
         raise host_revoked()
+    if token.must_replace(request.host_id, now):
+        departed = {host_id for host_id, _ in request.departed.intersection(token.hosts)}
+        replaced = departed & {request.host_id} if is_restart else departed
+        if not replaced:
+            raise predecessor_connected()
+        token = token.without_hosts(replaced)
     if token.is_exhausted(now):
         raise token_exhausted()
     return replace(token.enroll(request.host_id, request.key), last_used=now)

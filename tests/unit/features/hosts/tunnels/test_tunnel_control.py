@@ -78,6 +78,8 @@ class Gateway:
             gateways=lambda _: [*self.siblings, *self.silent_siblings],
         )
         self.heartbeat = Mock(reports=reports, nats=None)
+        relay = Mock(running_gateways=lambda _: [], query_all=AsyncMock(return_value={}))
+        self.api = Mock(relay=relay)
         self.health = Mock(mode="live")
         registrar = Mock(refusal=Mock(return_value=None))
         self.clusters = Mock(directory_age=lambda: None)
@@ -309,7 +311,7 @@ async def test_an_ephemeral_enrollment_ends(
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
     assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)
-    assert await gateway.open("b", "join-1.secret", host_id="b") is HandshakeReason.TOKEN_OVER
+    assert await gateway.open("b", "join-1.secret", host_id="b") is HandshakeReason.OVERLOADED
     await gateway.tunnels.stop()
 
 
@@ -380,6 +382,25 @@ async def join(
     gateway: Gateway, name: str, app_id: str = "shop"
 ) -> AdmittedTunnel | bytes | HandshakeReason:
     return await gateway.open(name, "join-1.secret", hash(name), host_id=name, app_id=app_id)
+
+
+async def test_replacing_a_host_needs_its_token_and_every_gateway(tmp_path: Path) -> None:
+    gateway = await with_token(tmp_path, uses=1, ephemeral=True)
+    (token,) = gateway.state.all_of(EnrollmentToken)
+    await gateway.store.write(replace(token, token_id="join-2"))
+    assert isinstance(await gateway.open(token="join-1.secret"), AdmittedTunnel)
+    gateway.tunnels.on_tunnel_closed(EndedTunnel(REPLICA_ID, 1, TunnelEnd.LOST))
+    for other_token in (None, "join-1.guess", "join-2.secret"):
+        assert await gateway.open("new", other_token) is HandshakeReason.NOT_ENROLLED
+    relay = gateway.api.relay
+    relay.running_gateways = lambda _: ["eu-1/g2"]
+    assert await gateway.open("new", "join-1.secret") is HandshakeReason.STATE_UNAVAILABLE
+    predecessor = f"{HOST} {identity_of(HOST).public_key.key_id}"
+    relay.query_all.return_value = {"eu-1/g2": {predecessor: True}}
+    assert await gateway.open("new", "join-1.secret") is HandshakeReason.OVERLOADED
+    relay.query_all.return_value = {"eu-1/g2": {predecessor: False}}
+    assert isinstance(await gateway.open("new", "join-1.secret"), AdmittedTunnel)
+    await gateway.tunnels.stop()
 
 
 async def test_concurrent_joins_at_two_gateways_use_a_token_exactly(tmp_path: Path) -> None:
