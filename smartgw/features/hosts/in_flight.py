@@ -86,7 +86,10 @@ class InFlightCounter:
         elif not is_applied:
             unconfirmed = "has not applied the drain"
         elif self._context.extensions.has_predecessor():
-            unconfirmed = "is still finishing requests in its previous process"
+            unconfirmed = (
+                "cannot count the requests of its previous process, which is still finishing "
+                "requests to this or other hosts after an upgrade or a rotation"
+            )
         return GatewayRequests(
             gateway=self._context.api.relay.own_name,
             requests=sum(requests for requests, _ in counts),

@@ -71,20 +71,14 @@ def reserved_hosts(state: ConfigState, tenant: str, now: float) -> int:
 
 DRAINS: Final = "drains"
 MAX_DRAINS: Final = 10_000
-MAX_DRAINS_PER_TENANT: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
 class HostDrain:
-    """Marks a host as drained, so that the gateways of its cluster send it no new callers.
-
-    Attributes:
-        by_tenant: the tenant that drained its own host, or empty if an operator drained it.
-    """
+    """Marks a host as drained, so that the gateways of its cluster send it no new callers."""
 
     cluster: Id
     host_id: HostId
-    by_tenant: Annotated[str, OPTIONAL] = ""
 
     @property
     def key(self) -> str:

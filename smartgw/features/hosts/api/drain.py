@@ -1,7 +1,6 @@
 """The API operations that drain a gateway or a host in any cluster."""
 
 import secrets
-from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
@@ -12,40 +11,23 @@ from smartgw.control.api import models
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
-    OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
 )
 from smartgw.control.api.relay import ReadCall
-from smartgw.control.api.resources import require_encryptor
-from smartgw.control.api.responses import ApiError, forbidden, not_stored, state_conflict
+from smartgw.control.api.resources import conflict_error, require_encryptor
+from smartgw.control.api.responses import ApiError, not_stored, state_conflict
 from smartgw.control.context import Context
-from smartgw.control.tenants.refusals import TenantSuspended
-from smartgw.features.apps.queries import is_tenant_suspended
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.in_flight import GatewayRequests, InFlightCounter
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.records import (
-    DRAINS,
-    MAX_DRAINS,
-    MAX_DRAINS_PER_TENANT,
-    TOKENS,
-    HostDrain,
-    HostId,
-    app_tokens,
-    enrollment_key,
-    token_tenant,
-)
-from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, StateUnavailable
+from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain, HostId
+from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 CONFIRM_SECONDS: Final = 5.0
 """How long to wait for all gateways to apply a host drain."""
-_MAX_PRUNED: Final = 20
-"""The maximum number of obsolete drains that one change deletes."""
 
 
 class DrainWrite(models.Model):
@@ -114,7 +96,7 @@ class DrainProgress(models.Model):
         description="False if a gateway may have requests that are not counted."
     )
     gateways: list[GatewayRequests] = Field(
-        description="The gateways of the host's cluster, except remote gateways. Empty for tenants."
+        description="The gateways of the host's cluster, except remote gateways."
     )
 
 
@@ -133,9 +115,7 @@ class DrainApi(Endpoints, tag="gateway"):
         self._cluster = gateway.settings.cluster
         self._challenge = secrets.token_hex()
         self._in_flight = InFlightCounter(gateway, hosts)
-        self._relayed = replace(
-            self.operations["drain"], query=_RelayedDrain, scope=OperationScope.PLATFORM
-        )
+        self._relayed = replace(self.operations["drain"], query=_RelayedDrain)
         gateway.api.relay.register(self._relayed, self._answer_relayed)
 
     @endpoint(
@@ -146,23 +126,19 @@ class DrainApi(Endpoints, tag="gateway"):
         ResponseSpec(409, "The gateway is shutting down, or `cluster` is required."),
         ResponseSpec(503, "The gateway or the shared state is unavailable."),
         stateless=True,
-        scope=OperationScope.TENANTS,
     )
     async def drain(self, call: ApiRequest, body: DrainWrite) -> Reply:
         """Drain or undrain a gateway or a host.
 
         This operation is idempotent. A gateway drain lasts until the gateway restarts. A host drain
-        is stored in the shared state and applies on every gateway until it is undone. Tenants can
-        drain the hosts that joined with their apps' tokens.
+        is stored in the shared state and applies on every gateway until it is undone, or until the
+        host's ephemeral enrollment ends.
         """
-        if body.host is None:
-            call.allow(tenant=None)
-        call.require_permission()
         if body.host is not None and body.gateway is not None:
             message = "gateway: cannot be used together with host"
             raise ApiError(400, "bad_parameter", message, pointer="/gateway")
         if body.host is not None:
-            drain = await self._locate(call, body.host, body.cluster, may_be_gone=body.undo)
+            drain = await self._locate(body.host, body.cluster, may_be_gone=body.undo)
             return await self._drain_host(call, drain, undo=body.undo)
         if body.cluster is not None:
             raise ApiError(
@@ -190,16 +166,14 @@ class DrainApi(Endpoints, tag="gateway"):
         DrainProgress,
         ResponseSpec(404, "The host was not found."),
         ResponseSpec(409, "`cluster` is required."),
-        scope=OperationScope.TENANTS,
     )
     async def read_host_drain(self, call: ApiRequest, query: DrainQuery) -> Reply:
         """Get the progress of a host's drain.
 
         Counts the host's requests on every gateway. After draining a host, wait for `idle` before
-        you stop it.
+        you stop it. Sticky sessions can still send requests to an idle host.
         """
-        call.require_permission()
-        drain = await self._locate(call, call.path["host_id"], query.cluster, may_be_gone=True)
+        drain = await self._locate(call.path["host_id"], query.cluster, may_be_gone=True)
         gateways = await self._in_flight.count(drain)
         requests = sum(entry.requests for entry in gateways)
         confirmed = bool(gateways) and not any(entry.unconfirmed for entry in gateways)
@@ -209,7 +183,7 @@ class DrainApi(Endpoints, tag="gateway"):
             requests=requests,
             websockets=sum(entry.websockets for entry in gateways),
             confirmed=confirmed,
-            gateways=[] if drain.by_tenant else gateways,
+            gateways=gateways,
         )
         return Reply(progress)
 
@@ -268,19 +242,13 @@ class DrainApi(Endpoints, tag="gateway"):
         subject = {"host_id": drain.host_id}
         await self._gateway.audit.record(call, action, subject, before, result)
         pending = await self._wait_for_confirmations(drain) if shared else []
-        if drain.by_tenant:
-            return Reply({**result, "shared": shared})  # tenants do not see gateway names
         return Reply({**result, "shared": shared, "pending": pending})
 
     def _is_local(self, drain: HostDrain) -> bool:
         return drain.cluster == self._cluster
 
-    async def _locate(
-        self, call: ApiRequest, host_id: str, cluster: str | None, *, may_be_gone: bool
-    ) -> HostDrain:
+    async def _locate(self, host_id: str, cluster: str | None, *, may_be_gone: bool) -> HostDrain:
         """Find a host's cluster, preferring the local cluster. Raises ApiError."""
-        if call.tenants is not None:
-            return _tenant_drain(call, self._gateway.state, host_id, cluster)
         durable = self._gateway.store
         drains = [] if durable is None else [*durable.state.listed_records(DRAINS, HostDrain)]
         # A drain can be watched and undone even when its host is gone.
@@ -296,27 +264,36 @@ class DrainApi(Endpoints, tag="gateway"):
             clusters = {name.partition("/")[0] for name, host in answers.items() if host}
         if cluster is not None:
             clusters &= {cluster}
-        return HostDrain(_only_cluster(host_id, clusters), host_id)
+        if not clusters:
+            raise unknown_host(host_id)
+        if len(clusters) > 1:
+            names = ", ".join(sorted(clusters))
+            raise ApiError(
+                409,
+                "ambiguous_host",
+                f"host {host_id} exists in several clusters ({names}); choose one with --cluster",
+                pointer="/cluster",
+            )
+        return HostDrain(clusters.pop(), host_id)
 
     async def _apply(self, drain: HostDrain, *, undo: bool) -> bool:
         """Store a drain or remove it. Return False if it applies to this gateway only."""
         durable = self._gateway.store
         shared = False
-        may_stay_local = self._is_local(drain) and not drain.by_tenant
         if durable is not None:
             try:
-                await durable.commit(lambda state: _plan_drain(state, drain, undo=undo))
+                await _store_drain(durable, drain, undo=undo)
                 shared = True
             except StateUnavailable as error:
                 # An operator must be able to drain a bad host even during a NATS outage.
-                if not may_stay_local or durable.state.record(drain.key) is not None:
+                if not self._is_local(drain) or durable.state.record(drain.key) is not None:
                     raise not_stored(error) from None
             except ChangeRefused as rejection:
                 # The same applies during an upgrade and while the bucket is missing.
                 is_temporary = rejection.reason in ("gateway_too_old", "bucket_lost")
-                if not (is_temporary and may_stay_local):
+                if not (is_temporary and self._is_local(drain)):
                     raise
-        if may_stay_local and (undo or not shared):
+        if self._is_local(drain) and (undo or not shared):
             self._hosts.drain(drain.host_id, undo=undo)
         return shared
 
@@ -334,89 +311,17 @@ class DrainApi(Endpoints, tag="gateway"):
         return sorted(name for name in waiting if name.startswith(f"{drain.cluster}/"))
 
 
-def _only_cluster(host_id: str, clusters: Collection[str]) -> str:
-    """Return the one cluster that has a host. Raises ApiError if there are none or several."""
-    if not clusters:
-        raise unknown_host(host_id)
-    if len(clusters) > 1:
-        names = ", ".join(sorted(clusters))
-        raise ApiError(
-            409,
-            "ambiguous_host",
-            f"host {host_id} exists in several clusters ({names}); choose one with --cluster",
-            pointer="/cluster",
-        )
-    return next(iter(clusters))
-
-
-def _tenant_drain(
-    call: ApiRequest, state: ConfigState, host_id: str, cluster: str | None
-) -> HostDrain:
-    """Return the drain of a host that joined with a token of the caller's apps.
-
-    Raises:
-        ApiError: there is no such host. Other hosts look as if they did not exist.
-    """
-    enrolled_id, _ = split_host_id(host_id)
-    tenants: dict[str, str] = {}
-    foreign: set[str] = set()
-    for token in state.listed_records(TOKENS, EnrollmentToken):
-        if cluster not in (None, token.cluster) or enrolled_id not in dict(token.hosts):
-            continue
-        tenant = token_tenant(state, token)
-        is_overridden = enrollment_key(token.cluster, enrolled_id) in state.records
-        if tenant is not None and call.can_access(tenant) and not is_overridden:
-            tenants[token.cluster] = tenant
-        else:
-            foreign.add(token.cluster)
-    cluster = _only_cluster(host_id, tenants.keys() - foreign)
-    return HostDrain(cluster, host_id, by_tenant=tenants[cluster])
-
-
-def _plan_drain(state: ConfigState, drain: HostDrain, *, undo: bool) -> StateChange:
-    """Return the change that writes or deletes the record of a drain.
-
-    Raises:
-        ApiError, TenantSuspended: the caller may not make the change.
-    """
-    if drain.by_tenant and is_tenant_suspended(state, drain.by_tenant):
-        raise TenantSuspended(drain.by_tenant)
-    current = state.get(drain.key, HostDrain)
-    if drain.by_tenant and current is not None and not current.by_tenant:
-        if undo:
-            raise forbidden(f"an operator drained host {drain.host_id}; ask them to undrain it")
-        return {}
-    if undo:
-        return {drain.key: None}
-    if current is not None:
-        return {drain.key: drain}
-    if drain.by_tenant:
-        return _plan_tenant_drain(state, drain)
-    _check_room(len(state.listed(DRAINS)), MAX_DRAINS)
-    return {drain.key: drain}
-
-
-def _plan_tenant_drain(state: ConfigState, drain: HostDrain) -> StateChange:
-    """Return the change that adds a tenant's drain, and deletes those of its former hosts."""
-    enrolled = {(token.cluster, host) for token in app_tokens(state) for host, _ in token.hosts}
-    drains = state.listed_records(DRAINS, HostDrain)
-    own = [entry for entry in drains if entry.by_tenant == drain.by_tenant]
-    obsolete = [
-        entry.key
-        for entry in own
-        if (entry.cluster, split_host_id(entry.host_id)[0]) not in enrolled
-    ]
-    if not obsolete:
-        _check_room(len(own), MAX_DRAINS_PER_TENANT)
-        _check_room(len(state.listed(DRAINS)), MAX_DRAINS // 2)  # the rest is for operators
-    return {**dict.fromkeys(obsolete[:_MAX_PRUNED]), drain.key: drain}
-
-
-def _check_room(drains: int, limit: int) -> None:
-    if drains >= limit:
+async def _store_drain(durable: StateStore, drain: HostDrain, *, undo: bool) -> None:
+    """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
+    desired = durable.state
+    if not undo and drain.key not in desired.records and len(desired.listed(DRAINS)) >= MAX_DRAINS:
         raise ApiError(
             409,
             "too_many_records",
-            f"the limit of {limit:,} drained hosts has been reached; undrain hosts that no "
+            f"the limit of {MAX_DRAINS:,} drained hosts has been reached; undrain hosts that no "
             "longer exist",
         )
+    try:
+        await (durable.delete(drain.key) if undo else durable.write(drain))
+    except Conflict:
+        raise conflict_error() from None

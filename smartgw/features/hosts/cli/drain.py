@@ -24,8 +24,9 @@ While NATS is down or all gateways are drained, run `drain` and `undrain` on the
 with --context local.
 """
 _HOST_HELP = """\
-A drained host gets no new requests from any gateway, but its in-flight requests continue. The host
-can be in any cluster. It stays drained until you undrain it, even if it or a gateway restarts.
+A drained host gets no new requests from any gateway, except those of its existing sticky sessions.
+Its in-flight requests continue. The host can be in any cluster. It stays drained until you undrain
+it, even if it or a gateway restarts. An ephemeral host's drain also ends with its enrollment.
 
 The command waits until no gateway has a request, stream or WebSocket at the host. After --timeout,
 it lists what remains and exits with 1.
@@ -142,7 +143,7 @@ def _remaining(status: Mapping[str, Any]) -> str:
 
 def _outcome(status: Mapping[str, Any]) -> Iterator[str]:
     if status["idle"]:
-        yield "no requests are in flight, so you can stop the host"
+        yield "no requests are in flight; only sticky sessions, if any, can still reach the host"
         return
     yield f"timed out waiting for {_remaining(status)}"
     for entry in status["gateways"]:

@@ -133,6 +133,16 @@ class Pool:
         host = self._hosts.get(host_id)
         return None if host is None else host.record
 
+    def last_seen(self, host_id: str) -> float:
+        """Return the time of a host's last message. Raises KeyError if it is unknown."""
+        return self._hosts[host_id].last_seen
+
+    def is_running(self, host_id: str, now: float) -> bool:
+        """Return whether a host is running, even if its app is not ready. Raises KeyError."""
+        host = self._hosts[host_id]
+        is_app_down = host.record.reason in UNREADY_REASONS and self._counts_as_running(host, now)
+        return host.record.state is not _UNHEALTHY or is_app_down
+
     @property
     def enrollments(self) -> Mapping[str, Enrollment]:
         """The enrollment list by host id. See `Grants.entries`."""

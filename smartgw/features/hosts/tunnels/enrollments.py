@@ -23,10 +23,11 @@ from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels.joining import (
     HostVerifier,
     app_url,
+    update_token,
 )
 from smartgw.features.hosts.tunnels.replicas import Siblings
 from smartgw.routing.grants import host_grant
-from smartgw.state.config_state import ConfigState, StateChange, Stored
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
@@ -129,10 +130,7 @@ class JoinTokens:
         """Store a changed token. Raises Conflict, StateUnavailable."""
         durable = self._gateway.store
         assert durable is not None, "tokens require a state store"
-        stored = durable.state.records.get(token_key(token.token_id))
-        if not isinstance(stored, Stored) or stored.record != token:
-            raise Conflict(0)
-        await durable.write(changed, stored.revision)
+        await update_token(durable, token, changed)
 
 
 class HostGrants:

@@ -23,7 +23,7 @@ from smartgw.base.http_client import fetch
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.queries import app_names, app_tenant, get_app, is_internal_app
-from smartgw.features.hosts.records import token_key
+from smartgw.features.hosts.records import DRAINS, HostDrain, token_key
 from smartgw.features.hosts.registry.timers import Timers
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -50,6 +50,7 @@ from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 FRESH_APPROVAL_SECONDS: Final = 300.0
 """How long an approval is cached before the verifier is queried again."""
@@ -270,12 +271,32 @@ class JoinWriter:
             if token == stored.record:
                 return
             try:
-                await durable.write(token, stored.revision)
+                await update_token(durable, stored.record, token)
                 return
             except Conflict:
                 await asyncio.sleep(random.uniform(0, _MAX_BACKOFF_SECONDS))
                 await durable.sync()
         raise StateUnavailable("other gateways keep changing the token's record")
+
+
+async def update_token(
+    durable: StateStore, token: EnrollmentToken, changed: EnrollmentToken
+) -> None:
+    """Store a changed token, and delete the drains of the hosts whose enrollments it ends.
+
+    Raises:
+        Conflict: the stored token is no longer `token`.
+        ChangeRefused, StateUnavailable: the write failed.
+    """
+    stored = durable.state.stored(token_key(token.token_id))
+    if not isinstance(stored, Stored) or stored.record != token:
+        raise Conflict(0)
+    # The drains go first, so that a failure leaves none behind. Their hosts are already gone.
+    if ended := {host_id for host_id, _ in set(token.hosts) - set(changed.hosts)}:
+        for drain in list(durable.state.listed_records(DRAINS, HostDrain)):
+            if drain.cluster == token.cluster and split_host_id(drain.host_id)[0] in ended:
+                await durable.delete(drain.key)
+    await durable.write(changed, stored.revision)
 
 
 def _with_host(

@@ -139,41 +139,31 @@ def test_silence_does_not_count_as_idle(federation: Federation, east: list[Gatew
     assert drain(east[0], host.host_id)[0] == 0
 
 
-def test_a_tenant_drains_only_its_own_hosts(
+def test_a_tenant_cannot_drain_a_host(
     federation: Federation, east: list[Gateway], app_port: int
 ) -> None:
+    """A drain can outlast its host, and would then apply to another tenant's host with that ID."""
     gateway = east[0]
     endpoint = f"--endpoint=127.0.0.1:{gateway.internal_port}"
-    tokens = []
-    for tenant in ("acme", "rival"):
-        call(gateway, "PUT", f"tenants/{tenant}", {})
-        secret = run("tokens", "create", tenant, "--tenant", tenant, endpoint)[1]
-        tokens.append(f"--token={secret.strip()}")
-    acme, rival = tokens
-    app = federation.app("east", tenant="acme")
-    platform_host = federation.host("east", federation.app("east"))
-    invitation = invite(east, app, role="app", ephemeral=True)
+    call(gateway, "PUT", "tenants/acme", {})
+    secret = run("tokens", "create", "acme", "--tenant", "acme", endpoint)[1].strip()
+    invitation = invite(east, federation.app("east", tenant="acme"), role="app")
     with DisklessHost(invitation, app_port, "--id=store-1"):
-        assert "not found" in drain(gateway, "store-1", rival)[1]
-        assert "not found" in drain(gateway, platform_host.host_id, acme)[1]
-        assert "requires a platform token" in drain(gateway, acme)[1]
-        code, output = drain(gateway, "store-1", acme, "--json")
-        assert code == 0, output
-        assert "east/" not in output
-        assert gateway.state("store-1") == "drained"
-        assert drain(gateway, "store-1", acme, undo=True)[0] == 0
+        assert "platform token" in drain(gateway, "store-1", f"--token={secret}")[1]
         wait_until(lambda: gateway.state("store-1") == "healthy")
 
-        assert drain(gateway, "store-1")[0] == 0
-        assert drain(gateway, "store-1", acme)[0] == 0
-        assert "an operator drained" in drain(gateway, "store-1", acme, undo=True)[1]
 
-    for host_id in ("store-2", "store-3"):
-        with DisklessHost(invitation, app_port, f"--id={host_id}"):
-            assert drain(gateway, host_id, acme)[0] == 0
-    drained = call(gateway, "GET", "status")["gateway"]["drained_hosts"]
-    assert {"store-1", "store-3"} <= set(drained)
-    assert "store-2" not in drained, "a former host must not use up the tenant's drains"
+def test_a_drain_ends_when_an_ephemeral_host_is_replaced(
+    federation: Federation, east: list[Gateway], app_port: int
+) -> None:
+    app = federation.app("east")
+    invitation = invite(east, app, ephemeral=True)
+    for _ in range(2):
+        with DisklessHost(invitation, app_port, "--id=deployed"):
+            wait_until(lambda: east[0].request(federation.hostname(app)).status == 200)
+            code, output = drain(east[0], "deployed")
+            assert code == 0, output
+            assert "sticky sessions" in output
 
 
 @pytest.mark.parametrize(("uses", "options"), [(None, []), (1, []), (None, ["--id=fixed"])])

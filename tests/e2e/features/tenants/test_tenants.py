@@ -95,7 +95,6 @@ class ApiOperation:
         query = "&".join(f"{name}={tenant}" for name in query_names if name in filled)
         body = {
             "put_app": {"tenant": tenant},
-            "drain": {"host": "shop-1"},
             "move_app": {"to": "any"},
             "create_webhook": {"url": "https://a.invalid", "tenant": tenant},
             "put_budget_group": {"day": 2},
@@ -186,8 +185,6 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
         if operation.scope not in ("platform", "controller") and operation.name not in (
             "check_domain",
             "revoke_host",
-            "drain",  # These two need a host. See test_drain.py.
-            "read_host_drain",
         ):
             response = operation.call(
                 platform, own_resources, token(tenants=["mine"], permissions=operation.permissions)

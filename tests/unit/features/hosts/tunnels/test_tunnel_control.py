@@ -19,6 +19,7 @@ from smartgw.features.apps.records import App, register
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import pool_settings
+from smartgw.features.hosts.records import HostDrain
 from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
@@ -41,6 +42,7 @@ from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.ownership.clusters import parse
+from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.resolver import CachingResolver
@@ -291,6 +293,10 @@ async def test_an_ephemeral_enrollment_ends(
     gateway.apply_state()
     assert isinstance(await gateway.open(token="join-1.secret"), AdmittedTunnel)
 
+    unrelated = {HostDrain(CLUSTER, "other"), HostDrain("us-1", HOST)}
+    for drain in (HostDrain(CLUSTER, HOST), HostDrain(CLUSTER, f"{HOST}.web"), *unrelated):
+        await gateway.store.write(drain)
+
     def hosts() -> list[str]:
         gateway.apply_state()
         (found,) = gateway.store.state.all_of(EnrollmentToken)
@@ -310,6 +316,7 @@ async def test_an_ephemeral_enrollment_ends(
     gateway.silent_siblings = []
     gateway.siblings = [sibling.model_copy(update={"idle": (HOST,)})]
     await until(lambda: not hosts())
+    assert set(gateway.state.all_of(HostDrain)) == unrelated
     assert isinstance(await gateway.open("another", "join-1.secret"), AdmittedTunnel)
     assert await gateway.open("b", "join-1.secret", host_id="b") is HandshakeReason.OVERLOADED
     await gateway.tunnels.stop()
@@ -400,6 +407,45 @@ async def test_replacing_a_host_needs_its_token_and_every_gateway(tmp_path: Path
     assert await gateway.open("new", "join-1.secret") is HandshakeReason.OVERLOADED
     relay.query_all.return_value = {"eu-1/g2": {predecessor: False}}
     assert isinstance(await gateway.open("new", "join-1.secret"), AdmittedTunnel)
+    await gateway.tunnels.stop()
+
+
+@pytest.mark.parametrize(
+    ("has_left", "silent_seconds", "counts", "is_replaced"),
+    [
+        pytest.param(True, 0, (0, 0), True, id="finished"),
+        pytest.param(True, 0, (1, 0), False, id="finishing"),
+        pytest.param(True, 0, None, False, id="silent worker"),
+        pytest.param(True, 61, (1, 0), True, id="never finishes"),
+        pytest.param(False, 0, (0, 0), False, id="unready"),
+        pytest.param(False, 16, (0, 0), True, id="crashed while unready"),
+    ],
+)
+async def test_replacing_a_direct_host(
+    tmp_path: Path,
+    has_left: bool,
+    silent_seconds: int,
+    counts: tuple[int, int] | None,
+    is_replaced: bool,
+) -> None:
+    gateway = await with_token(tmp_path, uses=1, ephemeral=True)
+    identity = identity_of(HOST)
+    (token,) = gateway.state.all_of(EnrollmentToken)
+    await gateway.store.write(token.enroll(HOST, identity.public_key))
+    gateway.data_plane.call_all = AsyncMock(return_value=[(0, 0), counts])
+    unready = Description(
+        "http://127.0.0.1:8080", ("shop",), identity.public_key, 100, "", "", ready=False
+    )
+    wall_ms = int((time.time() - silent_seconds) * 1000)
+    sent = [Message(MessageKind.ANNOUNCE, HOST, 1, 1, wall_ms, unready)]
+    if has_left:
+        sent.append(Message(MessageKind.LEAVE, HOST, 1, 2, wall_ms, None))
+    pool = gateway.discovery.pool
+    for message in sent:
+        signed = messages.decode(*messages.encode(message, CLUSTER, identity), cluster=CLUSTER)
+        pool.receive(signed, time.monotonic() - silent_seconds, wall_ms)
+    assert not any(pool.counters.values())
+    assert isinstance(await join(gateway, "new"), AdmittedTunnel) == is_replaced
     await gateway.tunnels.stop()
 
 
