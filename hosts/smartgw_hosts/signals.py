@@ -86,7 +86,7 @@ class _Handler:
 
 
 class _Interceptor:
-    """Holds back the first shutdown signal, and passes on all others."""
+    """Holds back the first shutdown signal, merges a repeated SIGTERM, and passes on all others."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -119,9 +119,12 @@ class _Interceptor:
         self._release(signal.raise_signal)
 
     def hold(self, number: int) -> bool:
-        """Return whether this signal is held back. A second signal releases the first at once."""
+        """Return whether this signal is held back. A second Ctrl-C releases the first at once."""
         if os.getpid() != self._pid:  # a forked child inherits the handlers, but not the hosts
             return False
+        if number == signal.SIGTERM and number in self._held:
+            # A supervisor may signal both the app and a wrapper that forwards signals to it.
+            return self._wakeup is None or self._wakeup.drop(number)
         if not (self._is_armed and self._loop.is_running()):
             self._release(signal.raise_signal)
             return False

@@ -405,7 +405,7 @@ class WakeupFilter:
     def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
         self._loop = loop
         self._target = -1
-        self._dropped = b""
+        self._dropped: list[int] = []
         reader, writer = socket.socketpair()
         self._reader = reader
         self._writer = writer
@@ -425,18 +425,17 @@ class WakeupFilter:
         """Hide the signal that has just arrived. Return false if the event loop already has it."""
         if not self.install():
             return False
-        self._dropped = bytes([number])
+        self._dropped.append(number)
         return True
 
     def _forward(self) -> None:
         self.install()  # the event loop may have replaced its descriptor
         with suppress(OSError):
-            numbers = self._reader.recv(4096)
-            if self._dropped and self._dropped in numbers:
-                numbers = numbers.replace(self._dropped, b"", 1)
-                self._dropped = b""
-            if numbers and self._target != -1:
-                os.write(self._target, numbers)
+            for number in self._reader.recv(4096):
+                if number in self._dropped:
+                    self._dropped.remove(number)
+                elif self._target != -1:
+                    os.write(self._target, bytes([number]))
 
     def close(self) -> None:
         self._forward()

@@ -107,6 +107,21 @@ def test_a_signal_right_after_a_new_handler_arrives_once(
 
 
 @every_handler
+def test_a_repeated_sigterm_does_not_end_the_wait(loop: str, install: str) -> None:
+    steps = """
+        install(SIGTERM)
+        host = start_host(seconds=600)
+        send(SIGTERM)
+        send(SIGTERM)
+        await asyncio.sleep(0.02)
+        assert calls.empty()
+        host.stop()
+        await calls.get()
+    """
+    assert run(steps, loop, install) == "handled"
+
+
+@every_handler
 def test_a_second_ctrl_c_delivers_both_at_once(loop: str, install: str) -> None:
     steps = """
         install(SIGINT)
