@@ -103,7 +103,7 @@ class MachineLifecycle(BackgroundService):
         """Drain a leaving machine's gateway, also after a restart has ended an earlier drain."""
         if own.cluster not in changes.serving_clusters(membership):
             await asyncio.sleep(_DIRECTORY_UPDATE_SECONDS)
-        if self._context.drain.phase is Phase.SERVING:
+        if self._context.drain.phase in (Phase.SERVING, Phase.UNREADY):
             await self._context.drain.begin()
 
     async def _run(self, store: JetStreamStore, membership: Membership, own: Machine) -> None:

@@ -82,6 +82,13 @@ class Departure(Model):
             "if its gateway is drained before it leaves."
         ),
     )
+    diverting: bool = Field(
+        examples=[False],
+        description=(
+            "Such a machine first reports that it is unready, until DNS failover and load "
+            "balancers have dropped it. Repeat the request while this is true."
+        ),
+    )
 
 
 class TakenOverApp(Model):
@@ -153,13 +160,21 @@ class MachinesApi(Endpoints, tag="gateways"):
         if owned and body.placement == "pin":
             raise still_owns_apps(machine.cluster, owned, pinned=False)
         await self._warn_about_local_apps(state, machine)
-        if not body.dry_run:
+        is_own_machine = machine.id == self._context.settings.gateway
+        diverting = False
+        if owned and is_own_machine and not body.dry_run:
+            # Other clusters forward writes to this gateway until its apps have new owners.
+            await self._context.drain.begin(hold=True)
+            diverting = not self._context.drain.is_diverted
+        if not (body.dry_run or diverting):
             store = store_of(self._context)
             if body.placement == "pin":
                 await pin_apps(store, moving)
             if (await store.commit(plan)).change:
                 await self._audit(call, "machine.leave", {"placement": body.placement})
-        return Reply(Departure(machine=machine.id, hands_over_apps=bool(owned)))
+        return Reply(
+            Departure(machine=machine.id, hands_over_apps=bool(owned), diverting=diverting)
+        )
 
     @endpoint(
         "POST",

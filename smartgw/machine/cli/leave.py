@@ -1,13 +1,15 @@
 """`smartgw gateways leave`: takes this machine out, and deletes its secrets and data."""
 
 import argparse
+import sys
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw.client.errors import CommandError
-from smartgw.client.output import print_result
+from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.gateways.changes import check_not_last
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -39,8 +41,7 @@ examples:
 """
 _DRAIN_TIMEOUT_SECONDS: Final = 3_600.0
 """Longer than any drain, which the gateway ends by itself."""
-_DIVERT_POLL_SECONDS: Final = 0.1
-"""Shorter than the time for which a draining gateway still queues new connections."""
+_DIVERT_POLL_SECONDS: Final = 1.0
 
 
 def run(args: argparse.Namespace) -> int:
@@ -123,16 +124,13 @@ def _leave(
         path = f"/api/v3/gateways/{machine.id}/leave"
         planned = api.post(path, {"placement": placement, "dry_run": True})
         try:
-            if planned["hands_over_apps"]:
-                _divert_clients(api)
-            else:
+            if not planned["hands_over_apps"]:
                 wait_until(
                     "open requests and streams to finish (at most 5 minutes by default)",
                     lambda: api.post("/api/v3/drain", {})["phase"] == "drained",
                     _DRAIN_TIMEOUT_SECONDS,
                 )
-            # The dry run has already named the apps that lose their hosts.
-            api.result(api.request("POST", path, {"placement": placement}, intended="removed"))
+            _request_departure(api, path, placement)
         except (CommandError, KeyboardInterrupt):
             # If the request was stored after all, the gateway drains again by itself.
             with suppress(CommandError):
@@ -144,19 +142,18 @@ def _leave(
     )
 
 
-def _divert_clients(api: ApiClient) -> None:
-    """Wait until DNS failover and load balancers have dropped the gateway, but keep it serving.
+def _request_departure(api: ApiClient, path: str, placement: str | None) -> None:
+    """Repeat the request for as long as the gateway waits for its clients to move elsewhere."""
 
-    Other clusters forward writes to this gateway until its apps have new owners. A full drain would
-    refuse those writes for as long as any client keeps a stream open.
-    """
-    wait_until(
-        "clients to move to other gateways",
-        lambda: api.post("/api/v3/drain", {})["phase"] != "unready",
-        _DRAIN_TIMEOUT_SECONDS,
-        interval=_DIVERT_POLL_SECONDS,
-    )
-    api.post("/api/v3/drain", {"undo": True})
+    def is_diverting() -> bool:
+        # The dry run has already named the apps that lose their hosts.
+        response = api.request("POST", path, {"placement": placement}, intended="removed")
+        return bool(api.result(response)["diverting"])
+
+    if is_diverting():
+        report(["Waiting for clients to move to other gateways ..."], sys.stderr)
+        while is_diverting():
+            time.sleep(_DIVERT_POLL_SECONDS)
 
 
 def _is_gone(directory: MachineDirectory, membership: Membership, machine: Machine) -> bool:

@@ -15,20 +15,13 @@ _POLL_SECONDS: Final = 0.5
 T = TypeVar("T")
 
 
-def wait_until(
-    what: str,
-    poll: Callable[[], T | None],
-    timeout: float = TIMEOUT_SECONDS,
-    *,
-    interval: float = _POLL_SECONDS,
-) -> T:
+def wait_until(what: str, poll: Callable[[], T | None], timeout: float = TIMEOUT_SECONDS) -> T:
     """Return the first true result of `poll`.
 
     Errors are retried, because gateways and NATS servers restart during a change.
 
     Args:
         what: Completes the phrase "waiting for".
-        interval: Seconds between polls.
 
     Raises:
         CommandError: The timeout has passed.
@@ -47,7 +40,7 @@ def wait_until(
                     f"timed out waiting for {what}{cause}. See `smartgw gateways` and `smartgw "
                     "status`, and then run this command again to continue."
                 )
-            time.sleep(interval)
+            time.sleep(_POLL_SECONDS)
 
 
 def fetch_membership(api: ApiClient) -> Membership:

@@ -57,15 +57,27 @@ class Drain:
     Attributes:
         phase: the current phase.
         final: whether the process exits after the drain, which then cannot be canceled.
+        is_diverted: whether DNS and load balancers have had time to drop the gateway.
     """
 
-    __slots__ = ("_config", "_deadline", "_replaced", "_stopped_at", "final", "phase")
+    __slots__ = (
+        "_config",
+        "_deadline",
+        "_held",
+        "_replaced",
+        "_stopped_at",
+        "final",
+        "is_diverted",
+        "phase",
+    )
 
     def __init__(self, config: ProcessesConfig) -> None:
         self._config = config
         self._deadline = 0.0
         self._stopped_at = 0.0
         self._replaced = False
+        self._held = False
+        self.is_diverted = False
         self.phase = Phase.SERVING
         self.final = False
 
@@ -76,6 +88,7 @@ class Drain:
         wait: bool = True,
         final: bool = False,
         replaced: bool = False,
+        hold: bool = False,
         keep_accepting: bool = False,
     ) -> list[DrainStep]:
         """Start a drain, or make a running drain final, shorter or longer.
@@ -84,6 +97,7 @@ class Drain:
             wait: Report not ready first, so that load balancers notice.
             final: Exit after the drain.
             replaced: A successor is serving, so the exit can wait for long requests.
+            hold: Stay unready, but keep serving, until a call without `hold`.
             keep_accepting: See `tick`.
         """
         self._replaced = replaced or (self._replaced and not final)
@@ -91,6 +105,7 @@ class Drain:
         if final and not self.final and self.phase not in (Phase.SERVING, Phase.UNREADY):
             steps.append(DrainStep.RELEASE)
         self.final = self.final or final
+        self._held = hold and not self.final
         if self.phase is Phase.SERVING:
             self.phase = Phase.UNREADY
             self._deadline = now + self._config.shutdown_delay
@@ -104,6 +119,7 @@ class Drain:
         if self.final or self.phase is Phase.SERVING:
             return []
         self.phase = Phase.SERVING
+        self.is_diverted = False
         return [DrainStep.RESUME]
 
     def tick(
@@ -117,6 +133,8 @@ class Drain:
         """
         steps: list[DrainStep] = []
         if self.phase is Phase.UNREADY and now >= self._deadline and not keep_accepting:
+            self.is_diverted = True
+        if self.phase is Phase.UNREADY and self.is_diverted and not self._held:
             self.phase = Phase.DRAINING
             self._stopped_at = now
             self._deadline = now + self._config.drain_timeout
@@ -177,19 +195,24 @@ class DrainController(BackgroundService):
         """Whether the process ends after the drain."""
         return self._drain.final
 
+    @property
+    def is_diverted(self) -> bool:
+        """Whether DNS and load balancers have had time to drop the gateway."""
+        return self._drain.is_diverted
+
     def configure(self, config: ProcessesConfig) -> None:
         """Set the timeouts for the next drain."""
         if self.phase is Phase.SERVING:
             self._drain = Drain(config)
 
     async def begin(
-        self, *, wait: bool = True, final: bool = False, replaced: bool = False
+        self, *, wait: bool = True, final: bool = False, replaced: bool = False, hold: bool = False
     ) -> None:
         """Start a drain, and run the first steps. See `Drain.begin`."""
         now = asyncio.get_running_loop().time()
         keep = wait and self._must_keep_accepting()
         steps = self._drain.begin(
-            now, wait=wait, final=final, replaced=replaced, keep_accepting=keep
+            now, wait=wait, final=final, replaced=replaced, hold=hold, keep_accepting=keep
         )
         await self._run_steps(steps)
         if self._task is None or self._task.done():

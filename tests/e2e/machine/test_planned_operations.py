@@ -118,7 +118,8 @@ class Site(ExitStack):
             self.enter_context(host(f"127.0.0.1:{port}", *options, XDG_STATE_HOME=state))
         wait_until(lambda: first.api.get(f"/api/v3/apps/{APP}")["status"]["live"])
         if len(clusters) > 1:
-            succeed(first, "apps", "move", APP, "--unpin")
+            # The app is live once its owner has a host, but the move needs the other cluster's.
+            wait_until(lambda: not first.run("apps", "move", APP, "--unpin")[0])
         self.enter_context(self._workload.running())
         self._workload.wait_until_active()
 

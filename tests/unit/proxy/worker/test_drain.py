@@ -11,6 +11,16 @@ from smartgw.telemetry.readiness import Phase
 DEFAULTS = ProcessesConfig()
 
 
+@pytest.mark.parametrize("final", [False, True])
+def test_a_held_drain_keeps_serving_until_it_is_released(final: bool) -> None:
+    drain = Drain(DEFAULTS)
+    assert drain.begin(0.0, hold=True) == [DrainStep.RETIRE]
+    assert (drain.tick(20.0, 1, keep_accepting=True), drain.is_diverted) == ([], False)
+    assert (drain.tick(30.0, 1), drain.is_diverted) == ([], True)
+    assert drain.phase is Phase.UNREADY
+    assert DrainStep.STOP in drain.begin(31.0, final=final)
+
+
 def test_the_order_of_sigterm() -> None:
     """SIGTERM fails readiness, waits 10 s, then gives requests and streams 5 s."""
     drain = Drain(DEFAULTS)
