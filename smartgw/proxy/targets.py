@@ -150,6 +150,9 @@ class Targets(TargetSource):
             return
         attempts = exchange.track_attempts()
         attempts.waits_for_owner = False
+        if attempts.waiting_since is not None:
+            # The app may restart after a move, so the write gets its full time to wait for a host.
+            attempts.waiting_since = self.pools.loop.time()
         attempts.rerouted_at = self.pools.loop.time()
         exchange.view = self.view
         assert exchange.target is not None

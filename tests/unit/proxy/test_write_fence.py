@@ -37,6 +37,7 @@ def drained(ended: int) -> dict[str, DrainedApp]:
         # A write that waits for a restarting host follows the move too.
         (LOCAL, "refuse revoke pause poll resume_at_c2 poll send 200", "h0 c2", 200),
         (LOCAL, "refuse pause resume_at_c2 poll poll send 200", "h0 c2", 200),
+        (LOCAL, "pause wait_15s resume_at_c1 poll refuse poll send 200", "h0 h0 h0", 200),
         (LOCAL, "send pause app_refused resume_at_c2 poll send 200", "h0 c2", 200),
         # A peer or a host may learn of the move first.
         (REMOTE, "send moving poll pause poll resume_at_c1 poll send 200", "c2 h0", 200),

@@ -99,7 +99,7 @@ def _pin_note(move: Mapping[str, Any]) -> str:
     default = move["default_owner"]
     if default in (None, move["owner"]):
         return "It is now pinned, so adding or removing other clusters does not move it."
-    target = "any cluster" if default == "any" else f"{default}, which the hash chooses"
+    target = "any cluster" if default == "any" else f"{default}, its default owner"
     return f"It is now pinned. Removing the pin (--unpin) would move its writes to {target}."
 
 

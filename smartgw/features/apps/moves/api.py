@@ -348,7 +348,8 @@ class MovesApi(Endpoints, tag="apps"):
             return
         where = "any cluster" if target == ANY_CLUSTER else f'cluster "{target}"'
         if counts or self._context.settings.cluster in candidates:
-            message = f'app "{app.app_id}" has no healthy host in {where}; start one first{note}'
+            advice = "start or undrain one first"
+            message = f'app "{app.app_id}" has no healthy host in {where}; {advice}{note}'
         else:
             message = f"no gateway in {where} responded; see smartgw status{note}"
         raise ApiError(409, "no_healthy_host", message, pointer="/to")

@@ -80,7 +80,8 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     "app_retired": ('App "{app}" is retired.', "Run: smartgw apps resume {quoted}"),
     "app_moving": (
         'Writes are paused while "{app}" moves to {cluster}.',
-        "Wait for the move to finish.",
+        "If the move is on hold or was interrupted, finish it with: {finish}; or cancel it with: "
+        "smartgw apps move {quoted} --abort",
     ),
     "not_registered": (
         'App "{app}" is not registered.',
@@ -432,7 +433,8 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
     serving.difference_update(facts.unreachable)
     is_model = is_deployed or bool(target.deployment)
     if app.moving_to is not None and not is_model:
-        return fault("app_moving", app.app_id, cluster=app.moving_to)
+        finish = move_command(app.app_id, None if app.unpinning else app.moving_to)
+        return fault("app_moving", app.app_id, cluster=app.moving_to, finish=finish)
     if serving and listed.isdisjoint(conditions) and app.owner in (None, ANY_CLUSTER, *serving):
         return _live(f"Only the gateways of cluster {min(serving)} serve the app.")
     if is_model or app.owner == ANY_CLUSTER:
