@@ -14,9 +14,10 @@ from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.context import Context
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import HostDrain
-from smartgw.proxy.worker.topics import HOST_REQUESTS
+from smartgw.proxy.worker.topics import HOST_COUNT, HOST_REQUESTS
 
 _QUERY: Final = gateway_query("count_host_requests", "host_id")
+_MAX_CHECKED_APPS: Final = 20
 
 
 class GatewayRequests(Model):
@@ -29,6 +30,10 @@ class GatewayRequests(Model):
         default=None,
         examples=["did not respond"],
         description="Why the gateway may have more requests, or null if the count is complete.",
+    )
+    unserved_apps: list[str] = Field(
+        default=[],
+        description="Those of the host's first 20 apps for which the gateway has no host left.",
     )
 
 
@@ -95,4 +100,12 @@ class InFlightCounter:
             requests=sum(requests for requests, _ in counts),
             websockets=sum(websockets for _, websockets in counts),
             unconfirmed=unconfirmed,
+            unserved_apps=await self._unserved_apps(host_id),
         )
+
+    async def _unserved_apps(self, host_id: str) -> list[str]:
+        host = self._hosts.find(host_id)
+        apps = [] if host is None else sorted(host.apps)[:_MAX_CHECKED_APPS]
+        plane = self._context.data_plane
+        answers = await asyncio.gather(*(plane.call_all(HOST_COUNT, app) for app in apps))
+        return [app for app, counts in zip(apps, answers, strict=True) if set(counts) == {0}]

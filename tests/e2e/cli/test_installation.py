@@ -152,7 +152,9 @@ def test_drain_applies_at_every_gateway(installation: Installation, run: Run) ->
     host = federation.host("east", federation.app("east"), host_id="host-50")
     federation.host("west", federation.app("west"), host_id="host-50")
     drain = "hosts drain host-50 --cluster east"
-    wait_for_output(run, installation.west, drain, "host host-50 is out of use in cluster east")
+    wait_for_output(
+        run, installation.west, drain, "Host host-50 is out of rotation in cluster east"
+    )
     for gateway in (east1, east2):
         wait_until(lambda gateway=gateway: gateway.state("host-50") == "drained")  # type: ignore[misc]
     assert installation.west.state("host-50") == "healthy"
@@ -163,7 +165,7 @@ def test_drain_applies_at_every_gateway(installation: Installation, run: Run) ->
     assert [gateway.request(host.hostname).status for gateway in (east1, east2)] == [503, 503]
     assert not host.upstream.requests
 
-    wait_for_output(run, east2, "hosts undrain host-50", "back in use in cluster east")
+    wait_for_output(run, east2, "hosts undrain host-50", "back in rotation in cluster east")
     for gateway in (east1, east2):
         wait_until(lambda gateway=gateway: gateway.request(host.hostname).status == 200)  # type: ignore[misc]
 

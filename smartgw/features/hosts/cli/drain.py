@@ -1,6 +1,7 @@
 """The `drain` and `undrain` actions of `smartgw gateways` and `smartgw hosts`."""
 
 import argparse
+import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -33,6 +34,7 @@ it lists what remains and exits with 1.
 """
 _TIMEOUT = 20.0
 """Seconds to find the gateway or host, drain it, and wait for confirmation."""
+_UNDRAINED = "The host is no longer drained. Repeat the command to drain it again."
 _WAIT_SECONDS = 60
 _POLL_SECONDS = 1.0
 
@@ -74,17 +76,17 @@ def _change_host(api: ApiClient, args: argparse.Namespace, *, undo: bool) -> Any
 
 
 def _describe_change(answer: Mapping[str, Any]) -> str:
-    text = f"host {answer['host']} is {'out of' if answer['drained'] else 'back in'} use"
+    text = f"Host {answer['host']} is {'out of' if answer['drained'] else 'back in'} rotation"
     if answer["shared"]:
-        return f"{text} in cluster {answer['cluster']}"
-    return f"{text} on this gateway only: the shared state is unavailable, or a gateway is too old"
+        return f"{text} in cluster {answer['cluster']}."
+    return f"{text} on this gateway only: the shared state is unavailable, or a gateway is too old."
 
 
 def _undrain_host(args: argparse.Namespace) -> int:
     answer = _change_host(connect(args).with_timeout(_TIMEOUT), args, undo=True)
     lines = [_describe_change(answer)]
     if pending := answer.get("pending"):
-        lines.append(f"not confirmed yet by {', '.join(pending)}; see smartgw gateways")
+        lines.append(f"Not confirmed yet by {', '.join(pending)}; see smartgw gateways")
     return print_result(args, answer, lines)
 
 
@@ -95,17 +97,27 @@ def _drain_host(args: argparse.Namespace) -> int:
     if not args.json:
         print(_describe_change(answer), flush=True)
     path = f"/api/v3/hosts/{segment(args.host)}/drain?cluster={answer['cluster']}"
+    undrain = ["smartgw", "hosts", "undrain", args.host]
+    if args.cluster:
+        undrain += ["--cluster", args.cluster]
+    reminder = f"The host stays drained until you run: {shlex.join(undrain)}"
     try:
         status = _wait_until_idle(api, path, deadline, quiet=args.json)
+    except KeyboardInterrupt:
+        progress.clear()
+        report([reminder], sys.stderr)
+        raise
     finally:
         progress.clear()
     answer.pop("pending", None)  # `gateways` is more recent
-    return print_result(args, answer | status, _outcome(status), failed=not status["idle"])
+    lines = [*_outcome(status), reminder] if status["drained"] else [_UNDRAINED]
+    return print_result(args, answer | status, lines, failed=not status["idle"])
 
 
 def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool) -> Any:
     """Show the progress of a drain, and return its last status. `deadline` is monotonic."""
     shown = ""
+    has_warned = False
     while True:
         try:
             status = api.get(path)
@@ -113,11 +125,15 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
             # The gateway may be restarting, which does not end the drain.
             if time.monotonic() >= deadline:
                 raise
-            text = "waiting for the gateway to respond"
+            text = "Waiting for the gateway to respond ..."
         else:
+            if not has_warned and (apps := _unserved_apps(status)):
+                has_warned = True
+                progress.clear()
+                report([f"Warning: no other host in its cluster serves {apps}."], sys.stderr)
             if status["idle"] or time.monotonic() >= deadline:
                 return status
-            text = f"waiting for {_remaining(status)}"
+            text = f"Waiting for {_remaining(status)} ..."
         if text != shown and not quiet:
             shown = text
             if sys.stderr.isatty():
@@ -125,6 +141,12 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
             else:
                 report([text], sys.stderr)
         time.sleep(_POLL_SECONDS)
+
+
+def _unserved_apps(status: Mapping[str, Any]) -> str:
+    """List the apps for which no gateway of the host's cluster has another host."""
+    by_gateway = [set(entry["unserved_apps"]) for entry in status["gateways"]]
+    return ", ".join(sorted(set.intersection(*by_gateway))) if by_gateway else ""
 
 
 def _requests(counts: Mapping[str, Any]) -> str:
@@ -143,18 +165,15 @@ def _remaining(status: Mapping[str, Any]) -> str:
 
 def _outcome(status: Mapping[str, Any]) -> Iterator[str]:
     if status["idle"]:
-        yield "no requests are in flight; only sticky sessions, if any, can still reach the host"
+        yield "No requests are in flight. Only sticky sessions, if any, can still reach the host."
         return
-    yield f"timed out waiting for {_remaining(status)}"
+    yield f"Timed out waiting for {_remaining(status)}:"
     for entry in status["gateways"]:
         if entry["requests"]:
             yield f"  {entry['gateway']} has {_requests(entry)}"
         if entry["unconfirmed"]:
             yield f"  {entry['gateway']} {entry['unconfirmed']}"
-    if status["drained"]:
-        yield "The host stays drained. Repeat the command to wait longer, or stop the host anyway."
-    else:
-        yield "The host was undrained in the meantime. Repeat the command to drain it again."
+    yield "Repeat the command to wait longer, or stop the host anyway."
 
 
 _GATEWAY = argument(

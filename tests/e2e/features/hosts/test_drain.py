@@ -111,7 +111,7 @@ def test_drain_waits_for_the_requests_of_every_gateway(
 
         code, output = drain(west, host_id, "--timeout=0s")
         assert code == 1
-        assert "timed out waiting for 12 requests in flight (including 6 WebSockets)" in output
+        assert "Timed out waiting for 12 requests in flight (including 6 WebSockets)" in output
         assert drain(west, host_id, undo=True)[0] == 0
 
         waiting = threads.submit(drain, west, host_id)
@@ -120,6 +120,10 @@ def test_drain_waits_for_the_requests_of_every_gateway(
         clients.close()
         code, output = waiting.result()
         assert code == 0, output
+        assert f"no other host in its cluster serves {app}" in output
+        assert f"smartgw hosts undrain {host_id}" in output
+        federation.host("east", app)
+        wait_until(lambda: "no other host" not in drain(west, host_id)[1])
 
 
 @pytest.mark.slow
