@@ -16,16 +16,17 @@ from tests.chaos.topology import (
     CALL_TOKENS,
     CUSTOM_DOMAIN,
     FEED_APPS,
+    MOVED_APPS,
     OPEN_APPS,
     RATE_LIMITS,
 )
 from tests.support.workload.client import CLIENT_ERRORS, HTTP1, PROTOCOLS, Client, Exchange
 
 _CONNECT_TIMEOUT = 5
-_READ_TIMEOUT = 20
-"""Seconds for a whole read, or for the next event of a feed."""
-_WRITE_TIMEOUT = 30
-"""Longer than a write may wait for a host or for its app's owner."""
+_TIMEOUT = 20
+"""Seconds for a whole request, or for the next event of a feed."""
+_MOVE_TIMEOUT = 30
+"""Longer than a write may wait while its app moves."""
 _RECONNECT_SECONDS = 2
 _COMPARE_SECONDS = 4
 _KEYS = "/api/v3/keys"
@@ -303,7 +304,7 @@ class Clients:
                 request.status = response.status
                 request.sent = response.headers.get("x-smartgw-request-sent", "")
                 if response.ok:
-                    while chunk := await asyncio.wait_for(response.read(), _READ_TIMEOUT):
+                    while chunk := await asyncio.wait_for(response.read(), _TIMEOUT):
                         request.body += chunk.decode()
                         if request.kind == "feed" and self._stopping:
                             request.abandoned = True
@@ -353,8 +354,9 @@ class Clients:
         if body is not None:
             content = json.dumps(body).encode()
             headers = {"Content-Type": "application/json", **(headers or {})}
+        may_wait_for_move = method != "GET" and hostname.partition(".")[0] in MOVED_APPS.values()
         async with (
-            asyncio.timeout(_READ_TIMEOUT if method == "GET" else _WRITE_TIMEOUT) as timeout,
+            asyncio.timeout(_MOVE_TIMEOUT if may_wait_for_move else _TIMEOUT) as timeout,
             client.request(address, method, path, body=content, headers=headers) as response,
         ):
             if path == "/feed" and response.ok:

@@ -82,10 +82,13 @@ class _Run:
         self._origin = time.monotonic()
         self._history = History(only_check=bug.check if bug else "")
         self._clients = Clients(installation, self._history, self._clock, seed)
+        # Each app's visitors use one gateway. More would starve the machines, which share their
+        # cores with the clients, and a load that grew with a join would look like a leak.
+        gateways = installation.members
         self._visitors = {
             app: Workload(
                 f"{app}.{BASE_DOMAIN}",
-                lambda: [(installation[name].address, 443) for name in installation.members.copy()],
+                [(installation[gateways[(seed + number) % len(gateways)]].address, 443)],
                 tls=installation.internet.trust,
                 rate=0,
                 hold_seconds=_VISIT_SECONDS,
