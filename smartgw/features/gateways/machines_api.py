@@ -35,6 +35,7 @@ from smartgw.features.hosts.registry.records import HostState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused, warn
+from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 MAX_AFFECTED_APPS: Final = 1_000
@@ -139,7 +140,8 @@ class MachinesApi(Endpoints, tag="gateways"):
 
         The machine's gateway drains, and its record is deleted once its data has moved to the other
         machines. The warnings name the apps whose only host runs on the machine. This operation is
-        idempotent.
+        idempotent. While `diverting` is true, the machine is unready but has not left: repeat the
+        request, or undrain the gateway to cancel.
         """
         state = store_of(self._context).state
 
@@ -164,6 +166,8 @@ class MachinesApi(Endpoints, tag="gateways"):
         diverting = False
         if owned and is_own_machine and not body.dry_run:
             # Other clusters forward writes to this gateway until its apps have new owners.
+            if self._context.drain.phase is Phase.SERVING:
+                await self._audit(call, "drain", {"phase": Phase.UNREADY.value})
             await self._context.drain.begin(hold=True)
             diverting = not self._context.drain.is_diverted
         if not (body.dry_run or diverting):

@@ -131,7 +131,7 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
                 has_warned = True
                 progress.clear()
                 report([f"Warning: no other host in its cluster serves {apps}."], sys.stderr)
-            if status["idle"] or time.monotonic() >= deadline:
+            if status["idle"] or not status["drained"] or time.monotonic() >= deadline:
                 return status
             text = f"Waiting for {_remaining(status)} ..."
         if text != shown and not quiet:

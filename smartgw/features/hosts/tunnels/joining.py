@@ -322,8 +322,9 @@ def _with_host(
     if request.key.key_id in token.revoked:
         raise host_revoked()
     if token.must_replace(request.host_id, now):
-        departed = {host_id for host_id, _ in request.departed.intersection(token.hosts)}
-        replaced = departed & {request.host_id} if is_restart else departed
+        departed = [entry[0] for entry in token.hosts if entry in request.departed]
+        # One use is enough, and the other hosts may be about to reconnect.
+        replaced = {request.host_id}.intersection(departed) if is_restart else set(departed[:1])
         if not replaced:
             raise predecessor_connected()
         token = token.without_hosts(replaced)

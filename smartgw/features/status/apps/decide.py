@@ -80,8 +80,8 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     "app_retired": ('App "{app}" is retired.', "Run: smartgw apps resume {quoted}"),
     "app_moving": (
         'Writes are paused while "{app}" moves to {cluster}.',
-        "If the move is on hold or was interrupted, finish it with: {finish}; or cancel it with: "
-        "smartgw apps move {quoted} --abort",
+        "If the move is on hold or was interrupted, finish it once {cluster} is ready for writes: "
+        "{finish}; or cancel it: smartgw apps move {quoted} --abort",
     ),
     "not_registered": (
         'App "{app}" is not registered.',
@@ -176,6 +176,7 @@ _STEPS_WITHOUT_QUORUM: Final[Mapping[str | None, str]] = {
     ),
     **dict.fromkeys(
         (
+            "app_moving",
             "app_retired",
             "app_suspended",
             "hosts_drained",

@@ -33,7 +33,7 @@ export function openDrain(host) {
     title: `Drain ${host.host_id}?`,
     body: html`<p>
         No gateway will send new requests to this host. Requests in progress will finish. The host
-        stays drained until you undrain it, even if it restarts.
+        stays drained until you undrain it, even if it restarts with the same key.
       </p>
       <p>An app that has no other healthy host will respond with 503.</p>`,
     submitLabel: "Drain host",
