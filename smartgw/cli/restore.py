@@ -4,7 +4,7 @@ import argparse
 import asyncio
 import sys
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +25,7 @@ from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient
 from smartgw.features.changes.backup.restore import (
+    has_lost_all_apps,
     needs_force,
     newer_changes,
     plan_restore,
@@ -32,6 +33,7 @@ from smartgw.features.changes.backup.restore import (
     review_restore,
     with_lasting_changes,
     with_membership_of,
+    without_ended_invitations,
 )
 from smartgw.features.changes.backup.revived import describe_revived, revived_credentials
 from smartgw.features.changes.backup.sources import (
@@ -41,6 +43,7 @@ from smartgw.features.changes.backup.sources import (
     needs_restore,
 )
 from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.settings.gateway import Settings
 from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
@@ -244,12 +247,26 @@ def _keep_current(
     config: Path | None,
 ) -> BucketSnapshot:
     """Keep what a restore must not undo, using the gateway's copy if the bucket is lost."""
+    served = _served_state(live, settings)
+    membership = served or _saved_membership(config)
+    is_rebuild = config is not None and MachineDirectory(config.parent).restore_pending.exists()
+    if not is_rebuild:  # in a rebuild, the missing clusters return with the keys in the backup
+        backup = without_ended_invitations(backup, membership)
     backup = with_membership_of(backup, {})
     if needs_restore(BucketKind.STATE, live):
-        copy = _served_state(live, settings)
-        backup = with_lasting_changes(backup, copy)
-        backup = with_membership_of(backup, copy or _saved_membership(config))
+        backup = with_lasting_changes(backup, served)
+        backup = with_membership_of(backup, membership)
+    if is_rebuild or has_lost_all_apps(backup, served):
+        # The sign-outs were lost with the state, but the key that encrypts the cookies was not.
+        backup = _with_sessions_ended(backup, time.time())
     return with_lasting_changes(backup, data_of(BucketKind.STATE, live).records)
+
+
+def _with_sessions_ended(backup: BucketSnapshot, now: float) -> BucketSnapshot:
+    """Return a backup of the state that ends every visitor's session begun up to a Unix time."""
+    ended = SignOut(until=int(now * 1000))
+    entry = KeyValueEntry(ended.key, encode(ended), 0, now)
+    return replace(backup, records={**backup.records, ended.key: entry})
 
 
 def _saved_membership(config: Path | None) -> Records:

@@ -123,7 +123,8 @@ class PinnedKeys:
                 f"its key is {key.text}. Either it is another server, or the cluster's key was "
                 "rotated while this host was offline or after its join token was created. If "
                 "`smartgw gateways cluster-keys` on a gateway shows that key, restart this host "
-                "with that key as --pin, or with a new join token from `smartgw invite host`"
+                "with a new join token from `smartgw invite host`, or, if it is already enrolled, "
+                "with that key as --pin"
             )
         raise OSError(
             f"the server did not present the pinned key {_format_keys(self.keys)}: {cause}"

@@ -11,6 +11,8 @@ from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, sorted_pairs
 from smartgw.control.api.models import Id
+from smartgw.features.hosts.records import token_key, unfilled_tokens
+from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
 from smartgw.state.kinds import Kind, SecretMapper
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
@@ -288,6 +290,30 @@ def _map_signer(installation: Installation, mapper: SecretMapper) -> Installatio
     return replace(installation, backup_signer=sealed)
 
 
+def is_key_replaced(before: Cluster, after: object) -> bool:
+    """Return whether a cluster's later record is missing, or has a key that `before` lacks."""
+    return not isinstance(after, Cluster) or not set(after.keys).issubset(before.keys)
+
+
+def _revoke_invitations(state: ConfigState, change: StateChange) -> StateChange:
+    """Return the change that ends the open join tokens of clusters whose key a change replaces.
+
+    This happens as soon as the new key is listed, because all later tokens contain it.
+    """
+    clusters = {
+        before.id
+        for key, after in change.items()
+        if isinstance(before := state.record(key), Cluster) and is_key_replaced(before, after)
+    }
+    if not clusters:
+        return {}
+    return {
+        token_key(token.token_id): remainder
+        for token in unfilled_tokens(state)
+        if token.cluster in clusters and (remainder := token.after_key_change()) != token
+    }
+
+
 INSTALLATIONS: Final = Kind(
     prefix="installation",
     model=Installation,
@@ -297,10 +323,11 @@ INSTALLATIONS: Final = Kind(
     versioned=False,
     is_restored=lambda _: False,
 )
-CLUSTERS: Final = Kind(
+CLUSTERS: Final = LinkedKind(
     prefix="clusters",
     model=Cluster,
     key=lambda cluster: f"clusters.{cluster.id}",
+    implied=_revoke_invitations,
     listed=lambda _: True,
     history="none",
     versioned=False,

@@ -32,6 +32,8 @@ Role = Literal["host", "app", "gateway"]
 - `gateway`: machines, which control the whole installation.
 """
 ID_PREFIXES: Final = {"host": "join-", "app": "app-", "gateway": "gateway-"}
+AGENT_TOKEN_PREFIX: Final = "managed-"
+"""Starts the ID of the token that a supervisor shares with its container agents."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,29 @@ class EnrollmentToken:
         remaining = tuple(entry for entry in self.hosts if entry[1] != key)
         revoked = (key.key_id,) * (len(self.hosts) - len(remaining))
         return replace(self, hosts=remaining, revoked=self.revoked + revoked)
+
+    @property
+    def outlasts_cluster_key(self) -> bool:
+        """Whether hosts still need the token after their cluster's key has been replaced.
+
+        A supervisor gives the new key to its own hosts and agents. Other ephemeral hosts learn it
+        from the gateways, and enroll again after an outage.
+        """
+        is_supervised = self.local_to is not None or self.token_id.startswith(AGENT_TOKEN_PREFIX)
+        return is_supervised or (self.ephemeral and bool(self.used or self.ended))
+
+    def after_key_change(self) -> "EnrollmentToken | None":
+        """Return what remains of the token once its cluster's key is replaced, if anything.
+
+        Only hosts check the key in a token, so a thief could substitute the new one. Tokens for
+        gateways are revoked separately.
+        """
+        if self.role == "gateway" or self.outlasts_cluster_key or self.used >= self.uses:
+            return self
+        if not self.used:
+            return None
+        # Deleting the token would revoke its hosts, so it expires with its last use instead.
+        return replace(self, expires=min(self.expires, int(self.last_used or 0)))
 
     def matches(self, secret: str) -> bool:
         """Return whether this is the token's secret."""

@@ -31,10 +31,16 @@ examples:
   smartgw gateways rotate backup-key --key-file new-backup.key
 """
 
+_EPHEMERAL_NOTICE: Final = (
+    "Ephemeral tokens that hosts have used, and the tokens that gateways manage, stay valid. If "
+    "one has leaked, revoke it with `smartgw tokens revoke`."
+)
 REMOVAL_NOTICE: Final = (
     "The remaining machines now rotate the secrets of the installation automatically.",
-    "When `smartgw gateways rotate --status` shows that they have finished, take a new backup "
-    "and replace unused join tokens, which the rotation invalidates, with `smartgw invite`.",
+    "When `smartgw gateways rotate --status` shows that they have finished, take a new backup. "
+    "Earlier join tokens for the affected clusters then admit no new hosts, so create new ones "
+    "with `smartgw invite`.",
+    _EPHEMERAL_NOTICE,
 )
 
 _PATH: Final = "/api/v3/rotations"
@@ -95,7 +101,11 @@ def _summary(rotations: Rotations) -> list[str]:
             "The rotation continues by itself. To wait for it, run: smartgw gateways rotate",
         ]
     if any(rotation["key"] == "cluster-key" for rotation in rotations):
-        lines.append("Unused join tokens no longer work. Create new ones with `smartgw invite`.")
+        lines.append(
+            "Join tokens that predate their cluster's new key no longer work for new hosts. Create "
+            "new ones with `smartgw invite`."
+        )
+        lines.append(_EPHEMERAL_NOTICE)
     if any(rotation["key"] != "machine-keys" for rotation in rotations):
         lines.append(
             "Earlier backups have the old keys. Take a new one with: smartgw backup create FILE"

@@ -103,7 +103,7 @@ def recoverable_machines(backup: Backup) -> list[Machine]:
 
 def prepare(directory: MachineDirectory, source: Source, cluster: str) -> None:
     """Write the restored keys, and note that the buckets are still empty. Raises OSError."""
-    write_atomic(_pending(directory), "")
+    write_atomic(directory.restore_pending, "")
     for other in source.secrets.keys() - {cluster}:
         write_atomic(directory.restored_cluster_key(other), source.secrets[other].cluster_key)
     write_atomic(directory.cluster_key, source.secrets[cluster].cluster_key)
@@ -121,7 +121,7 @@ def check_repeat(
             f"this machine already belongs to another installation ({installation.domain}); "
             f"restore on a new machine, or stop this one and delete {directory.root}"
         )
-    if source is None and _pending(directory).exists():
+    if source is None and directory.restore_pending.exists():
         raise CommandError("a restore was interrupted; run `smartgw init --restore` again")
 
 
@@ -134,7 +134,7 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
     Raises:
         CommandError: The restore failed.
     """
-    if not _pending(directory).exists():
+    if not directory.restore_pending.exists():
         print(
             "The data was left unchanged, because this machine is already set up. To go back to "
             "the backup, use `smartgw backup restore --force`.",
@@ -152,11 +152,16 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
         )
     if result.returncode:
         raise CommandError(result.stderr.strip())
-    remove_file(_pending(directory))
+    remove_file(directory.restore_pending)
     count = sum(change["add"] for change in json.loads(result.stdout)["changes"].values())
     print(f"Restored {count:,} records from {source.path}.", file=sys.stderr)
     for line in describe_revived(source.credentials):
         print(line, file=sys.stderr)
+    print(
+        "All sessions have ended, so everyone has to sign in again. The passwords in the backup "
+        "work again, including any that you have changed or removed since.",
+        file=sys.stderr,
+    )
     for app in sorted(source.local_apps - given_apps):
         print(
             f"The host of {app} ran on a lost machine. To serve the app from this machine, use: "
@@ -183,7 +188,3 @@ def _memory_file(content: bytes) -> Iterator[int]:
         file.write(content)
         file.flush()
         yield file.fileno()
-
-
-def _pending(directory: MachineDirectory) -> Path:
-    return directory.managed / "restore-pending"

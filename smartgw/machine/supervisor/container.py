@@ -24,6 +24,7 @@ from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.membership import MEMBERSHIP_PATH
 from smartgw.features.gateways.sealing import seal
 from smartgw.features.hosts.tokens import (
+    AGENT_TOKEN_PREFIX,
     JOIN_TOKENS_PATH,
     SECRET_BYTES,
     token_text,
@@ -38,7 +39,6 @@ from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tasks import cancel_and_wait
 
-AGENT_TOKEN_PREFIX: Final = "managed-"
 SYNC_SECONDS: Final = 4.0
 """Less than the time between two idle rounds, so that each of them syncs."""
 GATEWAY_TOKEN_SECONDS: Final = 300

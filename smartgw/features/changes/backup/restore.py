@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, TypeVar
 
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DELETED_APPS, marker_for
@@ -19,6 +19,7 @@ from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot,
 from smartgw.features.changes.backup.client import BucketClient, for_each
 from smartgw.features.changes.backup.sources import data_of
 from smartgw.features.dns.records import head_key, origin_of_key
+from smartgw.features.gateways.records import CLUSTERS, Cluster, is_key_replaced
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.routing.app_config import AppState
@@ -28,6 +29,8 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, links_
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import UnreadableRecord, decode, encode, is_restored, kind_at, kind_of
 from smartgw.state.review import Review
+
+R = TypeVar("R")
 
 _ATTEMPTS: Final = 5
 _RETRY_SECONDS: Final = 0.5
@@ -173,6 +176,50 @@ def with_later_revocations(backup: BucketSnapshot, current: Records) -> BucketSn
                 token = replace(old, revoked=old.revoked + later)
                 records[key] = replace(entry, value=encode(token))
     return replace(backup, records=records)
+
+
+def without_ended_invitations(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
+    """Return a backup of the state without the invitations that a new cluster key has ended.
+
+    `backup` must still have its own clusters.
+    """
+    clusters = _readable(current, CLUSTERS.prefix, Cluster)
+    replaced = {
+        cluster.id
+        for key, cluster in _readable(backup.records, CLUSTERS.prefix, Cluster).items()
+        if is_key_replaced(cluster, clusters.get(key))
+    }
+    if not clusters or not replaced:
+        return backup
+    records = dict(backup.records)
+    live_tokens = _readable(current, TOKENS, EnrollmentToken)
+    for key, token in _readable(backup.records, TOKENS, EnrollmentToken).items():
+        live = live_tokens.get(key)
+        # A token may be unchanged because its cluster has yet to return after a rebuild.
+        has_survived = live is not None and (live == token or live.outlasts_cluster_key)
+        if token.cluster not in replaced or has_survived:
+            continue
+        if (remainder := token.after_key_change()) is None:
+            del records[key]
+        elif remainder != token:
+            records[key] = replace(records[key], value=encode(remainder))
+    return replace(backup, records=records)
+
+
+def _readable(records: Records, prefix: str, model: type[R]) -> dict[str, R]:
+    found: dict[str, R] = {}
+    for key, entry in records.items():
+        if kind_of(key) == prefix:
+            with suppress(UnreadableRecord):
+                if isinstance(record := decode(key, entry.value or b""), model):
+                    found[key] = record
+    return found
+
+
+def has_lost_all_apps(backup: BucketSnapshot, current: Records) -> bool:
+    """Return whether a backup has apps, while the current state has no trace of any."""
+    had_apps = any(kind_of(key) == APPS for key in backup.records)
+    return had_apps and not any(kind_of(key) in (APPS, DELETED_APPS) for key in current)
 
 
 def with_later_zones(backup: BucketSnapshot, current: Records) -> BucketSnapshot:

@@ -201,6 +201,11 @@ class MachineDirectory:
         """Where `smartgw init` leaves the backup key for the operator to take away."""
         return self.root / "backup.key"
 
+    @property
+    def restore_pending(self) -> Path:
+        """Exists until `smartgw init --restore` has filled the buckets."""
+        return self.managed / "restore-pending"
+
     def restored_cluster_key(self, cluster_id: str) -> Path:
         """The key from a backup, for a cluster whose first machine has yet to join again."""
         return self.keys / f"restored-{cluster_id}.seed"

@@ -76,7 +76,8 @@ class SignOut:
 def keys_for(tenant: str, realm: str, user: str) -> tuple[str, ...]:
     """Return the keys of the records that can end a session."""
     everyone = SignOut(tenant=tenant, realm=realm)
-    scopes = replace(everyone, user=user), SignOut(user=user), everyone, SignOut(tenant=tenant)
+    person = replace(everyone, user=user)
+    scopes = person, SignOut(user=user), everyone, SignOut(tenant=tenant), SignOut()
     return tuple(scope.key for scope in scopes)
 
 
