@@ -11,7 +11,7 @@ from functools import cached_property, partial
 from typing import Annotated, Any, Final, Generic, TypeVar
 
 from pydantic import Field, GetCoreSchemaHandler, GetPydanticSchema, TypeAdapter, ValidationError
-from pydantic_core import CoreSchema, PydanticSerializationError, core_schema, to_json
+from pydantic_core import CoreSchema, ErrorDetails, PydanticSerializationError, core_schema, to_json
 
 T = TypeVar("T")
 
@@ -19,8 +19,12 @@ OPTIONAL: Final = object()
 """Marks a field that is omitted while it has its default value.
 
 Mark every field that you add to an existing kind, so that stored records remain readable and
-older gateways can still read the records that do not use the field.
+older gateways can still read the records that do not use the field. See `Kind.version_of`.
 """
+
+
+class NewerVersion(ValueError):
+    """A record has an unknown field or format version, so it must not be overwritten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,7 @@ def validate(validate_json: Callable[..., T], value: object) -> T:
         value: The result of `strict_json.parse_object`, or a part of it.
 
     Raises:
+        NewerVersion: The value has an unknown field, at any depth.
         ValueError: The value is invalid. The message starts with the first invalid field.
     """
     try:
@@ -86,9 +91,18 @@ def validate(validate_json: Callable[..., T], value: object) -> T:
     except PydanticSerializationError:
         raise ValueError("nested too deeply") from None
     except ValidationError as error:
-        first = error.errors(include_url=False, include_input=False)[0]
+        errors = error.errors(include_url=False, include_input=False)
+        unknown = next(filter(_is_unknown_field, errors), None)
+        first = unknown or errors[0]
         path = (ascii(str(part)[:40])[1:-1] for part in first["loc"])
+        if unknown:
+            raise NewerVersion(": ".join((*path, "unknown field"))) from None
         raise ValueError(": ".join((*path, first["msg"].removeprefix("Value error, ")))) from None
+
+
+def _is_unknown_field(error: ErrorDetails) -> bool:
+    cause = error.get("ctx", {}).get("error")
+    return error["type"] == "extra_forbidden" or isinstance(cause, NewerVersion)
 
 
 class Codec(Generic[T]):

@@ -137,6 +137,14 @@ class Feature:
         """Return whether the feature can serve everything that the previous process serves."""
         return True
 
+    async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]:
+        """Return the records whose content this version cannot read, with the reason by key.
+
+        A process does not take over from one that can read any of them. Only `keys` need to be
+        checked in the shared state, and `ConfigState.unreadable` is already covered.
+        """
+        return {}
+
     def handover_state(self) -> Mapping[str, Any]:
         """Return JSON fields for the next process, which finds them in `Takeover.state`."""
         return {}

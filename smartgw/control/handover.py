@@ -2,9 +2,9 @@
 
 The old and new processes communicate over a Unix socket. The old process sends its sockets, its
 rate limit table, its host ids and the state of its features. Once started, the new process may send
-`sync` to exchange current state, and sends `take` when it is serving. The old process then closes
-its listening sockets, releases its files, sends `done` and drains. Both processes must run as the
-same user (SO_PEERCRED).
+`read` to ask about records that it cannot read and `sync` to exchange current state, and sends
+`take` when it is serving. The old process then closes its listening sockets, releases its files,
+sends `done` and drains. Both processes must run as the same user (SO_PEERCRED).
 """
 
 import asyncio
@@ -16,13 +16,17 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from smartgw.control.api.services import ApiServices
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.settings.gateway import Settings
+from smartgw.settings.load import check_shared_key
+from smartgw.state.config_state import Skipped
+from smartgw.state.kinds import describe_key
+from smartgw.state.settings import SETTINGS_KEY, stored_settings
 from smartgw.transport.listeners import Listeners, ListeningSocket, acquire
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -35,6 +39,8 @@ _MAX_BYTES = 16 << 20
 _MAX_SOCKETS = 253
 """The most descriptors that Linux passes in one message (SCM_MAX_FD)."""
 _TIMEOUT = 5.0
+_KEYS_PER_QUERY = 100
+_READ = b"read"
 _SYNC = b"sync"
 _TAKE = b"take"
 _DONE = b"done"
@@ -160,6 +166,11 @@ class HandoverServer:
         # No timeout is needed: the new process limits its own startup time, and its exit ends this
         # wait.
         command = await _read_exactly(peer, len(_TAKE))
+        while command == _READ:
+            readable = await self._gateway.readable_records(await _receive(peer))
+            async with asyncio.timeout(_TIMEOUT):
+                await loop.sock_sendall(peer, _frame(readable))
+            command = await _read_exactly(peer, len(_TAKE))
         if command == _SYNC:
             answer = self._gateway.sync(await _receive(peer))
             # If this process stalled, the new process has stopped waiting for the reply and sent
@@ -191,6 +202,32 @@ class Takeover:
         self.listeners = tuple(listeners)
         self.state = state
         self.hosts = frozenset(map(str, state["hosts"]))
+
+    async def first_readable(self, keys: Sequence[str]) -> tuple[str, str] | None:
+        """Return the key and description of the first of these records that the old process reads.
+
+        Returns None if it reads none of them, or has exited. Call this before `sync`.
+
+        Raises:
+            HandoverFailed: The old process did not reply in time.
+        """
+        for start in range(0, len(keys), _KEYS_PER_QUERY):
+            request = _frame(keys[start : start + _KEYS_PER_QUERY])
+            try:
+                async with asyncio.timeout(_TIMEOUT):
+                    await asyncio.get_running_loop().sock_sendall(self._socket, _READ + request)
+                    readable: dict[str, str] = await _receive(self._socket)
+            except ConnectionError:
+                return None
+            except TimeoutError:
+                message = (
+                    f"this version cannot read {describe_key(keys[start])}, and the running "
+                    "gateway did not say whether it can; try again"
+                )
+                raise HandoverFailed(0, message) from None
+            if readable:
+                return min(readable.items())
+        return None
 
     async def sync(self, fields: Mapping[str, Any]) -> None:
         """Send JSON fields to the old process, and update `state` from its reply. Call it once.
@@ -311,6 +348,7 @@ async def open_listeners(
 class HandoverHooks(Protocol):
     """How a `Feature` takes part in a handover."""
 
+    async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]: ...
     def handover_state(self) -> Mapping[str, Any]: ...
     def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]: ...
     def expect_takeover(self) -> None: ...
@@ -342,7 +380,8 @@ class Handover:
         """Replace the running gateway once this process is able to serve its hosts.
 
         Raises:
-            HandoverFailed: `require_ready` is true, and only the running gateway is ready.
+            HandoverFailed: Only the running gateway can read some record, or `require_ready` is
+                true and only the running gateway is ready.
         """
         context = self._context
         for feature in self._features:
@@ -352,6 +391,8 @@ class Handover:
         await context.data_plane.wait_started()
         if require_ready and takeover.state.get("ready"):
             await self._wait_until_ready()
+        await self._wait_for_state(takeover.state["revision"])
+        await self._check_readable(takeover)
         for feature in self._features:
             await feature.take_over(takeover)
         context.data_plane.local.proxy.limits.selector.take_over()
@@ -369,6 +410,51 @@ class Handover:
                 raise HandoverFailed(0, f"this gateway is not ready to take over ({missing})")
             await asyncio.sleep(0.05)
 
+    async def _wait_for_state(self, revision: int) -> None:
+        """Wait briefly for the running gateway's revision. Raises HandoverFailed without any state.
+
+        An older copy from disk is accepted, so that a handover works while NATS is unavailable.
+        """
+        shared = self._context.shared
+        deadline = time.monotonic() + _TIMEOUT
+        while not shared.loaded and self._context.state.revision < revision:
+            if time.monotonic() > deadline:
+                if missing := "; ".join(shared.missing()):
+                    raise HandoverFailed(0, f"this gateway is not ready to take over ({missing})")
+                return
+            await asyncio.sleep(0.05)
+
+    async def _check_readable(self, takeover: Takeover) -> None:
+        """Raise HandoverFailed if only the running gateway can read some record.
+
+        A record that neither process can read must not block an upgrade or a key rotation.
+        """
+        reasons = await self._unreadable_records(self._context.state.records)
+        if found := await takeover.first_readable(sorted(reasons)):
+            key, description = found
+            total = f" ({len(reasons):,} records are unreadable in all)" if len(reasons) > 1 else ""
+            raise HandoverFailed(
+                0,
+                f"this version cannot read {description}: {reasons[key]}{total}. The running "
+                "gateway continues to serve; use it to remove what this version does not support, "
+                "and try again",
+            )
+
+    async def _unreadable_records(self, keys: Iterable[str]) -> dict[str, str]:
+        """Return the reasons why records are unreadable, by key. At least `keys` are checked."""
+        state = self._context.state
+        reasons = {
+            key: entry.reason
+            for key in state.unreadable
+            if isinstance(entry := state.records.get(key), Skipped)
+        }
+        for name in stored_settings(state).values:
+            if check_shared_key(type(self._context.settings), name) is not None:
+                reasons[SETTINGS_KEY] = f"unknown setting {name[:80]!a}"
+        for feature in self._features:
+            reasons.update(await feature.unreadable_records(keys))
+        return reasons
+
     def offer(self, *, needed: bool) -> None:
         """Listen for the next process, if handover is enabled. See `HandoverServer.open`."""
         if (path := self._context.settings.processes.handover_socket) is not None:
@@ -383,12 +469,21 @@ class Handover:
     # ---- in the old process, called by `HandoverServer` ----
 
     def state(self) -> Mapping[str, Any]:
-        """Return the ids of the healthy hosts, the readiness, and the fields that features add."""
+        """Return the healthy hosts' ids, the readiness, the revision, and the features' fields."""
         context = self._context
-        state = {"hosts": context.hosts.routed(), "ready": context.readiness.ready}
+        state = {
+            "hosts": context.hosts.routed(),
+            "ready": context.readiness.ready,
+            "revision": context.state.revision,
+        }
         for feature in self._features:
             state.update(feature.handover_state())
         return state
+
+    async def readable_records(self, keys: Sequence[str]) -> dict[str, str]:
+        """Describe the records among `keys` that this process can read, by key."""
+        unreadable = await self._unreadable_records(keys)
+        return {key: describe_key(key) for key in keys if key not in unreadable}
 
     def sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the features' reply to the next process's `Takeover.sync`."""

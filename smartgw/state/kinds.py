@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
-from smartgw.base.codec import Codec
+from smartgw.base.codec import Codec, NewerVersion
 from smartgw.base.creator import Creator
 from smartgw.base.reserved_names import Reserved
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -87,7 +87,9 @@ class Kind(Generic[R]):
         read: Parses the stored JSON fields, which include the version `v`. Raises ValueError.
         write: Returns the JSON fields to store, without `v`. By default, `read` and `write` follow
             the annotations of `model`; see `Codec`.
-        version: The format version that this gateway writes, and the highest that it reads.
+        version: The highest format version that this gateway reads.
+        version_of: Returns the lowest format version that can express a record. The record is
+            stored with that version, so older gateways can read it unless it uses something new.
         describe: Converts a key, without its prefix, to human-readable text. If it is None or
             raises ValueError, the raw key is shown.
         tenants: Returns the tenants that own a record. Empty for platform records.
@@ -125,6 +127,7 @@ class Kind(Generic[R]):
     read: Callable[[Mapping[str, Any]], R] | None = None
     write: Callable[[R], Mapping[str, Any]] = lambda record: _codec(record.__class__).dump(record)
     version: int = 1
+    version_of: Callable[[R], int] = lambda _: 1
     describe: Callable[[str], str] | None = None
     tenants: Callable[[R], tuple[str, ...]] = lambda _: ()
     parent: Callable[[str], str | None] = lambda _: None
@@ -243,7 +246,7 @@ def path_of(key: str) -> str:
 def encode(record: Record) -> bytes:
     """Serialize a record. Equal records produce identical bytes."""
     kind = kind_for(record)
-    fields = {"v": kind.version, **kind.write(record)}
+    fields = {"v": kind.version_of(record), **kind.write(record)}
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -277,5 +280,5 @@ def decode(key: str, value: bytes) -> Record:
         if kind.key(record) != key:
             raise ValueError("the record's content does not match its key")
     except ValueError as error:
-        raise UnreadableRecord(str(error)) from None
+        raise UnreadableRecord(str(error), newer=isinstance(error, NewerVersion)) from None
     return record

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from smartgw.base.codec import NewerVersion
 from smartgw.base.secrets import find_secret_references, secret_key
 from smartgw.settings.scope import flatten
 from smartgw.state.config_state import ConfigState, LinkedKind
@@ -47,9 +48,11 @@ def stored_settings(state: ConfigState) -> SharedSettings:
 
 
 def _read(fields: Mapping[str, Any]) -> SharedSettings:
+    if fields.keys() - {"v", "values"}:
+        raise NewerVersion("unknown field next to values")
     # The values are validated when they are applied, so that a bad one can be shown and repaired.
-    if fields.keys() != {"v", "values"} or not isinstance(fields["values"], dict):
-        raise ValueError("values: must be an object, and the only field")
+    if not isinstance(fields.get("values"), dict):
+        raise ValueError("values: must be an object")
     return SharedSettings.of(fields["values"])
 
 

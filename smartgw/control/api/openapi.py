@@ -166,6 +166,7 @@ def _implied_responses(operation: Operation, internal: bool) -> Iterable[Respons
     if operation.versioned:
         if operation.method == "GET":
             yield ResponseSpec(304, "The resource has not been modified.")
+            yield ResponseSpec(409, "A newer gateway version wrote the resource.")
         else:
             yield ResponseSpec(412, "The If-Match or If-None-Match precondition failed.")
     if operation.body is not None or operation.takes:

@@ -121,6 +121,8 @@ class Records:
         store = loaded_store(self._context)
         stored = store.state.records.get(key)
         self._allow(call, stored, subject)
+        if is_newer(stored):
+            raise newer_version(f"{self._name} {subject}")
         if not isinstance(stored, Stored):
             raise self._unknown(subject, stored)
         etag = etag_of(stored)
@@ -350,8 +352,7 @@ class Records:
     def _unknown(self, subject: str, found: Skipped | None = None) -> ApiError:
         message = f"{self._name} {subject} not found"
         if found is not None:
-            fix = "upgrade this gateway" if found.newer else "replace or delete it"
-            message += f": the stored record is unreadable ({found.reason}); {fix}"
+            message += f": the stored record is unreadable ({found.reason}); replace or delete it"
         return ApiError(404, f"unknown_{self._name}", message)
 
     def _age(self, store: StateStore) -> dict[str, str]:

@@ -93,17 +93,20 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
     A record that the gateway already cannot read may still change, so that a key can always be
     revoked. A tenant may operate a remote gateway, so its report blocks only tenants' writes.
     """
-    needed: dict[tuple[str, bool, tuple[str, ...]], str] = {}
+    needed: dict[tuple[str, range, tuple[str, ...]], str] = {}
     for key, record in change.items():
         if record is not None:
-            is_new = state.record(key) is None
-            needed.setdefault((kind_of(key), is_new, state.tenants_of(record)), key)
+            version_of = kind_at(key).version_of
+            stored = state.record(key)
+            # A gateway that does not know the kind counts as reading up to version 0.
+            outdated = range(0 if stored is None else version_of(stored), version_of(record))
+            needed.setdefault((kind_of(key), outdated, state.tenants_of(record)), key)
     reporting = [report for report, current in reports if current] if needed else []
     author = authorship()
     permissions = UNRESTRICTED if author is None else author.permissions
     if permissions.can_access(None):
         reporting = [report for report in reporting if not report.tenants]
-    for (kind, is_new, tenants), key in needed.items():
+    for (kind, outdated, tenants), key in needed.items():
         # A remote gateway can block only its own tenants' writes.
         recipients = (
             candidate
@@ -111,10 +114,7 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
             if not candidate.tenants or {*candidate.tenants} & {*tenants}
         )
         too_old = [
-            candidate
-            for candidate in recipients
-            if candidate.reads.get(kind, 0) < kind_at(key).version
-            and (is_new or kind in candidate.reads)
+            candidate for candidate in recipients if candidate.reads.get(kind, 0) in outdated
         ]
         older = sorted(
             {

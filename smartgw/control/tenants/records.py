@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field
 
-from smartgw.base.codec import OPTIONAL, sorted_pairs, stored_as
+from smartgw.base.codec import OPTIONAL, NewerVersion, sorted_pairs, stored_as
 from smartgw.control.api.models import Id, Writable, checked_by
 from smartgw.control.tenants.quotas import MAX_QUOTA, QUOTAS, Quota
 from smartgw.proxy.plugins.registry import PLUGINS
@@ -30,7 +30,7 @@ def _quota(name: str) -> Quota:
     """Parse a quota name in `quotas`. The app quota is excluded because it has its own field."""
     names = [quota for quota in Quota if quota is not Quota.APPS]
     if name not in names:
-        raise ValueError(f"a quota must be one of {', '.join(names)}")
+        raise NewerVersion(f"a quota must be one of {', '.join(names)}")
     return Quota(name)
 
 

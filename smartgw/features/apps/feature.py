@@ -1,8 +1,9 @@
 """Connects the apps feature to the gateway."""
 
+import asyncio
 import shlex
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 from smartgw.base.encryption import Encryptor
@@ -17,6 +18,7 @@ from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.loading import check_loadable
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
+from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.apps.placement import check_placement
 from smartgw.features.apps.policies import check_controller_apps, check_policies
 from smartgw.features.apps.preparation import needs_preparation, prepare
@@ -28,9 +30,11 @@ from smartgw.features.apps.problems import (
 from smartgw.features.apps.queries import (
     DISAGREEMENTS,
     changed_apps,
+    get_rules,
     linked_apps,
     routing_update,
 )
+from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.proxy.worker import topics
 from smartgw.routing.rules.plugin_entry import POLICY_NAME
 from smartgw.settings.keys import load_encryptor
@@ -108,6 +112,9 @@ class AppsFeature(Feature):
             linked_apps(changed),
         )
 
+    async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]:
+        return await asyncio.to_thread(_unreadable_rules, self.context.state, keys)
+
     async def check(self, now: float) -> Sequence[Finding]:
         # Protected apps fail closed when the shared state is too stale to authorize callers.
         context = self.context
@@ -131,3 +138,19 @@ class AppsFeature(Feature):
             }
             severity = Severity.CRITICAL if change.guards else None
             yield Finding(ROUTES_DIFFER, facts, severity=severity)
+
+
+def _unreadable_rules(state: ConfigState, keys: Iterable[str]) -> dict[str, str]:
+    """Return the rules and policies among `keys` that this version cannot parse."""
+    unreadable = {}
+    for key in keys:
+        record = state.record(key)
+        if isinstance(record, RulesHead):
+            document = get_rules(state, record.app_id)
+        elif isinstance(record, Policy):
+            document = record.content
+        else:
+            continue
+        if parse_rules(document) is None:
+            unreadable[key] = "unknown plugin, field or value"
+    return unreadable

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from smartgw.base.codec import OPTIONAL, Alias, Codec, sorted_pairs, stored_as
+from smartgw.base.codec import OPTIONAL, Alias, Codec, NewerVersion, sorted_pairs, stored_as
 from smartgw.base.hostnames import (
     MAX_HOSTNAME,
     MAX_LABEL,
@@ -111,6 +111,12 @@ class StickyHeader(Model):
     """Requests with the same value of this header go to the same host."""
 
     header: str = Field(examples=["X-Tenant"])
+
+
+def _read_stored_sticky(value: object) -> Sticky | None:
+    if isinstance(value, dict) and value.keys() - {"cookie", "header"}:
+        raise NewerVersion("unknown field")
+    return read_sticky(value)
 
 
 StickyName = Annotated[
@@ -268,7 +274,7 @@ class App:
     ] = _DEFAULT_TIMEOUTS
     sticky: Annotated[
         Sticky | None,
-        stored_as(Any, load=read_sticky, dump=write_sticky),
+        stored_as(Any, load=_read_stored_sticky, dump=write_sticky),
         OPTIONAL,
         Writable(
             StickyName, examples=["cookie", {"cookie": "sid"}], description=STICKY_DESCRIPTION

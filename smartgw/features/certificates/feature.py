@@ -144,6 +144,10 @@ class CertificatesFeature(Feature):
             self._notify("*")
             await self.service.start()
 
+    async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]:
+        newer = () if self.service is None else self.service.inventory.newer
+        return dict.fromkeys(newer, "a certificate in a newer format")
+
     async def release_files(self) -> None:
         if self.service is not None:
             await self.service.hand_over()

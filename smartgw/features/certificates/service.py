@@ -122,7 +122,7 @@ class CertificateService:
             nameserver, resolver, lambda: _external_zones(settings()), self._providers
         )
         accounts = self._accounts = CaAccounts(settings, self._bucket, encryptor, time.time)
-        inventory = CertificateInventory(self._bucket, state)
+        inventory = self.inventory = CertificateInventory(self._bucket, state)
         orderer = Orderer(
             settings,
             inventory,

@@ -3,6 +3,7 @@
 The clusters share one state and each has a host of both versions. Clients on every gateway read,
 write and hold WebSockets to apps in every cluster while services change records, and no request is
 retried. Finally, a gateway of each version with no local snapshot must load the same records.
+The new version has an additional app field, so the two differ even before the first release.
 """
 
 import asyncio
@@ -35,7 +36,13 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.generations import Successor, exit_code
+from tests.support.generations import exit_code
+from tests.support.next_version import (
+    VersionedGateway,
+    VersionedSuccessor,
+    build_next_version,
+    refused_takeover,
+)
 from tests.support.raw_peer import entry, write_list
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import BUCKET, NatsCluster
@@ -46,20 +53,6 @@ CLUSTERS = ("c1", "c2", "c3")
 APPS = [*{owner(f"app-{n}", CLUSTERS): f"app-{n}" for n in range(50)}.values()]
 """One app for each owner cluster."""
 PROBES_PER_HANDOVER = 20
-
-
-class VersionedGateway(Gateway):
-    """A gateway that runs in the environment of the `python` interpreter."""
-
-    python = sys.executable
-
-    def command(self) -> list[str]:
-        # Without -P, each interpreter would import from the current checkout.
-        return [self.python, "-P", *super().command()[1:]]
-
-
-class VersionedSuccessor(VersionedGateway, Successor):
-    """A gateway that takes over from its predecessor."""
 
 
 class VersionedSidecar(Sidecar):
@@ -285,6 +278,19 @@ def baseline_python(tmp_path: Path) -> str:
     return str(python)
 
 
+def try_new_field(fleet: Fleet, upgraded: int) -> None:
+    """The field is refused until all gateways are upgraded, and then prevents a rollback."""
+    gateway = fleet.gateways[upgraded]
+    put = partial(gateway.internal, "/api/v3/apps/modern?wait=30", "PUT")
+    if gateway is not fleet.gateways[-1]:
+        status, body = put({"novelty": True})
+        assert (status, b"gateway_too_old" in body) == (409, True), body
+        return
+    wait_until(lambda: put({"novelty": True})[0] == 201, description="the field to be accepted")
+    assert "cannot read app modern" in refused_takeover(gateway, fleet.old)
+    assert put({"novelty": False})[0] == 200
+
+
 async def upgrade_and_roll_back(fleet: Fleet, load: Load) -> None:
     clients = asyncio.gather(*map(load.run_clients, fleet.gateways))
     try:
@@ -294,6 +300,8 @@ async def upgrade_and_roll_back(fleet: Fleet, load: Load) -> None:
                     load.probe(gateway, PROBES_PER_HANDOVER),
                     asyncio.to_thread(fleet.replace, number, python),
                 )
+                if python == fleet.new:
+                    await asyncio.to_thread(try_new_field, fleet, number)
     finally:
         load.stopped = True
         await clients
@@ -307,7 +315,7 @@ async def test_upgrade_and_rollback_lose_no_request_or_record(
     async with aiohttp.ClientSession(timeout=timeout) as session:
         # Otherwise aiohttp would retry a GET or PUT whose connection was closed.
         session._retry_connection = False
-        with Fleet(tmp_path, baseline_python, sys.executable) as fleet:
+        with Fleet(tmp_path, baseline_python, build_next_version(tmp_path / "next")) as fleet:
             assert server.port is not None
             await fleet.start(server.port)
             load = Load(session, issuer.token("service"))

@@ -111,11 +111,14 @@ def test_an_unmarked_backup_is_refused(tmp_path: Path) -> None:
 
 def test_a_new_record_version_waits_for_older_gateways(monkeypatch: pytest.MonkeyPatch) -> None:
     """A record that a gateway can read is never replaced with one that it cannot."""
-    change = {app_key("shop"): App("shop")}
-    state, _ = ConfigState().with_change(change)
-    monkeypatch.setattr(acks, "kind_at", lambda key: replace(kind_at(key), version=2))
+    key = app_key("shop")
+    plain = App("shop")
+    newer = App("shop", plain_http=True)
+    kind = replace(kind_at(key), version=2, version_of=lambda app: 2 if app.plain_http else 1)
+    monkeypatch.setattr(acks, "kind_at", lambda _: kind)
 
-    def check(reads: dict[str, int]) -> None:
+    def check(reads: dict[str, int], stored: App = plain, written: App = newer) -> None:
+        state, _ = ConfigState().with_change({key: stored})
         report = GatewayReport(
             gateway="old",
             cluster="east",
@@ -126,9 +129,11 @@ def test_a_new_record_version_waits_for_older_gateways(monkeypatch: pytest.Monke
             problems=(),
             reads=reads,
         )
-        acks.check_readable(state, change, [(report, True)])
+        acks.check_readable(state, {key: written}, [(report, True)])
 
     check({"apps": 2})
     check({})  # This gateway cannot read the existing record either.
+    check({"apps": 1}, stored=newer)
+    check({"apps": 1}, written=plain)
     with pytest.raises(ChangeRefused, match="east/old runs a version that is too old"):
         check({"apps": 1})

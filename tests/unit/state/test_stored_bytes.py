@@ -48,6 +48,7 @@ def test_unknown_fields_and_wrong_types_are_unreadable(key: str, value: bytes) -
     for change in changes:
         with pytest.raises(UnreadableRecord) as raised:
             decode(key, json.dumps(stored | change).encode())
-        assert not raised.value.newer
+        if change != {"unknown": deeply_nested}:
+            assert raised.value.newer == change.keys().isdisjoint(stored)
         assert str(raised.value).isprintable()
         assert len(str(raised.value)) < 200

@@ -28,7 +28,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records, store_of
+from smartgw.control.api.resources import Records, newer_version, store_of
 from smartgw.control.api.responses import ApiError, BadBody, not_stored, unavailable
 from smartgw.control.context import Context
 from smartgw.features.apps.parsed import readable_rules
@@ -39,6 +39,7 @@ from smartgw.features.apps.records import (
     RULES,
     RulesHead,
     RulesPart,
+    app_key,
     rules_key,
     rules_part_key,
 )
@@ -51,7 +52,7 @@ from smartgw.routing.rules.describe import match_text, target_text, upstream_tex
 from smartgw.routing.rules.document import AppUpstream, Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, is_newer
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.kinds import key_of
 from smartgw.state.parts import ID_BYTES, ORPHAN_AGE_SECONDS, part_name, split_content
@@ -421,6 +422,8 @@ def _as_json(text: str) -> bytes:
 
 def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
     """Raise ApiError for an unregistered app, and RulesRefused for another tenant's upstream."""
+    if is_newer(desired.records.get(app_key(app_id))):
+        raise newer_version(f"app {app_id}")
     app = get_app(desired, app_id)
     if app is None:
         message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.backlog import Backlog
+from smartgw.base.codec import NewerVersion
 from smartgw.base.encryption import DecryptionError
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.reserved_names import Reserved
@@ -38,7 +39,6 @@ from smartgw.features.certificates.data.records import (
     CHALLENGES,
     PROVIDERS,
     CertificateRecord,
-    NewerVersion,
     certificate_key,
     hostname_from_key,
 )

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Self
 
 from pydantic import Field
 
-from smartgw.base.codec import OPTIONAL, Codec
+from smartgw.base.codec import OPTIONAL, Codec, NewerVersion
 from smartgw_certs.schedule import (
     CLOCK_TOLERANCE,
     HOUR,
@@ -70,10 +70,6 @@ def provider_key(domain: str) -> str:
 def challenge_key(txt_name: str) -> str:
     """Return the record key of the lock on a DNS challenge record."""
     return f"{CHALLENGES}.{txt_name.encode().hex()}"
-
-
-class NewerVersion(ValueError):
-    """The record was written by a newer gateway version and must not be overwritten."""
 
 
 @dataclass(frozen=True, slots=True)

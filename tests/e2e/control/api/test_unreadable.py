@@ -23,7 +23,6 @@ ZONE_FILE_TEXT = (
 )
 UNREADABLE = [
     *(b"{}", b"", b"garbage", b"[]", b"\xff\xfe", b'{"v":1}', b'{"v":0}', b'{"v":1,"v":1}'),
-    b'{"v":1,"app_id":"another"}',
     b"x" * (MAX_BYTES + 1),
 ]
 
@@ -125,13 +124,14 @@ def test_unreadable_record_can_be_deleted(cluster: Cluster, service: Service, na
 
 
 @pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("version", [1, 99])
 def test_record_from_newer_version_is_preserved(
-    cluster: Cluster, service: Service, name: str
+    cluster: Cluster, service: Service, name: str, version: int
 ) -> None:
     """A record written by a newer version is left intact, and the error explains why."""
-    kind, record_name = KINDS[name], f"later-{name.replace(' ', '-')}"
+    kind, record_name = KINDS[name], f"later-{version}-{name.replace(' ', '-')}"
     resource_path = kind.path.format(record_name).removesuffix("/file")
-    write_raw_record(cluster, kind.key(record_name), b'{"v":99,"more":1}')
+    write_raw_record(cluster, kind.key(record_name), b'{"v":%d,"more":1}' % version)
     for answer in (put(service, kind, record_name), service.call("DELETE", resource_path)):
         assert (answer.status, reason(answer)) == (409, "newer_version")
         assert "upgrade" in json.loads(answer.body)["error"]["message"]

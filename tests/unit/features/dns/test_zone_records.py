@@ -70,10 +70,10 @@ def test_zones_are_listed_by_name() -> None:
     "change",
     [
         {"v": 2},
-        {"zone": "Shop.example."},
-        {"zone": "shop.example"},
-        {"zone": "other.example."},
-        {"zone": "\\115hop.example."},
+        {"origin": "Shop.example."},
+        {"origin": "shop.example"},
+        {"origin": "other.example."},
+        {"origin": "\\115hop.example."},
         {"serial": -1},
         {"serial": True},
         {"records": 1 << 32},
@@ -95,7 +95,7 @@ def test_unknown_record_format_is_unreadable(change: dict[str, Any]) -> None:
     value = {**json.loads(encode(head)), **change}
     with pytest.raises(UnreadableRecord) as raised:
         decode(head_key(ORIGIN), json.dumps(value).encode())
-    assert raised.value.newer == (change == {"v": 2})
+    assert raised.value.newer == (change in ({"v": 2}, {"more": 1}))
 
 
 def test_zone_write_is_reported_as_a_zone_change() -> None:

@@ -51,7 +51,7 @@ def test_a_record_has_the_catalog() -> None:
         ({"models": {}, "default": "a"}, "/default: is not one of the models"),
         ({"models": {}, "fallback_on": {"a": [500]}}, "/fallback_on/a: is not one of the models"),
         ({"models": {"a": []}, "fallback_on": {"a": [504]}}, "fallback_on: a: 0: .* 500 or 502"),
-        ({"models": {}, "model": "a"}, "model: Extra inputs are not permitted"),
+        ({"models": {}, "model": "a"}, "model: unknown field"),
     ],
 )
 def test_a_catalog_is_read_strictly(value: object, message: str) -> None:
@@ -92,8 +92,8 @@ def test_priority_comes_before_locality_and_weight() -> None:
     ("llm", "message"),
     [
         ({"output": 0}, "models: m: 0: llm: output: .* greater than or equal to 1"),
-        ({"temperature": 1}, "models: m: 0: llm: temperature: Extra inputs"),
-        ({"paths": {}}, "models: m: 0: llm: paths: Extra inputs"),
+        ({"temperature": 1}, "models: m: 0: llm: temperature: unknown field"),
+        ({"paths": {}}, "models: m: 0: llm: paths: unknown field"),
         ({"bytes_per_token": 0}, 'model "m", deployment "gpu": .* greater than 0'),
     ],
 )
