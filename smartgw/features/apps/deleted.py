@@ -12,13 +12,15 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Annotated, Final, Protocol
 
+from pydantic import Field
+
 from smartgw.base.codec import OPTIONAL
 from smartgw.control.api.models import AppId, Id
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES, OrphanedHostname, orphan_markers
 from smartgw.features.apps.policy_history import PolicyHistory, get_history, updated_histories
 from smartgw.features.apps.queries import app_tenant, get_app
-from smartgw.features.apps.records import App, app_key, app_of_key
+from smartgw.features.apps.records import MAX_OWNER_EPOCH, App, app_key, app_of_key
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
 from smartgw.state.kinds import key_of
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -38,7 +40,8 @@ class DeletedApp:
     Attributes:
         tenant: The app's last tenant.
         announced: Whether a host has announced the app since. Such markers are kept the longest.
-        owner: The cluster that the app was pinned to, which may still have its data.
+        owner: The app's last `owner`. That cluster may still have its data.
+        owner_epoch: The app's last ownership epoch, which every later app with its ID continues.
         policy: The app's last policy.
         overridden: See `PolicyHistory`.
     """
@@ -47,12 +50,24 @@ class DeletedApp:
     tenant: Id
     announced: bool = False
     owner: Annotated[Id | None, OPTIONAL] = None
+    owner_epoch: Annotated[int, Field(ge=0, le=MAX_OWNER_EPOCH), OPTIONAL] = 0
     policy: Annotated[str | None, OPTIONAL] = None
     overridden: Annotated[tuple[str, ...], OPTIONAL] = ()
 
     @property
     def key(self) -> str:
         return _marker_key(self.app_id)
+
+    def place(self, app: App, *, keeps_owner: bool = False) -> App:
+        """Return an app that is created, rolled back or restored, with the last placement.
+
+        The epoch never falls. The owner applies only within the tenant, whose data it has.
+        """
+        has_placement = self.owner is not None or self.owner_epoch > 0
+        if not has_placement or app.owner_epoch > self.owner_epoch:
+            return app
+        owner = app.owner if keeps_owner or self.tenant != app.effective_tenant else self.owner
+        return app.with_placement_of(App(app.app_id, owner=owner, owner_epoch=self.owner_epoch))
 
 
 def _marker_key(app_id: str) -> str:
@@ -71,17 +86,30 @@ def get_marker(state: ConfigState, app_id: str) -> DeletedApp | None:
 
 def marker_for(app: App) -> DeletedApp:
     """Return the marker that deleting an app leaves."""
-    # The next app with this ID may have a database, so it must not inherit `any`.
-    owner = None if app.owner == ANY_CLUSTER else app.owner
-    return DeletedApp(app.app_id, app.effective_tenant, owner=owner, policy=app.policy)
+    return DeletedApp(
+        app.app_id,
+        app.effective_tenant,
+        owner=app.owner,
+        owner_epoch=app.owner_epoch,
+        policy=app.policy,
+    )
 
 
-def with_former_owner(state: ConfigState, app: App) -> App:
-    """Pin an app that its tenant creates again to the cluster that it was last pinned to."""
-    marker = None if app_key(app.app_id) in state.records else get_marker(state, app.app_id)
-    if marker is None or marker.tenant != app.effective_tenant:
+def active_marker(state: ConfigState, app_id: str) -> DeletedApp | None:
+    """Return an app's marker, or None if it has none or exists again."""
+    return None if app_key(app_id) in state.records else get_marker(state, app_id)
+
+
+def with_former_placement(state: ConfigState, app: App, *, sets_owner: bool) -> App:
+    """Give a new app the placement of the deleted app with its ID, if there is one.
+
+    Args:
+        sets_owner: Whether the request includes `owner`, which then takes precedence.
+    """
+    if (marker := active_marker(state, app.app_id)) is None:
         return app
-    return replace(app, owner=marker.owner)
+    # The new app may have a database, so it must not inherit `any`.
+    return marker.place(app, keeps_owner=sets_owner or marker.owner == ANY_CLUSTER)
 
 
 @contextmanager

@@ -305,7 +305,7 @@ KINDS: Final = (
         # with this ID.
         frees_quota=lambda _: False,
         # A pin is valid only as long as no host has been enrolled.
-        is_exclusive=lambda old, new: new.owner != old.owner and not old.has_placement,
+        is_exclusive=lambda old, new: new.owner != old.owner and not (old.owner or old.moving_to),
         history="kept",
         staging=Staging(
             with_facts=with_facts,

@@ -188,19 +188,6 @@ async def past_change(durable: StateStore, generation: int) -> list[PastRecord] 
     return [record for record in records if record is not None] or None
 
 
-async def last_version(durable: StateStore, app: App, generation: int) -> App:
-    """Return the newest stored version of an app, starting from its version before a change.
-
-    Raises ChangeRefused or StateUnavailable.
-    """
-    revision = generation - durable.state.generation_offset - 1
-    while (write := await durable.past_write(revision + 1, app_key(app.app_id))) is not None:
-        revision = write.revision
-        if isinstance(record := _record(write), App):
-            app = record
-    return app
-
-
 async def past_app(durable: StateStore, app_id: str, generation: int) -> App | None:
     """Return an app as of a generation, or None if that version is not in the history.
 

@@ -30,7 +30,7 @@ from smartgw.features.apps.access_config import (
     write_access_config,
 )
 from smartgw.features.apps.api.access import AccessReader
-from smartgw.features.apps.deleted import AppDeletions, with_former_owner
+from smartgw.features.apps.deleted import AppDeletions, with_former_placement
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view, other_states
 from smartgw.features.apps.placement import keep_placement
@@ -217,7 +217,7 @@ class AppsApi(Endpoints, tag="apps"):
             if call.request.method == "PUT":
                 warn_about_omissions(latest, app, body.model_fields_set)
             sets_owner = "owner" in body.model_fields_set
-            requested = app if sets_owner else with_former_owner(latest, app)
+            requested = with_former_placement(latest, app, sets_owner=sets_owner)
             return keep_placement(requested, current, sets_owner=sets_owner)
 
         return await self._apps.change(

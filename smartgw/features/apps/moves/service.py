@@ -86,7 +86,7 @@ class DrainReporter:
             app_id: app for app_id, app in before.items() if moving.get(app_id) == app.owner_epoch
         }
         if self._own_file is not None and self._drained != before:
-            self._report()  # An app that is deleted and created again repeats its epochs.
+            self._report()  # An app whose deletion marker is gone repeats its epochs.
         if self._draining() and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._poll(), name="moves")
 

@@ -69,7 +69,6 @@ from smartgw.features.changes.api.document import (
 from smartgw.features.changes.history import (
     Content,
     PastRecord,
-    last_version,
     past_app,
     past_change,
 )
@@ -469,7 +468,6 @@ class ApplyApi(Endpoints, tag="changes"):
             undone_at=past[-1].time,
             sources=_sources_for_rollback(records),
         )
-        await self._restore_last_placements(document, body.generation)
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
         if None in document.contents.values():
             await self._deletions.prepare(store_of(self._gateway).state)
@@ -491,15 +489,6 @@ class ApplyApi(Endpoints, tag="changes"):
         return await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
-
-    async def _restore_last_placements(self, document: ChangeDocument, generation: int) -> None:
-        """Give each deleted app that a rollback restores the owner that it had most recently."""
-        durable = store_of(self._gateway)
-        await durable.sync()
-        for key, app in document.contents.items():
-            if isinstance(app, App) and key not in durable.state.records:
-                last = await last_version(durable, app, generation)
-                document.contents[key] = app.with_placement_of(last)
 
     async def _commit(
         self,

@@ -27,7 +27,7 @@ from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
-from smartgw.features.apps.deleted import with_former_owner
+from smartgw.features.apps.deleted import active_marker, with_former_placement
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.facts import with_facts, with_later_facts
@@ -335,8 +335,11 @@ class ChangeDocument:
         for key, fields in self.app_fields.items():
             if isinstance(app := change[key], App):
                 warn_about_omissions(desired, app, fields)
-                if "owner" not in fields:
-                    change[key] = with_former_owner(desired, app)
+                change[key] = with_former_placement(desired, app, sets_owner="owner" in fields)
+        for key in self.undone:
+            app = change.get(key)
+            if isinstance(app, App) and (marker := active_marker(desired, app.app_id)):
+                change[key] = marker.place(app)
         return change
 
     def _keeps_app(self, desired: ConfigState, app_id: str) -> bool:

@@ -11,8 +11,14 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
 from smartgw.control.tenants.records import Tenant
-from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DELETED_APPS, marker_for
-from smartgw.features.apps.records import APPS, App
+from smartgw.features.apps.deleted import (
+    CONTROLLER_PREFIXES,
+    DELETED_APPS,
+    DeletedApp,
+    get_marker,
+    marker_for,
+)
+from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.apps.rule_effects import restored_passwords
 from smartgw.features.certificates.records import expiry_of
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
@@ -62,6 +68,11 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
     match old, new:
         case App() as app, None:
             yield Effect(key, "removed", f"app {app.app_id} is deleted")
+        case None, App() as app:
+            marker = get_marker(before, app.app_id)
+            if marker is not None and marker.owner not in (None, app.owner):
+                message = f"app {app.app_id} does not return to its last owner, {marker.owner}"
+                yield Effect(key, "notice", message)
         case App(state=AppState.SUSPENDED | AppState.RETIRED) as app, App(state=AppState.ACTIVE):
             yield Effect(key, "exposed", f"app {app.app_id} is no longer {app.state}")
         case Tenant(suspended=True) as tenant, None | Tenant(suspended=False):
@@ -135,17 +146,37 @@ def with_later_placements(backup: BucketSnapshot, current: Records) -> BucketSna
             assert isinstance(new, App)
             if new.has_placement and new.owner_epoch >= old.owner_epoch:
                 records[key] = replace(entry, value=encode(old.with_placement_of(new)))
+    for marker in _markers(current):
+        key = app_key(marker.app_id)
+        if key in current or key not in records:
+            continue
+        with suppress(UnreadableRecord):
+            old = decode(key, records[key].value or b"")
+            assert isinstance(old, App)
+            records[key] = replace(records[key], value=encode(marker.place(old)))
     return replace(backup, records=records)
+
+
+def _markers(records: Records) -> Iterator[DeletedApp]:
+    """Yield the readable markers of deleted apps."""
+    for key, entry in records.items():
+        if kind_of(key) == DELETED_APPS:
+            with suppress(UnreadableRecord):
+                marker = decode(key, entry.value or b"")
+                assert isinstance(marker, DeletedApp)
+                yield marker
 
 
 def with_deletion_markers(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
     """Return a backup of the state in which the apps that it lacks are marked as deleted.
 
     Otherwise a host that still runs such an app would register it again, without its protection.
+    A marker in the backup is kept only if it has a higher ownership epoch than the current one.
     """
     markers: dict[str, KeyValueEntry] = {}
     for key, entry in current.items():
-        if key in backup.records or kind_of(key) not in (APPS, DELETED_APPS):
+        is_removed_app = kind_of(key) == APPS and key not in backup.records
+        if not is_removed_app and kind_of(key) != DELETED_APPS:
             continue
         with suppress(UnreadableRecord):
             record = decode(key, entry.value or b"")
@@ -154,7 +185,13 @@ def with_deletion_markers(backup: BucketSnapshot, current: Records) -> BucketSna
             elif not record.app_id.startswith(CONTROLLER_PREFIXES):
                 marker = marker_for(record)
                 markers[marker.key] = KeyValueEntry(marker.key, encode(marker), 0, entry.time)
-    return replace(backup, records={**markers, **backup.records})
+    epochs = {marker.key: marker.owner_epoch for marker in _markers(backup.records)}
+    later = {
+        marker.key: markers[marker.key]
+        for marker in _markers(markers)
+        if marker.owner_epoch >= epochs.get(marker.key, 0)
+    }
+    return replace(backup, records={**backup.records, **later})
 
 
 def with_later_revocations(backup: BucketSnapshot, current: Records) -> BucketSnapshot:

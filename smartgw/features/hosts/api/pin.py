@@ -22,7 +22,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.resources import name_taken, newer_version, store_of
 from smartgw.control.context import Context
-from smartgw.features.apps.deleted import was_deleted
+from smartgw.features.apps.deleted import get_marker, was_deleted
 from smartgw.features.apps.placement import changing_owner, check_known
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
@@ -145,7 +145,8 @@ class PinApi(Endpoints, tag="apps"):
             app = get_app(state, app_id)
             if app is None or not _is_unplaced(state, app_id):
                 return {}
-            return {app_key(app_id): replace(app, owner=body.cluster, owner_epoch=1)}
+            epoch = app.owner_epoch + 1
+            return {app_key(app_id): replace(app, owner=body.cluster, owner_epoch=epoch)}
 
         pinned = False
         try:
@@ -252,10 +253,17 @@ class PinApi(Endpoints, tag="apps"):
         return False
 
 
+def _has_own_placement(state: ConfigState, app: App) -> bool:
+    """Return whether an app's placement is more than the epoch that a deleted app has left."""
+    marker = get_marker(state, app.app_id)
+    first_epoch = 0 if marker is None else marker.owner_epoch
+    return app.owner is not None or app.moving_to is not None or app.owner_epoch > first_epoch
+
+
 def _is_unplaced(state: ConfigState, app_id: str) -> bool:
     """Return whether the shared state has neither an owner nor a trace of a host for an app."""
     app = get_app(state, app_id)
-    if app_key(app_id) in state.unreadable or (app is not None and app.has_placement):
+    if app_key(app_id) in state.unreadable or (app is not None and _has_own_placement(state, app)):
         return False
     tokens = state.listed_records(TOKENS, EnrollmentToken)
     if any(app_id in token.apps and (token.used or token.ended) for token in tokens):

@@ -231,7 +231,25 @@ def test_a_move_returns_an_app_to_the_hashed_owner(federation: Federation, run: 
     assert placement(federation, app) == (None, 4)
     wait_for_writes(federation, app)
     assert run("apps", "delete", app, "--force")[0] == 0
-    assert api(federation, "PUT", f"apps/{app}", {})[1]["owner"] is None
+    api(federation, "PUT", f"apps/{app}", {})
+    assert placement(federation, app) == (None, 4)
+
+
+def test_a_deleted_app_keeps_its_owner_and_epoch(federation: Federation, run: Run) -> None:
+    app = new_app("west")
+    api(federation, "PUT", f"apps/{app}", {})
+    unpinned = api(federation, "POST", "changes", {"delete": [f"apps/{app}"]})[1]
+    api(federation, "PUT", f"apps/{app}", {})
+    assert pin(federation, app, "east")[1]["pinned"]
+    api(federation, "DELETE", f"apps/{app}")
+    assert run("rollback", str(unpinned["generation"]))[0] == 0
+    assert placement(federation, app) == ("east", 1)
+
+    api(federation, "DELETE", f"apps/{app}")
+    api(federation, "PUT", f"apps/{app}", {"tenant": "rival"})
+    assert placement(federation, app) == (None, 1)
+    assert pin(federation, app, "east")[1]["pinned"]
+    assert placement(federation, app) == ("east", 2)
 
 
 def test_hosts_that_another_cluster_enrolled_by_pattern_prevent_a_pin(

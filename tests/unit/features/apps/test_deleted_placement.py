@@ -1,0 +1,43 @@
+"""A restore never returns a deleted app to a former owner or an earlier epoch."""
+
+from dataclasses import replace
+
+import pytest
+
+from smartgw.features.apps.deleted import marker_for
+from smartgw.features.apps.records import App
+from smartgw.features.changes.backup.archive import BucketSnapshot, Records
+from smartgw.features.changes.backup.restore import with_lasting_changes
+from smartgw.state.config_state import KeyValueEntry
+from smartgw.state.kinds import Record, decode, encode, key_of
+
+EAST = App("shop", owner="east", owner_epoch=1)
+WEST = App("shop", owner="west", owner_epoch=3)
+
+
+def stored(record: Record) -> Records:
+    return {key_of(record): KeyValueEntry(key_of(record), encode(record), 1, 0.0)}
+
+
+def restored(backed_up: Record, current: Record) -> Record:
+    backup = BucketSnapshot(revision=1, records=stored(backed_up))
+    entry = with_lasting_changes(backup, stored(current)).records[key_of(backed_up)]
+    return decode(entry.key, entry.value or b"")
+
+
+@pytest.mark.parametrize("owner", ["west", "any", None])
+def test_a_restored_app_gets_its_last_placement(owner: str | None) -> None:
+    last = replace(WEST, owner=owner)
+    assert restored(EAST, marker_for(last)) == last
+    assert restored(replace(EAST, owner_epoch=2, moving_to="west"), marker_for(last)) == last
+    assert restored(last, marker_for(EAST)) == last
+
+
+def test_another_tenants_app_leaves_only_its_epoch() -> None:
+    assert restored(EAST, marker_for(replace(WEST, tenant="rival"))) == replace(EAST, owner_epoch=3)
+
+
+def test_a_restore_keeps_the_later_marker() -> None:
+    assert restored(marker_for(EAST), WEST) == marker_for(WEST)
+    assert restored(marker_for(EAST), marker_for(WEST)) == marker_for(WEST)
+    assert restored(marker_for(WEST), marker_for(EAST)) == marker_for(WEST)
