@@ -116,6 +116,7 @@ def diagnose_missing_challenges(
             "- the host is not enrolled, or is enrolled with a different key: run the command "
             f"below on a gateway of cluster {cluster}"
         ),
+        "- the host's app was deleted and created again: enroll the host for the new app",
         f"- the gateways are not in cluster {cluster}: configure this host with their cluster",
         (
             f"- the gateways do not use the NATS server {nats}: configure this host with their "

@@ -64,6 +64,8 @@ CHANGE_TIMEOUT: Final = 8.0
 """The timeout in seconds for a change, including retries, before it fails as unavailable."""
 MAX_NAMED_RECORDS: Final = 3
 """The number of records to name in a problem message."""
+_MAX_SINGLE_WRITES: Final = 10
+"""More implied records than this are written in batches, so that the change does not time out."""
 _CONFLICTS_BEFORE_PAUSE: Final = 2
 """The number of conflicts after which a batch asks other writers to pause."""
 _ELECTION_CHECKS: Final = 2
@@ -562,10 +564,12 @@ class JetStreamStore:
             review_change(state, {**change, **_implied(state, change)})
 
     async def _write_implied(self, change: StateChange) -> bool:
-        """Write one record implied by a change. Return False if there are none."""
+        """Write some of the records implied by a change. Return False if there are none."""
 
         def plan(state: ConfigState) -> StateChange:
-            return dict(islice(_implied(state, change).items(), 1))
+            implied = _implied(state, change)
+            count = MAX_CHANGE if len(implied) > _MAX_SINGLE_WRITES else 1
+            return dict(islice(implied.items(), count))
 
         if not plan(self._view.current() or self.state):
             return False

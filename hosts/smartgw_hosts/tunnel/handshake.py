@@ -106,7 +106,8 @@ HANDSHAKE_FIXES: Final = {
     HandshakeReason.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
     HandshakeReason.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
     HandshakeReason.NOT_ENROLLED: (
-        "if the join token is wrong or was revoked, create a new one with `smartgw invite host`; "
+        "if the join token is wrong or was revoked, or its app was deleted, "
+        "create a new one with `smartgw invite host`; "
         "without a token, enroll the host with this key: "
         "smartgw hosts enroll HOST --key KEY --app APP"
     ),
@@ -115,7 +116,10 @@ HANDSHAKE_FIXES: Final = {
     HandshakeReason.EXPIRED_ENROLLMENT: (
         "enroll the host again: smartgw hosts enroll HOST --key KEY --app APP"
     ),
-    HandshakeReason.APP_REFUSED: "allow the app in the host's enrollment",
+    HandshakeReason.APP_REFUSED: (
+        "allow the app in the host's enrollment; if the app was deleted and created again, the "
+        "host needs a new enrollment"
+    ),
     HandshakeReason.DUPLICATE_HOST: COPY_FIX,
     HandshakeReason.NO_CREDENTIALS: (
         "use a tunnel by omitting --listen, or enroll the host and give it NATS credentials by "

@@ -44,6 +44,9 @@ class DeletedApp:
         owner_epoch: The app's last ownership epoch, which every later app with its ID continues.
         policy: The app's last policy.
         overridden: See `PolicyHistory`.
+        later_grants: The record keys of the enrollments, join tokens and API keys that got the ID
+            after the deletion. They are meant for the next app.
+        staged: Whether only a rollout has used the ID, so that no app has left any access behind.
     """
 
     app_id: AppId
@@ -53,6 +56,8 @@ class DeletedApp:
     owner_epoch: Annotated[int, Field(ge=0, le=MAX_OWNER_EPOCH), OPTIONAL] = 0
     policy: Annotated[str | None, OPTIONAL] = None
     overridden: Annotated[tuple[str, ...], OPTIONAL] = ()
+    later_grants: Annotated[tuple[str, ...], OPTIONAL] = ()
+    staged: Annotated[bool, OPTIONAL] = False
 
     @property
     def key(self) -> str:
@@ -163,7 +168,7 @@ def rollout_markers(state: ConfigState, change: StateChange) -> StateChange:
     the policies that it overrides.
     """
     markers = (
-        DeletedApp(app.app_id, app.effective_tenant)
+        DeletedApp(app.app_id, app.effective_tenant, staged=True)
         for key, app in change.items()
         if isinstance(app, App) and key not in state.records and not was_deleted(state, app.app_id)
     )

@@ -64,7 +64,7 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
             message = f"app {new.app_id} had policy {marker.policy} when it was deleted"
             yield Effect(key, "exposed", f"{message}, and now has none", needs_force=True)
         elif access.level is AccessLevel.PUBLIC:
-            message = f"app {new.app_id} was deleted earlier; its hosts now serve it to anyone"
+            message = f"app {new.app_id} was deleted earlier, and is now open to anyone"
             yield Effect(key, "exposed", message)
         return
     for text in _exposures(before, after, old, new):

@@ -1,51 +1,168 @@
-"""Keeps the hosts of an app's former owner from serving its next owner."""
+"""Keeps an app's hosts and API keys from passing to its next owner, or to a new app with its ID.
 
+A grant is an enrollment, a join token or an API key. It keeps the ID of a deleted app, so that a
+rollback finds it unchanged, and loses the ID when a new app takes it.
+"""
+
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Set
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
+from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.features.apps.deleted import get_marker
+from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DeletedApp, active_marker, get_marker
 from smartgw.features.apps.queries import DEPLOYED, app_tenant
-from smartgw.features.apps.records import App
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.records import (
-    TOKENS,
     app_tokens,
     token_key,
 )
 from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.kinds import Record, key_of
+from smartgw.state.effects import Effect, name_some
+from smartgw.state.interface import warn
+from smartgw.state.kinds import Record, all_kinds, describe_key, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 
+MAX_LATER_GRANTS: Final = 100
+"""How many grants can be prepared for a deleted app's successor. Any others lose the ID."""
 
-def revoke_former_hosts(state: ConfigState, change: StateChange) -> StateChange:
-    """Remove the apps that get another owner from the enrollments and tokens that name them.
+_Grant = Enrollment | EnrollmentToken | ApiKey
+_KEEPS_ACCESS: Final[ContextVar[Callable[[str], bool]]] = ContextVar(
+    "keeps_access", default=lambda _: False
+)
 
-    An enrollment that the same change writes is meant for the new owner, and is left alone.
+
+@contextmanager
+def keeping_access(is_kept: Callable[[str], bool]) -> Iterator[None]:
+    """Exempt some apps and grants, by record key, when this block writes a tenant's deleted app."""
+    token = _KEEPS_ACCESS.set(is_kept)
+    try:
+        yield
+    finally:
+        _KEEPS_ACCESS.reset(token)
+
+
+def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange:
+    """Remove the apps that get another owner or replace a deleted app from their earlier grants.
+
+    A grant that the same change writes is meant for the new app, and is left alone.
     """
-    moved = {app.app_id for app in change.values() if isinstance(app, App) and _moves(state, app)}
-    if not moved:
-        return {}
+    is_kept = _KEEPS_ACCESS.get()
     # An app ID may itself look like a wildcard, which must not remove that wildcard.
-    return _without_patterns(state, change, lambda app: app in moved and "*" not in app)
+    apps = {
+        app.app_id: app for app in change.values() if isinstance(app, App) and "*" not in app.app_id
+    }
+    moved = {app_id for app_id, app in apps.items() if _moves(state, app)}
+    replaced = {
+        app_id: marker
+        for app_id in apps
+        if (marker := active_marker(state, app_id)) and not marker.staged
+        if app_id in moved or not is_kept(app_key(app_id))
+    }
+
+    def is_revoked(grant: _Grant, app_id: str) -> bool:
+        if app_id in moved and not isinstance(grant, ApiKey):
+            return True
+        if (marker := replaced.get(app_id)) is None:
+            return False
+        if key_of(grant) in marker.later_grants or is_kept(key_of(grant)):
+            return False
+        return _reaches(grant, marker.tenant) or _reaches(grant, apps[app_id].effective_tenant)
+
+    return _without_patterns(state, change, is_revoked) if moved or replaced else {}
+
+
+def record_later_grants(state: ConfigState, change: StateChange) -> StateChange:
+    """Return the updated markers of the deleted apps whose IDs a change adds to grants.
+
+    A grant's revision cannot show when it got an ID, because joining and rotating also write it.
+    """
+    markers: dict[str, DeletedApp] = {}
+    for key, grant in change.items():
+        if not isinstance(grant, _Grant):
+            continue
+        before = state.record(key)
+        for app_id in set(grant.apps).difference(before.apps if isinstance(before, _Grant) else ()):
+            marker = markers.get(app_id) or active_marker(state, app_id)
+            if marker and key not in marker.later_grants and not _is_full(marker):
+                markers[app_id] = replace(marker, later_grants=(*marker.later_grants, key))
+    return {marker.key: marker for marker in markers.values()}
+
+
+def warn_about_grants(state: ConfigState, change: StateChange) -> None:
+    """Tell the author of a change which grants stop working, because it deletes or reuses apps."""
+    for key, after in revoke_former_grants(state, change).items():
+        before = state.record(key)
+        assert isinstance(before, _Grant)
+        is_revoked_key = isinstance(after, ApiKey) and after.revoked is not None
+        kept = after.apps if isinstance(after, _Grant) and not is_revoked_key else ()
+        lost = name_some(set(before.apps).difference(kept))
+        message = f"{describe_key(key)} was for the former app {lost}, and does not carry over"
+        warn(state, Effect(key, "revoked", message))
+    deleted = {
+        app.app_id: app
+        for key, after in change.items()
+        if after is None and (app := state.get(key, App))
+        if "*" not in app.app_id and not app.app_id.startswith(CONTROLLER_PREFIXES)
+    }
+    # Each type has its own warning, because a tenant may not see the platform's records.
+    stopped = defaultdict[tuple[str, type], list[str]](list)
+    for grant in _grants(state) if deleted else ():
+        ends_with_app = isinstance(grant, EnrollmentToken) and grant.app_id is not None
+        for app_id in deleted.keys() & grant.apps:
+            if ends_with_app:
+                message = f"{describe_key(key_of(grant))} is revoked, even if you roll back"
+                warn(state, Effect(app_key(app_id), "revoked", message))
+            elif key_of(grant) not in change and _reaches(grant, deleted[app_id].effective_tenant):
+                stopped[app_id, type(grant)].append(key_of(grant))
+    for (app_id, _), keys in stopped.items():
+        message = (
+            f"access to app {app_id} ends for {name_some(map(describe_key, keys))}; a rollback "
+            "restores it, but a new app with this ID does not"
+        )
+        warn(state, Effect(min(keys), "revoked", message))
+
+
+def has_grants(state: ConfigState, app: App) -> bool:
+    """Return whether a grant names an app exactly."""
+    naming = (grant for grant in _grants(state) if app.app_id in grant.apps)
+    return any(_reaches(grant, app.effective_tenant) for grant in naming)
 
 
 def revoke_wildcards(state: ConfigState, change: StateChange, tenants: Set[str]) -> StateChange:
     """Remove the wildcards for deleted tenants, which would cover the next tenant of that name."""
-    if not tenants:
-        return {}
-    return _without_patterns(state, change, lambda app: split_pattern(app)[1] in tenants)
+
+    def is_revoked(grant: _Grant, pattern: str) -> bool:
+        return not isinstance(grant, ApiKey) and split_pattern(pattern)[1] in tenants
+
+    return _without_patterns(state, change, is_revoked) if tenants else {}
 
 
 def _without_patterns(
-    state: ConfigState, change: StateChange, is_revoked: Callable[[str], bool]
+    state: ConfigState, change: StateChange, is_revoked: Callable[[_Grant, str], bool]
 ) -> StateChange:
     revoked: dict[str, Record | None] = {}
     for grant in _grants(state):
-        apps = tuple(app for app in grant.apps if not is_revoked(app))
-        if apps != grant.apps and key_of(grant) not in change:
-            revoked[key_of(grant)] = replace(grant, apps=apps) if apps else None
+        apps = tuple(app for app in grant.apps if not is_revoked(grant, app))
+        if apps == grant.apps or (key := key_of(grant)) in change:
+            continue
+        if apps:
+            revoked[key] = replace(grant, apps=apps)
+        elif isinstance(grant, ApiKey):
+            revoked[key] = replace(grant, revoked=_deleted_at(state, grant.apps))
+        else:
+            revoked[key] = None
     return revoked
+
+
+def _deleted_at(state: ConfigState, app_ids: tuple[str, ...]) -> int:
+    """Return when the markers of these deleted apps were last written, in Unix seconds."""
+    markers = filter(None, (get_marker(state, app_id) for app_id in app_ids))
+    return int(max(stored.time for marker in markers if (stored := state.stored(marker.key))))
 
 
 def is_own_deleted_app(state: ConfigState, app: App) -> bool:
@@ -53,21 +170,27 @@ def is_own_deleted_app(state: ConfigState, app: App) -> bool:
     marker = get_marker(state, app.app_id)
     if marker is None or marker.tenant != app.effective_tenant:
         return False
-    deleted_at = _revision(state, marker)
-    return app.app_id not in state.index(DEPLOYED) and all(
-        _revision(state, grant) < deleted_at for grant in _grants(state) if app.app_id in grant.apps
+    has_later_hosts = any(
+        key_of(grant) in marker.later_grants or _is_full(marker)
+        for grant in _grants(state)
+        if app.app_id in grant.apps and not isinstance(grant, ApiKey)
     )
+    return app.app_id not in state.index(DEPLOYED) and not has_later_hosts
 
 
-def _revision(state: ConfigState, record: Record) -> int:
-    stored = state.stored(key_of(record))
-    assert stored is not None, "the record was read from this state"
-    return stored.revision
+def _is_full(marker: DeletedApp) -> bool:
+    return len(marker.later_grants) >= MAX_LATER_GRANTS
 
 
-def _grants(state: ConfigState) -> Iterator[Enrollment | EnrollmentToken]:
-    yield from state.all_of(Enrollment)
-    yield from state.listed_records(TOKENS, EnrollmentToken)
+def _reaches(grant: _Grant, tenant: str) -> bool:
+    """Return whether a grant applies to the apps that it names if they belong to this tenant."""
+    return not isinstance(grant, ApiKey) or grant.tenant == tenant
+
+
+def _grants(state: ConfigState) -> Iterator[_Grant]:
+    for kind in all_kinds():
+        if issubclass(kind.model, _Grant):
+            yield from state.listed_records(kind.prefix, kind.model)
 
 
 def _moves(state: ConfigState, app: App) -> bool:

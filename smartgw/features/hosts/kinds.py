@@ -14,7 +14,11 @@ from smartgw.control.api.models import (
     Id,
 )
 from smartgw.features.apps.records import app_key
-from smartgw.features.hosts.former_hosts import revoke_former_hosts, revoke_orphaned_tokens
+from smartgw.features.hosts.former_hosts import (
+    record_later_grants,
+    revoke_former_grants,
+    revoke_orphaned_tokens,
+)
 from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
     DRAINS,
@@ -53,7 +57,11 @@ def _credential(token: EnrollmentToken) -> Credential:
 
 
 def _implied(state: ConfigState, change: StateChange) -> StateChange:
-    return {**revoke_former_hosts(state, change), **revoke_orphaned_tokens(state, change)}
+    return {
+        **record_later_grants(state, change),
+        **revoke_former_grants(state, change),
+        **revoke_orphaned_tokens(state, change),
+    }
 
 
 def _index(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> None:
@@ -142,6 +150,7 @@ KINDS: Final = (
         ),
         history="kept",
         credential=_enrollment_credential,
+        listed=lambda _: True,
     ),
     TOKEN_KIND,
     Kind(

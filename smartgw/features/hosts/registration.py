@@ -131,7 +131,13 @@ _DELETED: Final = AppRefusal(
     "app_deleted",
     "{app} was deleted and is not served; undo that with `smartgw rollback GENERATION` (see "
     "`smartgw history {app}`), or create it again with default settings: smartgw apps create {app} "
-    "(add --policy NAME to keep it private)",
+    "(add --policy NAME to keep it private); invitations that named the deleted app do not apply "
+    "to a new one",
+)
+FORMER_HOST: Final = AppRefusal(
+    "app_refused",
+    "{app} was deleted, and this host is not enrolled for a new app with that ID; to serve it, "
+    "start a separate host with the command from: smartgw invite host --app {app}",
 )
 _OTHER_TENANT: Final = AppRefusal(
     "other_tenant",

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Annotated, Any, Final
 
 from pydantic import BeforeValidator, Field
@@ -43,6 +44,7 @@ from smartgw.features.apps.records import (
     app_key,
     app_of_rules_key,
 )
+from smartgw.features.hosts.former_hosts import revoke_former_grants
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import (
     FIRST_PINNED_PIECE,
@@ -70,6 +72,7 @@ from smartgw.features.rollouts.writes import (
 )
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import (
+    MAX_CHANGE,
     ChangeOwners,
     ChangePlan,
     Committed,
@@ -356,11 +359,25 @@ class RolloutsApi(Endpoints, tag="changes"):
             preview = await durable.commit(plan, dry_run=True)
             if rollouts.lease is not None and not dry_run:
                 await rollouts.lease.claim()  # fail early if no leader can be elected
-            if not dry_run and rollout_markers(preview.before, preview.change):
-                # The markers may not fit in the rollout's batch, so check it and store them first.
+            created_records = {
+                key: record
+                for key, record in preview.change.items()
+                if key not in preview.before.records
+            }
+
+            def revoke(desired: ConfigState) -> StateChange:
+                # The first wave already serves a new app, long before its record is stored.
+                revoked = revoke_former_grants(desired, created_records)
+                return dict(islice(revoked.items(), MAX_CHANGE))
+
+            markers = rollout_markers(preview.before, preview.change)
+            if not dry_run and (markers or revoke(preview.before)):
+                # These may not fit in the rollout's batch, so check it and store them first.
                 await durable.commit(pin, dry_run=True)
                 with without_authorship():
                     await durable.commit(lambda desired: rollout_markers(desired, preview.change))
+                    while (await durable.commit(revoke)).change:
+                        pass
             stored = await durable.commit(pin, dry_run=dry_run)
         # Report the effects of the whole change, not only of the part that is already stored.
         review_change(preview.before, preview.change)

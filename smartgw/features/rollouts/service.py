@@ -33,6 +33,7 @@ from smartgw.features.apps.queries import (
     routing_update,
 )
 from smartgw.features.apps.records import PLATFORM, app_key, rules_key
+from smartgw.features.hosts.former_hosts import keeping_access
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import VariantCount, total
 from smartgw.features.rollouts.machine import RolloutMachine
@@ -350,7 +351,8 @@ def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterat
     author.assigns_managers = True  # managers were assigned when the rollout was created
     token = AUTHORSHIP.set(author)
     try:
-        with written_by(rollout.id):
+        # The grants of deleted apps were revoked at the start, unless this is a rollback.
+        with written_by(rollout.id), keeping_access(lambda _: True):
             yield
     finally:
         AUTHORSHIP.reset(token)

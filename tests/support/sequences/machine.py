@@ -108,6 +108,7 @@ class GatewayMachine(RuleBasedStateMachine):
         self.backup: tuple[Config, list[_Invitation]] | None = None
         self.backup_file = site.gateway.folder / f"{self.number}.backup"
         self.invitations: list[_Invitation] = []
+        self.later_invitations: dict[str, list[_Invitation]] = {app: [] for app in APPS}
         self.direct_hosts: dict[str, Host] = {}
         self.invited_hosts: dict[_Invitation, TunneledHost] = {}
         self.enrolled: list[str] = []
@@ -250,6 +251,7 @@ class GatewayMachine(RuleBasedStateMachine):
             lambda forced: self.site.call("POST", "rollbacks", body | {"force": forced}),
             undo,
             force,
+            is_rollback=True,
         )
 
     @precondition(lambda self: self.may_take("invitation"))
@@ -296,6 +298,8 @@ class GatewayMachine(RuleBasedStateMachine):
         while self.invited_hosts:
             self.site.stop_host(self.invited_hosts.popitem()[1])
         self._run_backup_command("restore", "--force", "--only=state")
+        for app in filter(self.config.app, APPS):
+            self.later_invitations[app] = []
         self.config, self.invitations = self.backup
         self.history.clear()
         self._check(lambda *_: True, reads_all=True)
@@ -377,6 +381,22 @@ class GatewayMachine(RuleBasedStateMachine):
         self.site.call("POST", "changes", body)
         self.backup_file.unlink(missing_ok=True)
 
+    def _replace_former_hosts(self, app: str) -> None:
+        """Check that a new app has only the hosts invited since the deletion, and enroll again."""
+        tokens = self.site.call("GET", "join-tokens").body["tokens"]
+        valid = {token["token_id"] for token in tokens}
+        for invitation in [each for each in self.invitations if each.app == app]:
+            is_later = invitation in self.later_invitations[app]
+            assert (invitation.token.token_id in valid) == is_later, invitation
+            if not is_later:
+                self.invitations.remove(invitation)
+                if invitation in self.invited_hosts:
+                    self.site.stop_host(self.invited_hosts.pop(invitation))
+        app_id = self.name_of(app)
+        cluster = self.site.gateway.cluster
+        assert self.site.call("GET", f"enrollments/{cluster.cluster_id}/{app_id}").status == 404
+        cluster.enroll(app_id, [app_id])
+
     def _start_direct_host(self, app: str) -> None:
         app_id = self.name_of(app)
         self.direct_hosts[app] = self.site.start_direct_host(app, app_id, host_id=app_id)
@@ -402,6 +422,7 @@ class GatewayMachine(RuleBasedStateMachine):
             answer = self.site.call("POST", "join-tokens", body)
             if answer.is_accepted:
                 self.invitations.append(_Invitation(app, JoinToken.parse(answer.body["join"])))
+                self.later_invitations[app].append(self.invitations[-1])
             return answer
 
         self._submit(send, change, force=False, can_roll_back=False)
@@ -445,6 +466,7 @@ class GatewayMachine(RuleBasedStateMachine):
         *,
         omits_callers: bool = False,
         can_roll_back: bool = True,
+        is_rollback: bool = False,
     ) -> None:
         """Send a write, and check its result. `change` returns what an accepted write means."""
         before, answer = self.config, send(False)
@@ -460,6 +482,11 @@ class GatewayMachine(RuleBasedStateMachine):
         self.config = before.with_change(change())
         if can_roll_back and self.config != before:
             self.history.append(_Revision(answer.generation, before, self.config))
+        for app in APPS:
+            if before.app(app) and not self.config.app(app):
+                self.later_invitations[app] = []
+            elif self.config.app(app) and not before.app(app) and self.observed and not is_rollback:
+                self._replace_former_hosts(app)
 
         def may_admit(app: str, probe: Probe, refusal: Verdict) -> bool:
             if is_forced or not answer.warns_of_exposure:

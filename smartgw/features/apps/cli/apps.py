@@ -27,6 +27,7 @@ from them. Changes reach every gateway within two seconds.
 
 A suspended or retired app gets 503, and a deleted app gets 404, even if its hosts keep running.
 Open streams are closed. `smartgw rollback` restores a deleted app with its settings and rules.
+A new app with the same ID inherits no hosts, invitations or API keys, except through wildcards.
 
 examples:
   smartgw apps create shop

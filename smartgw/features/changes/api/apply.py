@@ -83,6 +83,7 @@ from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
+from smartgw.features.hosts.former_hosts import has_grants, keeping_access
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
@@ -102,6 +103,7 @@ from smartgw.state.kinds import encode, kind_at, path_of
 from smartgw.state.service import reserved_names
 from smartgw.state.settings import SETTINGS, SharedSettings
 from smartgw.state.tenant_queue import TenantExecutor
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.ids import check_app_id
 
 
@@ -468,6 +470,7 @@ class ApplyApi(Endpoints, tag="changes"):
             undone_at=past[-1].time,
             sources=_sources_for_rollback(records),
         )
+        await self._warn_about_reused_ids(document, body.generation)
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
         if None in document.contents.values():
             await self._deletions.prepare(store_of(self._gateway).state)
@@ -490,6 +493,24 @@ class ApplyApi(Endpoints, tag="changes"):
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
 
+    async def _warn_about_reused_ids(self, document: ChangeDocument, generation: int) -> None:
+        """Require `force` if a rollback gives an app the hosts and keys of a later, deleted app."""
+        durable = store_of(self._gateway)
+        await durable.sync()
+        state = durable.state
+        next_revision = generation - state.generation_offset + 1
+        for key, app in document.contents.items():
+            if not isinstance(app, App) or key in state.records:
+                continue
+            if await durable.past_write(next_revision, key) and has_grants(state, app):
+                message = (
+                    f"the ID {app.app_id} has been used since, and the restored app gets the hosts "
+                    "and API keys that name it now"
+                )
+                # A tenant sees only warnings about records that exist.
+                restored, _ = state.with_change({key: app})
+                warn(restored, Effect(key, "exposed", message, needs_force=True))
+
     async def _commit(
         self,
         call: ApiRequest,
@@ -506,6 +527,11 @@ class ApplyApi(Endpoints, tag="changes"):
 
         def inventories(desired: ConfigState) -> StateChange:
             return self._inventories.at(desired).assign(planned.assignments)
+
+        def keeps_access(key: str) -> bool:
+            # A restored app is not new, and a document's enrollments are meant for its apps.
+            document = planned.document
+            return key in document.undone or isinstance(document.contents.get(key), Enrollment)
 
         def plan(desired: ConfigState) -> StateChange:
             nonlocal planned, is_full
@@ -524,13 +550,14 @@ class ApplyApi(Endpoints, tag="changes"):
             author.review.forced = body.force
             author.assigns_managers = True
         try:
-            if body.rollout is None:
-                committed = await durable.commit(plan, dry_run=dry_run)
-                rollout = None
-            else:
-                committed, rollout = await self._rollouts.open(
-                    call, plan, body.rollout, body.note, dry_run=dry_run
-                )
+            with keeping_access(keeps_access):
+                if body.rollout is None:
+                    committed = await durable.commit(plan, dry_run=dry_run)
+                    rollout = None
+                else:
+                    committed, rollout = await self._rollouts.open(
+                        call, plan, body.rollout, body.note, dry_run=dry_run
+                    )
             if is_full and not dry_run:
                 # The inventories did not fit in the batch. The new records are unmanaged until this
                 # write completes.

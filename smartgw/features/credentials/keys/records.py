@@ -172,5 +172,6 @@ KINDS: Final = (
         credential=_credential,
         quota="api_keys",
         effects=key_effects,
+        listed=lambda key: key.revoked is None,
     ),
 )

@@ -9,12 +9,13 @@ from typing import Final
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import MAX_IDLE
+from smartgw.features.apps.deleted import was_deleted
 from smartgw.features.apps.exposure import access_view, direct_access, other_states
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.features.hosts.records import token_key
-from smartgw.features.hosts.registration import Registrar
+from smartgw.features.hosts.registration import FORMER_HOST, Registrar
 from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import KnownHost
@@ -189,11 +190,15 @@ class HostGrants:
         return direct_access(state, apps[0]).level.value
 
     def app_refusal(self, host_id: str, apps: Sequence[str]) -> str:
-        """Return the first reason why one of a host's enrolled `apps` is not served, or ""."""
+        """Return the first reason why one of a host's `apps` is not served, or ""."""
         enrollment = self.grant_of(host_id)
         grant = host_grant(enrollment.apps if isinstance(enrollment, Enrollment) else ())
         required = RequiredPolicy(enrollment.policy if isinstance(enrollment, Enrollment) else "")
+        allowed = set(enrollment.allowed((*apps,)) if isinstance(enrollment, Enrollment) else apps)
         for app_id in apps:
-            if refusal := self._registrar.refusal(grant, app_id, required):
+            if app_id not in allowed:
+                if was_deleted(self._gateway.state, app_id):
+                    return FORMER_HOST.message(app_id)
+            elif refusal := self._registrar.refusal(grant, app_id, required):
                 return refusal.message(app_id)
         return ""

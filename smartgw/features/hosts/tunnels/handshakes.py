@@ -217,7 +217,7 @@ class TunnelAdmission:
             holder=holder,
             agent=description.agent,
             app_url=self._grants.app_url(claims.host_id, apps),
-            app_refusal=self._grants.app_refusal(claims.host_id, apps),
+            app_refusal=self._grants.app_refusal(claims.host_id, description.apps),
         )
 
     async def check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
@@ -286,7 +286,7 @@ class TunnelAdmission:
         response = CheckInResponse(
             app_url=self._grants.app_url(host_id, admission.apps),
             app_access=self._grants.app_access(host_id, admission.apps),
-            app_refusal=self._grants.app_refusal(host_id, admission.apps),
+            app_refusal=self._grants.app_refusal(host_id, handshake.description.apps),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],
             keys=self._keys.cluster_keys,
             remote_keys=self._gateway.extensions.remote_gateways.keys_for(

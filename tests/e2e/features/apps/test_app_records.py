@@ -168,6 +168,19 @@ def test_a_former_owners_host_does_not_serve_the_next_owner(site: Site) -> None:
         assert [*map(site.status, apps)] == [503, 503, 200]
 
 
+def test_a_deleted_apps_hosts_say_why_they_do_not_serve_a_new_app(site: Site) -> None:
+    token = site.invite("stays", "shared")
+    with site.host(site.invite("single"), "single") as host:
+        wait_until(lambda: site.status("single") == 200)
+        site.apply(delete=["apps/single", "apps/shared"])
+        site.apply(apps={"single": {}, "shared": {}})
+        wait_until(lambda: "its app was deleted" in host.errors, description=lambda: host.errors)
+        assert site.status("single") == 503
+    with site.host(token, "stays", "shared") as host:
+        wait_until(lambda: "shared was deleted" in host.errors, description=lambda: host.errors)
+        wait_until(lambda: (site.status("stays"), site.status("shared")) == (200, 503))
+
+
 def test_a_verifiers_approval_ends_when_the_app_changes_owner(site: Site) -> None:
     apps = ("sold", "unsold")
 

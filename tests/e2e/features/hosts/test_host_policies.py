@@ -154,6 +154,8 @@ def test_a_deleted_app_does_not_return_without_its_policy(
         assert cli(gateway, "apps", "create", "gone") != 0
         assert "had policy staff" in capsys.readouterr().err
         assert cli(gateway, "apps", "create", "gone", "--policy=staff", "--wait") == 0
+    with scripted_agent("next", gateway, token=join_token(gateway, apps=["gone"])) as agent:
+        agent.publish(container("a", "gone", server))
         wait_served(gateway, "gone", server)
     assert stamps(server) == {"staff"}
 

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -36,7 +37,89 @@ def test_a_tenant_can_create_its_deleted_app_again(platform: Platform) -> None:
     platform.call_ok("DELETE", "apps/own", token=acme)
     assert platform.call("PUT", "apps/own", {}, rival).outcome == (409, "name_taken")
     platform.call_ok("PUT", "apps/own?wait=30", {}, acme)
-    assert platform.gateway.request(host.hostname).status == 200
+    wait_until(lambda: platform.gateway.request(host.hostname).status == 503)
+
+    # The platform prepares a host of its own, and a later API key must not hide that.
+    platform.call_ok("DELETE", "apps/own", token=acme)
+    platform.call_ok("POST", "join-tokens", {"apps": ["own"]})
+    platform.call_ok("POST", "keys", {"apps": ["own"]}, acme)
+    assert platform.call("PUT", "apps/own", {}, acme).outcome == (409, "name_taken")
+
+
+def status_with(platform: Platform, host: Host, key: dict[str, str]) -> int:
+    header = f"Authorization: Bearer {key['key']}"
+    return platform.gateway.request(host.hostname, "/", "GET", header).status
+
+
+def complete(platform: Platform, change: dict[str, Any]) -> None:
+    path = f"rollouts/{change['rollout']['id']}"
+    platform.call_ok("POST", f"{path}/start")
+    wait_until(lambda: platform.call_ok("GET", path)["state"] == "complete")
+
+
+@pytest.mark.parametrize("method", ["put", "apply", "rollout"])
+def test_only_a_rollback_restores_a_deleted_apps_access(platform: Platform, method: str) -> None:
+    app = f"reused-{method}"
+    settings = {"callers": ["keys"], "tenant": "acme"}
+    staging = {"rollout": {"strategy": "immediate"}} if method == "rollout" else {}
+
+    def create_key(*apps: str, tenant: str = "acme") -> Any:
+        return platform.call_ok("POST", "keys?wait=30", {"apps": apps, "tenant": tenant})
+
+    platform.call_ok("PUT", f"apps/{app}", settings)
+    platform.cluster.enroll(app, [app, "another"])
+    host = platform.cluster.host(app=app, host_id=app)
+    invitation = platform.call_ok("POST", "join-tokens", {"apps": [app]})["token_id"]
+    old_keys = [create_key(app, "another"), *(create_key(app) for _ in range(10))]
+    wildcard = create_key("reused-*")
+    unrelated_path = f"keys/{create_key(app, tenant='rival')['id']}"
+    unrelated = platform.call_ok("GET", unrelated_path)
+
+    deletion = platform.call_ok("POST", "changes", {"delete": [f"apps/{app}"]})
+    for name in (invitation, f"enrollment c1.{app}", min(key["id"] for key in old_keys)):
+        assert name in str(deletion["warnings"])
+    undo = {"generation": deletion["generation"]}
+    rollback = platform.call_ok("POST", "rollbacks", undo | staging)
+    if staging:
+        complete(platform, rollback)
+    wait_until(lambda: status_with(platform, host, old_keys[0]) == 200)
+
+    platform.call_ok("DELETE", f"apps/{app}")
+    old_keys.append(platform.call_ok("POST", f"keys/{old_keys[1]['id']}/rotate", {}))
+    prepared = create_key(app)
+    prepared_invitation = platform.call_ok("POST", "join-tokens", {"apps": [app]})["token_id"]
+    if method == "put":
+        creation = platform.call_ok("PUT", f"apps/{app}", settings)
+    else:
+        creation = platform.call_ok("POST", "changes", {"apps": {app: settings}, **staging})
+    assert invitation in str(creation["warnings"])
+    invitations = str(platform.call_ok("GET", "join-tokens"))
+    assert invitation not in invitations
+    assert prepared_invitation in invitations
+    assert platform.call_ok("GET", f"enrollments/c1/{app}")["apps"] == ["another"]
+    assert platform.call_ok("GET", unrelated_path) == unrelated
+    if staging:
+        complete(platform, creation)
+    wait_until(lambda: status_with(platform, host, wildcard) == 503)
+    platform.cluster.enroll(app, [app])
+    wait_until(lambda: status_with(platform, host, prepared) == 200)
+    assert {status_with(platform, host, key) for key in old_keys} <= {401, 403}
+
+    platform.call_ok("DELETE", f"apps/{app}")
+    assert platform.call("POST", "rollbacks", undo).outcome == (409, "needs_force")
+
+
+def test_a_new_app_keeps_the_enrollments_that_are_meant_for_it(platform: Platform) -> None:
+    path = "enrollments/c1/declared"
+    platform.cluster.enroll("declared", ["declared"])
+    change: dict[str, Any] = {"apps": {"declared": {}}}
+    rollout = platform.call_ok("POST", "changes", change | {"rollout": "canary"})["rollout"]["id"]
+    platform.call_ok("POST", f"rollouts/{rollout}/abort")
+    wait_until(lambda: platform.call("POST", "changes", change).status == 200)
+    enrollment = {"key": platform.call_ok("GET", path)["key"], "apps": ["declared"]}
+    platform.call_ok("DELETE", "apps/declared")
+    platform.call_ok("POST", "changes", change | {"enrollments": {"c1/declared": enrollment}})
+    assert platform.call_ok("GET", path)["apps"] == ["declared"]
 
 
 def test_deleting_a_tenant_revokes_its_wildcards(platform: Platform) -> None:
