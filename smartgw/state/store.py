@@ -516,6 +516,8 @@ class JetStreamStore:
             # Add implied records after the checks, because the author may not have permission to
             # write them.
             if implied := _implied(state, change):
+                for key in implied:
+                    self._existing_entry(key, None)  # refuses to replace a newer record
                 if len({*implied, *change}) > MAX_CHANGE and not dry_run:
                     # As for a single write, they may be stored ahead of the change, but only once
                     # it is known to be neither a preview nor unconfirmed.

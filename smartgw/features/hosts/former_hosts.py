@@ -19,7 +19,7 @@ from smartgw.features.hosts.records import (
     app_tokens,
     token_key,
 )
-from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.hosts.tokens import AGENT_TOKEN_PREFIX, EnrollmentToken
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
@@ -69,6 +69,8 @@ def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange
             return True
         if (marker := replaced.get(app_id)) is None:
             return False
+        if isinstance(grant, EnrollmentToken) and grant.token_id.startswith(AGENT_TOKEN_PREFIX):
+            return False  # its gateway would create it again, and all agents would have to enroll
         if key_of(grant) in marker.later_grants or is_kept(key_of(grant)):
             return False
         return _reaches(grant, marker.tenant) or _reaches(grant, apps[app_id].effective_tenant)
@@ -85,12 +87,27 @@ def record_later_grants(state: ConfigState, change: StateChange) -> StateChange:
     for key, grant in change.items():
         if not isinstance(grant, _Grant):
             continue
-        before = state.record(key)
-        for app_id in set(grant.apps).difference(before.apps if isinstance(before, _Grant) else ()):
+        for app_id in _added_apps(state.record(key), grant):
             marker = markers.get(app_id) or active_marker(state, app_id)
-            if marker and key not in marker.later_grants and not _is_full(marker):
+            if marker and key not in marker.later_grants and _has_room(marker, grant):
                 markers[app_id] = replace(marker, later_grants=(*marker.later_grants, key))
     return {marker.key: marker for marker in markers.values()}
+
+
+def _added_apps(before: Record | None, grant: _Grant) -> set[str]:
+    """Return the apps that a write grants. An enrollment with another key is for another host."""
+    is_new_host = (
+        isinstance(before, Enrollment) and isinstance(grant, Enrollment) and before.key != grant.key
+    )
+    if is_new_host or not isinstance(before, _Grant):
+        return set(grant.apps)
+    return set(grant.apps).difference(before.apps)
+
+
+def _has_room(marker: DeletedApp, grant: _Grant) -> bool:
+    """Other tenants' keys get only half of the room, so that they cannot crowd out the owner."""
+    limit = MAX_LATER_GRANTS if _reaches(grant, marker.tenant) else MAX_LATER_GRANTS // 2
+    return len(marker.later_grants) < limit
 
 
 def warn_about_grants(state: ConfigState, change: StateChange) -> None:
@@ -122,7 +139,7 @@ def warn_about_grants(state: ConfigState, change: StateChange) -> None:
     for (app_id, _), keys in stopped.items():
         message = (
             f"access to app {app_id} ends for {name_some(map(describe_key, keys))}; a rollback "
-            "restores it, but a new app with this ID does not"
+            "restores it until the ID is used again, and a new app does not inherit it"
         )
         warn(state, Effect(min(keys), "revoked", message))
 

@@ -32,8 +32,8 @@ examples:
 """
 
 _EPHEMERAL_NOTICE: Final = (
-    "Ephemeral tokens that hosts have used, and the tokens that gateways manage, stay valid. If "
-    "one has leaked, revoke it with `smartgw tokens revoke`."
+    "The exceptions are ephemeral tokens that hosts have used, and the tokens that gateways "
+    "manage. If one has leaked, revoke it with `smartgw tokens revoke`."
 )
 REMOVAL_NOTICE: Final = (
     "The remaining machines now rotate the secrets of the installation automatically.",

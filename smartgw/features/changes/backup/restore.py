@@ -33,7 +33,15 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, links_at
 from smartgw.state.effects import Effect
-from smartgw.state.kinds import UnreadableRecord, decode, encode, is_restored, kind_at, kind_of
+from smartgw.state.kinds import (
+    UnreadableRecord,
+    decode,
+    describe_key,
+    encode,
+    is_restored,
+    kind_at,
+    kind_of,
+)
 from smartgw.state.review import Review
 
 R = TypeVar("R")
@@ -98,6 +106,9 @@ def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> Restore
 
     The shared state is made identical to the backup, except for its membership. Certificates and
     usage are merged, so that a restore never brings back an older certificate or a lower count.
+
+    Raises:
+        BackupError: The restore would replace or delete a record that a newer version wrote.
     """
     plan = RestorePlan(add=[], overwrite=[], delete=[])
     for key, entry in backed_up.items():
@@ -109,7 +120,20 @@ def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> Restore
     if kind is BucketKind.STATE:
         rewound = _without_membership(live)
         plan.delete.extend(entry for key, entry in rewound.items() if key not in backed_up)
+        for entry in (*plan.overwrite, *plan.delete):
+            _check_not_newer(live[entry.key])
     return plan
+
+
+def _check_not_newer(entry: KeyValueEntry) -> None:
+    try:
+        decode(entry.key, entry.value or b"")
+    except UnreadableRecord as error:
+        if error.newer:
+            raise BackupError(
+                f"{describe_key(entry.key)} was written by a newer version of Smart Gateway; "
+                "upgrade this machine before you restore"
+            ) from None
 
 
 def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry) -> bool:

@@ -10,6 +10,8 @@ import pytest
 from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
+from smartgw.features.hosts.former_hosts import MAX_LATER_GRANTS
+from smartgw_hosts.protocol.identity import Identity
 from tests.support.api import issuer as issuing
 from tests.support.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.shared_state import write_records
@@ -120,6 +122,27 @@ def test_a_new_app_keeps_the_enrollments_that_are_meant_for_it(platform: Platfor
     platform.call_ok("DELETE", "apps/declared")
     platform.call_ok("POST", "changes", change | {"enrollments": {"c1/declared": enrollment}})
     assert platform.call_ok("GET", path)["apps"] == ["declared"]
+
+
+def test_a_host_that_is_enrolled_with_a_new_key_serves_the_new_app(platform: Platform) -> None:
+    path = "enrollments/c1/rekeyed"
+    platform.cluster.enroll("rekeyed", ["rekeyed"])
+    platform.call_ok("PUT", "apps/rekeyed", {})
+    platform.call_ok("DELETE", "apps/rekeyed")
+    key = Identity.from_seed(bytes(32)).public_key
+    platform.call_ok("PUT", path, {"key": str(key), "apps": ["rekeyed"]})
+    platform.call_ok("PUT", "apps/rekeyed", {})
+    assert platform.call_ok("GET", path)["apps"] == ["rekeyed"]
+
+
+def test_another_tenants_keys_do_not_block_a_deleted_app(platform: Platform) -> None:
+    acme, rival = (issuing.token(tenants=[name]) for name in ("acme", "crowd"))
+    platform.call_ok("PUT", "apps/crowded", {}, acme)
+    platform.call_ok("POST", "join-tokens", {"apps": ["crowded"]})
+    platform.call_ok("DELETE", "apps/crowded", token=acme)
+    for _ in range(MAX_LATER_GRANTS):
+        platform.call_ok("POST", "keys", {"apps": ["crowded"]}, rival)
+    platform.call_ok("PUT", "apps/crowded", {}, acme)
 
 
 def test_deleting_a_tenant_revokes_its_wildcards(platform: Platform) -> None:
