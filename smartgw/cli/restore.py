@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import sys
 import time
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
@@ -23,8 +24,9 @@ from smartgw.client.local_gateway import connectable
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
-from smartgw.features.changes.backup.client import BucketClient
+from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
 from smartgw.features.changes.backup.restore import (
+    RestorePlan,
     has_lost_all_apps,
     needs_force,
     newer_changes,
@@ -41,6 +43,7 @@ from smartgw.features.changes.backup.sources import (
     from_gateway,
     is_incomplete,
     needs_restore,
+    read_checked,
 )
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.sign_in.data.sign_outs import SignOut
@@ -75,8 +78,8 @@ def run(args: argparse.Namespace) -> int:
     load_kinds()
     if [args.file is not None, args.from_gateway, args.empty].count(True) != 1:
         args.usage_error("give exactly one of FILE, --from-gateway and --empty")
-    if args.force and args.file is None:
-        args.usage_error("--force needs FILE; the other sources only refill lost buckets")
+    if args.force and args.empty:
+        args.usage_error("--force needs FILE or --from-gateway; --empty only refills lost buckets")
     if args.backup_key is not None and args.file is None:
         args.usage_error("--backup-key needs FILE")
     settings = load_settings(args)
@@ -99,7 +102,8 @@ async def _restore(
     # Restore the state last, so that restored apps find their certificates instead of ordering new
     # ones.
     kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not args.only or kind.label in args.only]
-    live = {kind: await client.read(kind) for kind in kinds}
+    live, damaged = await _read_buckets(client, kinds, settings)
+    repairs = set(damaged)
     if backup is None:
         sources = {
             kind: BucketSnapshot({}) if args.empty else from_gateway(kind, settings)
@@ -113,12 +117,24 @@ async def _restore(
                 "this gateway's copy of the shared state is empty. Run the command on another "
                 "gateway's machine, choose other buckets with --only, or start over with --empty"
             )
+        intact = live.get(BucketKind.STATE) if state is None else None
+        # Without a copy to compare it with, the read may itself have come from a damaged replica.
+        if args.from_gateway and intact and intact.replicas > 1 and _served_state(None, settings):
+            # The read came from one replica, and says nothing about the others.
+            sources[BucketKind.STATE] = data_of(BucketKind.STATE, intact)
+            repairs.add(BucketKind.STATE)
     else:
         sources = {kind: backup.buckets[kind] for kind in kinds if kind in backup.buckets}
         if BucketKind.STATE in sources:
             sources[BucketKind.STATE] = _keep_current(
                 sources[BucketKind.STATE], live[BucketKind.STATE], settings, config_path(args)
             )
+        if BucketKind.CERTS in damaged and BucketKind.CERTS in sources:
+            # A repair deletes the unreadable certificates that its source lacks.
+            with suppress(BackupError):
+                certs = sources[BucketKind.CERTS]
+                copies = from_gateway(BucketKind.CERTS, settings).records
+                sources[BucketKind.CERTS] = replace(certs, records={**certs.records, **copies})
     if not args.ignore_missing_keys:
         _check_keys(Backup(time.time(), sources), settings)
 
@@ -132,6 +148,8 @@ async def _restore(
             continue
         current = data_of(kind, live[kind]).records
         plan = plan_restore(kind, sources[kind].records, current)
+        if kind in repairs:
+            plan = RestorePlan(add=[*sources[kind].records.values()], overwrite=[], delete=[])
         if plan.is_empty and current and not is_incomplete(live[kind]):
             print_progress(f"{name}: up to date")
             continue
@@ -145,7 +163,7 @@ async def _restore(
             "overwrite": len(plan.overwrite),
             "delete": len(plan.delete),
         }
-        if needs_force(kind, plan, live[kind]):
+        if kind not in repairs and needs_force(kind, plan, live[kind]):
             in_use.append(name)
     newer = 0
     if backup is not None and BucketKind.STATE in pending:
@@ -158,6 +176,16 @@ async def _restore(
     warnings = []
     if BucketKind.STATE in pending:
         served = _served_state(live[BucketKind.STATE], settings)
+        damage = damaged.get(BucketKind.STATE)
+        # An interrupted restore has already been confirmed.
+        if damage is not None and not args.empty and not is_incomplete(live[BucketKind.STATE]):
+            keeps_later = args.from_gateway and not damage.is_forked
+            if not keeps_later and (discarded := _changes_only_in_bucket(damage, served)):
+                print_progress(
+                    f"The restore discards {len(discarded):,} changes that this gateway lacks."
+                )
+                in_use.append(client.name(BucketKind.STATE))
+                served = without_deletions({**served, **discarded})
         revived = revived_credentials(sources[BucketKind.STATE].records, served, time.time())
         warnings = review_restore(sources[BucketKind.STATE].records, served).warnings()
     report((f"warning: {warning['message']}" for warning in warnings), sys.stderr)
@@ -195,7 +223,12 @@ async def _restore(
             existing = live[kind]
             if existing is not None and existing.replicas < replicas:
                 await client.set_replicas(kind, replicas)
-            revision = await restore_bucket(client, kind, sources[kind], replicas)
+            # Other gateways may have stored changes before they noticed the damage.
+            is_forked = kind in damaged and damaged[kind].is_forked
+            keep_later = args.from_gateway and not is_forked and not is_incomplete(existing)
+            revision = await restore_bucket(
+                client, kind, sources[kind], replicas, repair=kind in repairs, keep_later=keep_later
+            )
         except BackupError as error:
             raise CommandError(f"{error}. The restore is incomplete; run it again") from None
         print_progress(f"{client.name(kind)}: restored and verified")
@@ -206,6 +239,24 @@ async def _restore(
             "Gateways have no copy of past usage. Use: smartgw backup restore --only usage FILE"
         )
     return result
+
+
+async def _read_buckets(
+    client: BucketClient, kinds: list[BucketKind], settings: Settings
+) -> tuple[dict[BucketKind, BucketSnapshot | None], dict[BucketKind, DamagedBucket]]:
+    """Return the buckets' contents and their damage. A damaged bucket counts as having no data."""
+    live = {}
+    damaged = {}
+    for kind in kinds:
+        try:
+            live[kind] = await read_checked(client, kind, settings)
+        except DamagedBucket as damage:
+            damaged[kind] = damage
+            readable = without_deletions(damage.entries)
+            markers = {key: entry for key, entry in readable.items() if not kind.is_data(key)}
+            bucket = await client.info(kind)
+            live[kind] = BucketSnapshot(markers, replicas=bucket.replicas if bucket else 0)
+    return live, damaged
 
 
 def _wait_for_gateway(settings: Settings, revision: int) -> None:
@@ -295,6 +346,17 @@ def _changes_only_on_gateway(
     except BackupError:
         return 0
     return newer_changes(backup.buckets[BucketKind.STATE], copy)
+
+
+def _changes_only_in_bucket(damage: DamagedBucket, copy: Records) -> Records:
+    """Return the changes that other gateways have made in a damaged bucket since this copy."""
+    last_write = max((entry.time for entry in copy.values()), default=0.0)
+    return {
+        key: entry
+        for key, entry in damage.entries.items()
+        if BucketKind.STATE.is_data(key) and entry.time > last_write
+        if entry.value is not None or key in copy
+    }
 
 
 def _check_keys(backup: Backup, settings: Settings) -> None:

@@ -193,6 +193,7 @@ class ConfigState:
         newer: The number of records written by a newer version, which may claim unknown names.
         contested: The number of names that several records claim.
         generation_offset: The amount added to `revision` to get `generation`.
+        restored_at: The Unix time of the last restore that this state includes, or 0.
         indexes: The derived tables. See `index` and `listed`.
     """
 
@@ -205,6 +206,7 @@ class ConfigState:
     newer: int = 0
     contested: int = 0
     generation_offset: int = field(default=0, kw_only=True)
+    restored_at: float = field(default=0.0, kw_only=True)
     indexes: Mapping[object, PersistentMap[str, Any]] = field(default_factory=dict, kw_only=True)
     checksum_cache: _ChecksumCache = field(default_factory=_ChecksumCache, kw_only=True, repr=False)
 
@@ -319,7 +321,7 @@ class FullSync:
         floor: The last revision before the read. A record at or below it that the read does not
             return has been deleted.
         replace: Whether this is a different bucket, which makes the old revisions meaningless.
-        rewound: Whether this is the same bucket but has lost writes, as after a restore.
+        rewound: Whether the certificate bucket has lost writes, and must be merged again.
     """
 
     __slots__ = ("bucket", "deleted", "floor", "replace", "rewound", "seen")
@@ -359,16 +361,14 @@ class Draft:
         self._deferred: defaultdict[tuple[str, Affected], set[str]] = defaultdict(set)
         self._written: dict[int, list[str]] = {}
         self.generation_offset = base.generation_offset
+        self.restored_at = base.restored_at
 
-    def apply_entry(
-        self, entry: KeyValueEntry, full_sync: FullSync | None = None, *, from_sync: bool = False
-    ) -> bool:
+    def apply_entry(self, entry: KeyValueEntry, full_sync: FullSync | None = None) -> bool:
         """Apply a bucket entry. Return False if it was already applied or is outdated.
 
         Args:
             entry: The entry to apply.
             full_sync: The full read that is in progress, if any.
-            from_sync: Whether the entry came from that full read.
         """
         key, revision = entry.key, entry.revision
         first_in_new_bucket = False
@@ -383,13 +383,6 @@ class Draft:
         if old is not None and old.revision == revision and old.time == entry.time:
             return False
         if old is not None and not first_in_new_bucket and revision <= old.revision:
-            if (
-                full_sync is not None
-                and from_sync
-                and not full_sync.replace
-                and old.revision <= full_sync.floor
-            ):
-                full_sync.rewound = True
             return False
         self._put(key, old, None if entry.value is None else _decode_entry(entry))
         replacing = full_sync is not None and full_sync.replace
@@ -424,6 +417,7 @@ class Draft:
             newer=self._newer,
             contested=self._contested,
             generation_offset=self.generation_offset,
+            restored_at=self.restored_at,
             indexes={
                 **self._base.indexes,
                 **{index: table.done() for index, table in self._indexes.items()},

@@ -98,6 +98,8 @@ def _entry(
         "generation_offset": state.generation_offset,
         "after": None if before is None else before.digest,
     }
+    if state.restored_at:
+        head["restored_at"] = repr(state.restored_at)
     return JOURNAL_ENTRY_FORMAT.seal(
         write_lines(head, ((key, line(key)) for key in yielding_gil(keys))), identity
     )
@@ -141,6 +143,7 @@ def _apply_entry(
         stamp, bucket = stamp_of(head), head.get("bucket")
         revision = _count(head, "revision")
         draft.generation_offset = _count(head, "generation_offset")
+        draft.restored_at = float(str(head.get("restored_at", 0)))
         if not isinstance(bucket, str) or (head.get("after") or _EMPTY_DIGEST) != before.digest:
             raise ValueError("the journal entry does not follow the previous entry")
         for key, line in yielding_gil(lines.items()):

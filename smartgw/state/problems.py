@@ -29,8 +29,7 @@ BUCKET_LOST = ProblemType(
     severity=Severity.CRITICAL,
     message="NATS has lost data: {why}.",
     effect="{effect}",
-    next="On a gateway's machine: smartgw backup restore --from-gateway, or smartgw backup "
-    "restore FILE",
+    next="On {gateway}: smartgw backup restore --from-gateway",
 )
 DISK_FULL = ProblemType(
     id="disk_full",

@@ -228,6 +228,10 @@ class JetStreamStore:
                 "their logs. Restart a server that has space but still rejects writes.",
             }
             yield Finding(CHANGES_BLOCKED, details)
+        if self._follower.has_damaged_replica and not self._follower.needs_restore:
+            reason = f"a replica of the bucket {self._name} has lost writes"
+            effect = "Changes may be delayed, and a new gateway could start with outdated records."
+            yield bucket_lost(self._name, reason, effect)
         if state.skipped:
             names = ", ".join(
                 map(describe_key, heapq.nsmallest(MAX_NAMED_RECORDS, state.unreadable))

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os import memory
+from smartgw.state.buckets import RESTORE_KEY
 from smartgw.state.config_state import (
     ConfigState,
     Draft,
@@ -22,6 +23,7 @@ from smartgw.state.config_state import (
     StateDiff,
     Stored,
 )
+from smartgw.state.loss_check import LossCheck
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 BATCH_DELAY: Final = 0.02
@@ -71,6 +73,8 @@ class StateCache:
         self._bucket = ""
         self._revision = 0
         self._streamed_revision = 0
+        self._complete_revision = 0
+        self._restored_at = 0.0
         self._partial = False
         self._pause_revision = 0
         self._pause_deadline = 0.0
@@ -86,6 +90,7 @@ class StateCache:
         self._bucket = state.bucket
         self._revision = state.revision
         self._streamed_revision = state.revision
+        self._complete_revision = state.revision
 
     def offset(self, offset: int) -> None:
         """Adopt the generation offset of another gateway that has observed a restore."""
@@ -155,9 +160,14 @@ class StateCache:
         """The number of records in the active state."""
         return len(self.state.records)
 
+    def loss_check(self) -> LossCheck | None:
+        self._flush()
+        return LossCheck.of(self.state, self._complete_revision, time.time())
+
     def begin_sync(self, full_sync: FullSync) -> None:
         self._flush()
         self._full_sync = full_sync
+        self._restored_at = self.state.restored_at
         if full_sync.replace:
             self._draft = Draft(self.state)
             self._revision = 0
@@ -167,7 +177,11 @@ class StateCache:
         if self._draft is None:
             self._draft = Draft(self.state)
         self._revision = max(self._revision, entry.revision)
+        if from_sync and entry.key == RESTORE_KEY:
+            self._restored_at = entry.time
         if not from_sync:
+            if entry.revision == self._complete_revision + 1:
+                self._complete_revision = entry.revision
             # The bucket dropped a superseded write, so its change is complete only once the later
             # writes arrive.
             self._partial |= entry.revision > self._streamed_revision + 1
@@ -178,7 +192,7 @@ class StateCache:
                 self._pause_revision = entry.revision
                 self._pause_deadline = time.monotonic() + PAUSE_TIMEOUT
         already_deleted = entry.value is None and self._draft.stored(entry.key) is None
-        if not self._draft.apply_entry(entry, self._full_sync, from_sync=from_sync):
+        if not self._draft.apply_entry(entry, self._full_sync):
             return
         self._settling.record(1)
         if self.replaced:
@@ -208,6 +222,8 @@ class StateCache:
         self._bucket = full_sync.bucket
         # The last write may be a deletion that has expired.
         self._streamed_revision = self._revision = max(self._revision, full_sync.floor)
+        self._complete_revision = self._revision
+        self._draft.restored_at = self._restored_at
         self._full_sync = None
         self._flush()
         memory.free_incrementally(full_sync.seen)
@@ -264,14 +280,16 @@ class StateCache:
         memory.free_incrementally(draft.replaced)
         before = self.state
         self.state, diff = draft.build(self._revision, self._bucket)
-        if self._revision < before.revision:
+        is_restored = self.state.restored_at != before.restored_at
+        reuses_revision = is_restored and bool(diff) and self._revision == before.revision
+        if self._revision < before.revision or reuses_revision:
             offset = (before.generation // GENERATION_STEP + 1) * GENERATION_STEP
             self.state = replace(self.state, generation_offset=max(offset, draft.generation_offset))
         self.updated.set()
         self.updated.clear()
         self.counters["changes"] += bool(diff)
         # Also notify when only the generation changed, because callers may be waiting for it.
-        if diff or self.state.generation != before.generation:
+        if diff or is_restored or self.state.generation != before.generation:
             try:
                 self._on_change(self.state, diff)
             except Exception as error:

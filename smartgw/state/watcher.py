@@ -2,6 +2,7 @@
 
 A consumer delivers every write. The full bucket is read after a lost message, after the bucket is
 replaced, and every `reconcile` seconds. The writes of a batch are delivered to the sink together.
+A read that lacks writes which the sink already has is rejected, unless it follows a restore.
 """
 
 import asyncio
@@ -16,8 +17,11 @@ from typing import Any, Final, Protocol
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.config_state import FullSync, KeyValueEntry
+from smartgw.state.disk_cache import yielding_gil
+from smartgw.state.interface import PastWrite
 from smartgw.state.jetstream import Bucket, IncompatibleBucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders, ResponseLost
+from smartgw.state.loss_check import LossCheck
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.backoff import backoff_delay
@@ -54,8 +58,12 @@ RESPONSE_TIMEOUT: Final = 2.0
 a leader election get no response and must be retried.
 """
 RETRY_DELAY_RANGE: Final = (0.1, 2.0)
-RESTORE_SETTLE_SECONDS: Final = 2.0
-"""Seconds without growth after which a rewound bucket is considered fully restored."""
+BAD_READS_UNTIL_LOST: Final = 3
+"""The number of consecutive full reads that must lack writes before a bucket counts as lost."""
+REPLICA_LAG_SECONDS: Final = 6.0
+"""How long those reads must also have continued if there are replicas, one of which may lag."""
+_REPLICA_RECHECKS: Final = 12
+"""The number of early full reads after a bad one. NATS picks a random replica for each read."""
 INCOMPLETE_BATCH_TIMEOUT: Final = 60.0
 """Seconds after which the missing end of a batch is assumed to have been purged."""
 RESYNC_JITTER_SECONDS: Final = 30.0
@@ -74,6 +82,10 @@ class MessageGap(WatchInterrupted):
     """A message from the consumer was lost."""
 
 
+class BadRead(WatchInterrupted):
+    """A full read lacked writes, because its NATS server lags or has lost them."""
+
+
 class BucketLost(WatchInterrupted):
     """The bucket has lost its data, and an operator must restore it."""
 
@@ -90,6 +102,7 @@ class BucketConsumer:
     Attributes:
         pause: The minimum number of seconds between pull requests.
         seen: The last revision of the last complete change.
+        delivered: The revision of the last delivered message.
         held: The writes of a batch whose end has not arrived yet.
         count: The number of delivered messages.
         pending: The number of messages that have not been delivered yet.
@@ -100,7 +113,7 @@ class BucketConsumer:
         self.window = WINDOW
         self.pause = 0.0
         self.seen = seen
-        self.count = self.pending = 0
+        self.count = self.pending = self.delivered = 0
         self.held: list[KeyValueEntry] = []
         self.progressed = asyncio.Event()
         self.last_message_at = time.monotonic()
@@ -156,6 +169,7 @@ class BucketConsumer:
         if metadata.count != self.count + 1:
             raise MessageGap(f"{metadata.count - self.count - 1} messages did not arrive")
         self.count = metadata.count
+        self.delivered = metadata.revision
         self.pending = metadata.pending
         self._requested -= 1
         if not self.pause:
@@ -180,6 +194,9 @@ class BucketSink(Protocol):
     def record_count(self) -> int:
         """The number of records that the sink holds."""
 
+    def loss_check(self) -> LossCheck | None:
+        """Return the check that the next full read must pass, if there is one."""
+
     def begin_sync(self, full_sync: FullSync) -> None: ...
     def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None: ...
     async def end_sync(self, full_sync: FullSync) -> None: ...
@@ -192,7 +209,9 @@ class BucketFollower(BackgroundService):
 
     Attributes:
         fault: The reason that the bucket is not being watched, or "" while it is.
-        needs_restore: Whether the bucket is missing, empty or only partly restored.
+        needs_restore: Whether the bucket is missing, has lost writes or is only partly restored.
+        has_damaged_replica: Whether some reads have lacked the same write since the last restore.
+        bad_reads: The number of consecutive full reads that lacked writes.
         lost_at: The monotonic time at which the watch was last interrupted, or None.
         bucket: The latest bucket information from JetStream.
         kv: The client for requests to the bucket.
@@ -214,7 +233,13 @@ class BucketFollower(BackgroundService):
     ) -> None:
         self._kind = kind
         self._raw = raw
-        self._saw_restore = False
+        self._must_reload = False
+        self._check: LossCheck | None = None
+        self.bad_reads = 0
+        self._first_bad_read_at = 0.0
+        self._lost_keys: set[str] = set()
+        self._rechecks = 0
+        self.has_damaged_replica = False
         self.needs_restore = False
         self._nats = nats
         self.kv = KeyValue(requests, bucket, kind, timeout=RESPONSE_TIMEOUT)
@@ -251,6 +276,8 @@ class BucketFollower(BackgroundService):
 
     def start(self) -> None:
         """Start watching the bucket in the background."""
+        self.needs_restore = False
+        self.bad_reads = 0
         self._task = asyncio.create_task(self._run(), name="durable state")
 
     def disconnected(self) -> None:
@@ -299,7 +326,10 @@ class BucketFollower(BackgroundService):
             try:
                 await self._nats.wait_connected()
                 await self._session()
+            except BadRead as error:
+                self._on_session_error(self._count_bad_read(error))
             except (WatchInterrupted, NatsUnavailable, JetStreamError) as error:
+                self.bad_reads = 0  # replicas may lag again after an outage
                 self._on_session_error(error)
             except Exception as error:  # a bug must not stop state updates for good
                 self._on_session_error(WatchInterrupted("internal error"))
@@ -311,29 +341,31 @@ class BucketFollower(BackgroundService):
     async def _session(self) -> None:
         self._interrupted = asyncio.get_running_loop().create_future()
         try:
+            previous = self.bucket
             self.bucket = bucket = await self._find()
             identity, revision = self._sink.position
             resume = identity == bucket.identity and revision <= bucket.revision
-            # Apply a restore all at once instead of write by write.
-            resume = resume and not self._saw_restore
+            resume = resume and not self._must_reload
+            if resume and (check := await self._begin_check()):
+                resume = check.can_resume(bucket)
             if resume:
                 self._tail = await self._open(revision)
                 await self._run_while_healthy(self.wait_for_revision(bucket.revision))
             else:
-                await self._run_while_healthy(self._wait_for_restore(bucket.revision, revision))
+                is_still_lost = self.needs_restore and bucket == previous
                 # With no records yet, there is no traffic to delay, so read at full speed.
                 self._nats.queue.hurry = self._initial_read = not self._sink.record_count
-                await self._read_all(replace=True)
+                await self._read_all(replace=True, throttle=is_still_lost)
             self._nats.queue.hurry = self._initial_read = False
             self.counters["sessions"] += 1
             _log.info("state: watching the bucket %s from revision %d", self._name, self.seen)
             self.fault = ""
-            self.needs_restore = self._saw_restore = False
+            self.needs_restore = self._must_reload = False
             self._sink.caught_up()
             delay = self._resync_delay() if resume else self._reconcile_delay()
             while True:
                 await self._run_while_healthy(asyncio.sleep(max(delay, _MIN_RESYNC_SECONDS)))
-                await self._read_all(replace=False)
+                await self._read_all(replace=False, throttle=True)
                 delay = self._reconcile_delay()
         finally:
             self._nats.queue.hurry = self._initial_read = False
@@ -341,19 +373,26 @@ class BucketFollower(BackgroundService):
             self._close(self._tail)
             self._tail = None
 
-    async def _wait_for_restore(self, revision: int, known: int) -> None:
-        """Wait for a bucket that is far below the `known` revision to stop growing.
+    def _count_bad_read(self, error: BadRead) -> WatchInterrupted:
+        """Return the error to report, which is BucketLost once a lag no longer explains it."""
+        if not self.bad_reads:
+            self._first_bad_read_at = time.monotonic()
+        self.bad_reads += 1
+        self._must_reload = True
+        if not self.has_damaged_replica:
+            self._rechecks = _REPLICA_RECHECKS
+        if self._may_find_better_replica() or self.bad_reads < BAD_READS_UNTIL_LOST:
+            return error
+        return BucketLost(f"{error}; {_RESTORE_HINT}")
 
-        NATS exposes a bucket while it is being restored, and reading it then would remove most
-        apps.
-        """
-        while revision + BACKLOG_THRESHOLD < known:
-            await asyncio.sleep(RESTORE_SETTLE_SECONDS)
-            before, revision = revision, (await self.kv.info()).revision
-            if (
-                revision <= before + BACKLOG_THRESHOLD
-            ):  # so few new writes come from gateways, not from a restore
-                return
+    def _may_find_better_replica(self) -> bool:
+        """Return whether it is too early to conclude that all replicas lack some writes."""
+        assert self.bucket is not None
+        is_mirror = self.bucket.write_prefix != jetstream.subject(self._name, "")
+        if self.bucket.replicas == 1 and not is_mirror:
+            return False
+        deadline = self._first_bad_read_at + REPLICA_LAG_SECONDS
+        return self.bad_reads < BAD_READS_UNTIL_LOST or time.monotonic() < deadline
 
     async def _find(self) -> Bucket:
         """Return the bucket, creating it only if this gateway has no records from an
@@ -382,23 +421,26 @@ class BucketFollower(BackgroundService):
         state = (await self.kv.describe(subjects_filter=presence)).get("state", {})
         return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
 
-    async def _read_all(self, *, replace: bool) -> None:
+    async def _read_all(self, *, replace: bool, throttle: bool = False) -> None:
         """Read the full bucket, then keep streaming writes from the same consumer.
 
-        The NATS server that reports the revision may be ahead of the one that delivers messages.
-        The consumer delivers the missing writes later.
+        Args:
+            replace: Whether the result replaces the sink's records, whatever their revisions.
+            throttle: Whether to read slowly, so that traffic is not affected.
         """
+        check = await self._begin_check()
         bucket = await self.kv.info()
         if self.bucket is None or bucket.identity != self.bucket.identity:
             raise WatchInterrupted("NATS reports another creation time, so it must be read again")
         self.bucket = bucket
         full_sync = FullSync(bucket.identity, bucket.revision, replace=replace)
         self._sink.begin_sync(full_sync)
+        self._check = check
         try:
             reader = self._sync_consumer = await self._open(None)
-            reader.pause = 0.0 if replace else BACKGROUND_READ_PAUSE
-            reader.window = INITIAL_READ_WINDOW if replace else WINDOW
-            await self._run_while_healthy(self._drain(reader, bucket))
+            reader.pause = BACKGROUND_READ_PAUSE if throttle else 0.0
+            reader.window = WINDOW if throttle else INITIAL_READ_WINDOW
+            await self._run_while_healthy(self._drain(reader, bucket, full_sync))
             reader.pause = 0.0
             reader.window = WINDOW
             reader.pull()
@@ -412,12 +454,63 @@ class BucketFollower(BackgroundService):
             self._sync_consumer = None
             self._sink.abort_sync()
             raise
+        finally:
+            self._check = None
         self.counters["resyncs"] += 1
+        self.bad_reads = 0
+        self._rechecks = max(0, self._rechecks - 1)
+        if bucket.replicas == 1 or (check is not None and check.is_restored):
+            self.has_damaged_replica = False
+            self._lost_keys = set()
+            self._rechecks = 0
         if full_sync.rewound:
             _log.warning("state: the bucket %s was rolled back to an earlier state", self._name)
             await self._read_all(replace=True)
 
-    async def _drain(self, reader: BucketConsumer, at_start: Bucket) -> None:
+    async def _begin_check(self) -> LossCheck | None:
+        """Return the sink's check, after showing it the write at the sink's last revision."""
+        check = self._sink.loss_check()
+        if check is not None and (write := await self._past_write(check.copy.revision)):
+            check.check_last_write(write)
+        return check
+
+    async def _past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
+        """Ask the bucket's leader for a write. Return None if it is superseded or unreadable."""
+        try:
+            response = await self.kv.call(*jetstream.past_write_request(self._name, revision, key))
+            return jetstream.parse_past_write(self._name, response)
+        except JetStreamError as error:
+            if error.leaderless:
+                raise
+            return None
+
+    async def _has_stopped_short(self, reader: BucketConsumer, revision: int) -> bool:
+        """Return whether the leader has a write up to `revision` that a read has not reached."""
+        if self._kind is not BucketKind.STATE or reader.delivered >= revision:
+            return False
+        write = await self._past_write(reader.delivered + 1, ">")
+        return write is not None and reader.delivered < write.revision <= revision
+
+    async def _finish_check(self, check: LossCheck, full_sync: FullSync, revision: int) -> None:
+        """Raise WatchInterrupted unless the sink may apply a read that ended at `revision`."""
+        keys = yielding_gil(check.copy.records)
+        missing = await asyncio.to_thread(check.missing_keys, keys, full_sync.seen, revision)
+        differing = (missing - full_sync.seen) | check.outdated
+        lost = set(filter(self._kind.is_data, differing))
+        if (lost or check.is_forked) and not check.is_restored:
+            # A replica that merely lags has not reached the copy's revision.
+            if check.last_revision >= check.copy.revision:
+                self.has_damaged_replica |= not lost.isdisjoint(self._lost_keys)
+                self._lost_keys = lost
+            raise BadRead(f"the bucket {self._name} lacks changes that this gateway has applied")
+        # An ordinary restore writes only what differs, so it leaves a damaged replica as it is.
+        if lost and self._may_find_better_replica():
+            raise BadRead(f"a replica of the restored bucket {self._name} may be outdated")
+        if differing and not full_sync.replace:
+            self._must_reload = True
+            raise WatchInterrupted("the bucket has been replaced, so it must be read again")
+
+    async def _drain(self, reader: BucketConsumer, at_start: Bucket, full_sync: FullSync) -> None:
         """Wait until the consumer has delivered everything that was in the bucket at the start."""
         while reader.pending:
             await self._wait_for_progress(reader, reader.seen)
@@ -425,9 +518,12 @@ class BucketFollower(BackgroundService):
         at_end = await self.kv.info()
         while reader.seen < max(at_end.revision, self.seen):
             await self._wait_for_progress(reader, max(at_end.revision, self.seen))
+        if self._check is not None:
+            await self._finish_check(self._check, full_sync, at_end.revision)
         # The consumer may be on a new replica, whose missing records would look deleted.
-        if reader.count < min(at_start.key_count, at_end.key_count):
-            raise MessageGap("a NATS server delivered only part of the bucket")
+        lacks_keys = reader.count < min(at_start.key_count, at_end.key_count)
+        if lacks_keys or await self._has_stopped_short(reader, full_sync.floor):
+            raise BadRead(f"a NATS server delivered only part of the bucket {self._name}")
 
     async def _wait_for_progress(self, reader: BucketConsumer, revision: int) -> None:
         """Wait until the consumer makes progress, or has nothing left up to this revision."""
@@ -541,7 +637,7 @@ class BucketFollower(BackgroundService):
             )
             if entry is not None and entry.key == RESTORE_KEY and entry.value and not self._raw:
                 # The message is not counted, so the consumer also rejects all that follow it.
-                self._saw_restore = True
+                self._must_reload = True  # apply the restore at once, not write by write
                 raise BucketLost(
                     f"the bucket {self._name} is being restored; if `smartgw backup restore` was "
                     "interrupted, run it again"
@@ -566,9 +662,14 @@ class BucketFollower(BackgroundService):
     def _release(self, reader: BucketConsumer) -> None:
         """Deliver the writes of one change to the sink, without yielding to the event loop."""
         held, reader.held = reader.held, []
+        from_sync = reader is self._sync_consumer
         for entry in held:
+            is_outdated = from_sync and self._check is not None and not self._check.accepts(entry)
+            # Without a tail, the sink applies nothing until the whole read has passed the check.
+            if is_outdated and self._tail is not None:
+                continue
             tagged = entry if entry is held[-1] else replace(entry, commit=held[-1].revision)
-            self._sink.add_entry(tagged, from_sync=reader is self._sync_consumer)
+            self._sink.add_entry(tagged, from_sync=from_sync)
 
     def _reader(self, name: str) -> BucketConsumer | None:
         for reader in (self._tail, self._sync_consumer):
@@ -580,4 +681,6 @@ class BucketFollower(BackgroundService):
         return min(RESYNC_JITTER_SECONDS, self._reconcile) * random.random()
 
     def _reconcile_delay(self) -> float:
+        if self._rechecks:
+            return self._resync_delay()
         return self._reconcile * (0.9 + random.random() / 5)

@@ -15,6 +15,7 @@ import nats
 from nats.aio.client import Client
 
 from smartgw.state import jetstream
+from smartgw.state.buckets import RESTORE_KEY
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
 
@@ -74,6 +75,12 @@ async def restore_bucket(client: Client, bucket: str, backup: Backup) -> None:
     assert "error" not in json.loads(response.data or b"{}")
 
 
+async def mark_as_restored(client: Client, bucket: str) -> None:
+    """Write the marker that ends `smartgw backup restore`, so that gateways accept the bucket."""
+    subject = jetstream.subject(bucket, RESTORE_KEY)
+    await client.request(subject, b"", timeout=WAIT_TIMEOUT, headers=dict(jetstream.DELETION))
+
+
 @contextlib.contextmanager
 def restored_from_backup(server: Nats, bucket: str) -> Iterator[None]:
     """Take a backup on entry and restore it on exit."""
@@ -89,6 +96,7 @@ def restored_from_backup(server: Nats, bucket: str) -> Iterator[None]:
         client = await nats.connect(server.url, allow_reconnect=False)
         try:
             await restore_bucket(client, bucket, backup)
+            await mark_as_restored(client, bucket)
         finally:
             await client.close()
 

@@ -65,7 +65,10 @@ REDIS_DOWN = ProblemType(
     message="Redis for rate limiting is unavailable: {why}.",
     effect="{processes} are using local counters, so clients may exceed their limits. {effect}",
     next="{next}",
-    next_supervised="Unless you use your own Redis, read {logs}/valkey.log on {gateway}.",
+    next_supervised=(
+        "Unless you use your own Redis, read {logs}/valkey.log on {gateway}. If Valkey cannot "
+        "load data/valkey/dump.rdb, delete that file, which may reset the budgets."
+    ),
 )
 LIMIT_REACHED = ProblemType(
     id="limit_reached",

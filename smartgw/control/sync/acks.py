@@ -135,7 +135,7 @@ def check_not_lost(state: ConfigState, change: StateChange, reports: Reports, bu
     """Raise ChangeRefused for the first write to a bucket that other gateways report as lost.
 
     A gateway that starts without a local copy mistakes a lost bucket for a new installation. Its
-    first write would make the other gateways adopt that bucket and drop their copies.
+    writes would conflict with the copies that the other gateways serve.
     """
     is_data = BucketKind.STATE.is_data
     if any(map(is_data, state.records)) or not any(map(is_data, change)):
@@ -146,8 +146,8 @@ def check_not_lost(state: ConfigState, change: StateChange, reports: Reports, bu
         if problem.id == BUCKET_LOST.id and problem.name == bucket and problem.ended is None:
             raise ChangeRefused(
                 "bucket_lost",
-                "the shared state was lost, and a write now would discard the copies that other "
-                "gateways still serve; an operator must run smartgw backup restore first",
+                "the shared state was lost, and a write now would conflict with the copies that "
+                "other gateways still serve; an operator must run smartgw backup restore first",
             )
 
 

@@ -256,6 +256,9 @@ class RecordBucket:
     def record_count(self) -> int:
         return len(self.records)
 
+    def loss_check(self) -> None:
+        """Return no check, because lost certificates are written back instead."""
+
     def begin_sync(self, full_sync: FullSync) -> None:
         before = self._revision
         if full_sync.replace:

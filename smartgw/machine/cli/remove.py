@@ -16,6 +16,7 @@ from smartgw.machine.cli.rotate import REMOVAL_NOTICE
 from smartgw.machine.cli.setup import dns_removal_lines
 from smartgw.machine.cli.survivor import Survivor
 from smartgw.machine.cli.waiting import fetch_membership, wait_for_machine, wait_until
+from smartgw.state.problems import BUCKET_LOST
 from smartgw_hosts.protocol.ids import check_id
 
 EXAMPLES: Final = """\
@@ -110,6 +111,11 @@ class _Removal:
             self._api.result(answer)
         return True
 
+    def is_bucket_lost(self) -> bool:
+        """Return whether a gateway reports that NATS has lost data."""
+        problems = self._api.get("/api/v3/problems")["problems"]
+        return any(each["id"] == BUCKET_LOST.id and not each["resolved_at"] for each in problems)
+
     def _is_stored(self) -> bool:
         trusted = {machine.id for machine in fetch_membership(self._api).trusted}
         return trusted.isdisjoint((*self.dead, *self.rejoining))
@@ -165,8 +171,16 @@ def _remove(args: argparse.Namespace, membership: Membership, removal: _Removal)
         "smartgw gateways remove",
         f'there is no quorum, so "{survivor.machine.id}" now continues alone',
     )
+    wait_until("NATS to accept changes", lambda: _store_alone(survivor, removal))
+
+
+def _store_alone(survivor: Survivor, removal: _Removal) -> bool:
     # There is no way back now, even if one of the machines has reported in the meantime.
-    wait_until("NATS to accept changes", lambda: removal.store(force=True))
+    if removal.store(force=True):
+        return True
+    if removal.is_bucket_lost():
+        survivor.repair_state()
+    return False
 
 
 def _wait_for_election(removal: _Removal) -> None:

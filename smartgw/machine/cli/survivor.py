@@ -1,6 +1,8 @@
 """Lets one machine continue alone when the others have taken the quorum with them."""
 
 import argparse
+import subprocess
+import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -135,6 +137,19 @@ class Survivor:
             f'nothing was changed, because "{self.machine.id}" has no complete replica of the '
             f"shared state. {fix}"
         )
+
+    def repair_state(self) -> None:
+        """Add the changes that reached this machine's gateway but not its replica.
+
+        Raises:
+            CommandError: The restore failed.
+        """
+        command = [sys.executable, "-Pm", "smartgw", "backup", "restore", "--from-gateway"]
+        options = ["--config", str(self.directory.config), "--only", "state", "--replicas", "1"]
+        options.append("--ignore-missing-keys")  # the gateway already serves these records
+        result = subprocess.run([*command, *options], capture_output=True, text=True)
+        if result.returncode:
+            raise CommandError(result.stderr.strip())
 
     def continue_alone(self) -> None:
         """Have the supervisor drop all other machines, which NATS cannot decide without them."""

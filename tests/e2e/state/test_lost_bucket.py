@@ -1,13 +1,18 @@
 """A new gateway must not make the others drop their copies of a lost bucket."""
 
+import asyncio
 import json
 from pathlib import Path
 
+import pytest
+
 from smartgw.cli.main import main
+from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.jetstream_api import jetstream_request
+from tests.support.jetstream_api import back_up, jetstream_request, restore_bucket
 from tests.support.servers import Nats
+from tests.support.state_stores import BUCKET, StoreGroup
 
 
 def reports_loss(gateway: Gateway) -> bool:
@@ -38,6 +43,40 @@ def test_a_new_gateway_rejects_writes_until_the_bucket_is_restored(tmp_path: Pat
         assert main(["backup", "restore", file, "--config", str(fresh.config)]) == 0
         wait_until(lambda: fresh.internal("/api/v3/apps/shop")[0] == 200, description=fresh.log)
         wait_until(lambda: fresh.internal("/api/v3/apps/blog", "PUT", {})[0] < 300)
+    finally:
+        cluster.stop()
+        nats.stop()
+
+
+@pytest.mark.extended
+def test_a_repair_that_discards_later_changes_needs_force() -> None:
+    async def lose_a_write_and_continue(gateway: Gateway) -> None:
+        others = StoreGroup(nats)
+        try:
+            backup = await back_up(await others.client(), BUCKET)
+            assert gateway.internal("/api/v3/apps/shop", "PUT", {})[0] < 300
+            gateway.terminate()
+            await restore_bucket(await others.client(), BUCKET, backup)
+            unaware = await others.add()
+            for limit in range(1, 6):
+                await unaware.store.write(register(app_id="blog", limit=limit))
+        finally:
+            await others.stop()
+
+    nats = Nats(jetstream=True).start()
+    cluster = Cluster("eu-1", nats)
+    try:
+        gateway = cluster.gateway()
+        wait_until(lambda: gateway.internal("/api/v3/apps/wiki", "PUT", {})[0] < 300)
+        asyncio.run(lose_a_write_and_continue(gateway))
+        gateway.start()
+        wait_until(lambda: reports_loss(gateway), description=gateway.log)
+        command = ["backup", "restore", "--from-gateway", "--config", str(gateway.config)]
+        assert main(command) == 1
+        assert main([*command, "--force"]) == 0
+        wait_until(lambda: not reports_loss(gateway), description=gateway.log)
+        assert gateway.internal("/api/v3/apps/shop")[0] == 200
+        assert gateway.internal("/api/v3/apps/blog")[0] == 404
     finally:
         cluster.stop()
         nats.stop()

@@ -13,7 +13,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record, key_of
 from smartgw.state.parts import MAX_PART_BYTES
-from tests.support.jetstream_api import back_up, restore_bucket
+from tests.support.jetstream_api import back_up, mark_as_restored, restore_bucket
 from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, until
 
 
@@ -128,7 +128,8 @@ async def test_the_generation_rises_with_a_restore(gateways: StoreGroup) -> None
     await first_store.commit(lambda _: apps_with_limit(2, 2))
     await gateways.wait_converged()
     await restore_bucket(await gateways.client(), BUCKET, backup)
-    await until(lambda: first_store.state.revision == second_store.state.revision == 2)
+    await mark_as_restored(await gateways.client(), BUCKET)
+    await until(lambda: first_store.state.revision == second_store.state.revision == 3)
     assert first_store.state.generation == second_store.state.generation > 4
 
 

@@ -19,7 +19,7 @@ from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metada
 from smartgw.state.watcher import BucketConsumer, BucketFollower, WatchInterrupted
 from smartgw.state.writer import RESPONSE_TIMEOUT
 from smartgw_hosts.nats_client.queue import Delivery
-from tests.support.jetstream_api import back_up, restore_bucket
+from tests.support.jetstream_api import back_up, mark_as_restored, restore_bucket
 from tests.support.reported_errors import problem_lines
 from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, fill, generate_apps, until
 
@@ -191,22 +191,14 @@ async def test_a_sync_does_not_wait_for_a_purged_write(
     assert restarted.store.state.revision < purged.revision
 
 
-async def test_the_bucket_is_emptied(gateways: StoreGroup) -> None:
-    """Control plane: a purge sends no message and takes effect at the next resync."""
-    first_gateway = await gateways.add(reconcile=0.3)
-    second_gateway = await gateways.add(reconcile=0.3)
+async def test_the_state_survives_a_purged_bucket(gateways: StoreGroup) -> None:
+    """Control plane: a purge sends no message, and is reported at the next resync."""
+    store = (await gateways.add(reconcile=0.3)).store
     await fill(await gateways.client(), generate_apps(50, 1))
-    await gateways.wait_converged()
+    digest = await gateways.wait_converged()
     await gateways.jetstream_request(f"$JS.API.STREAM.PURGE.{STREAM}")
-    await until(
-        lambda: (
-            not len(first_gateway.store.state.records)
-            and not len(second_gateway.store.state.records)
-        )
-    )
-    stored = await first_gateway.store.write(register(app_id="app-1"), 0)
-    assert stored.revision == 51
-    await gateways.wait_converged()
+    await until(lambda: "smartgw backup restore" in store.fault)
+    assert store.state.digest == digest
 
 
 async def test_the_state_survives_a_lost_bucket(gateways: StoreGroup) -> None:
@@ -229,6 +221,8 @@ async def test_the_state_survives_a_lost_bucket(gateways: StoreGroup) -> None:
         await first_gateway.store.delete(app_key("app-1"))
     assert first_gateway.store.state.digest == second_gateway.store.state.digest == digest
     await gateways.put("begin", b"anew")
+    await until(lambda: "lacks changes" in first_gateway.store.fault)
+    await mark_as_restored(await gateways.client(), BUCKET)
     assert await gateways.wait_converged() != digest
     assert [key for key, _ in first_gateway.store.state.records.items()] == ["begin"]
     await first_gateway.store.write(register(app_id="x"))
@@ -247,6 +241,7 @@ async def test_a_bucket_restored_from_a_backup_is_one_change(gateways: StoreGrou
     await gateways.wait_converged()
     changes = [len(gateway.changes) for gateway in (first_gateway, second_gateway)]
     await restore_bucket(await gateways.client(), BUCKET, backup)
+    await mark_as_restored(await gateways.client(), BUCKET)
     await until(
         lambda: first_gateway.store.state.digest == second_gateway.store.state.digest == digest
     )
@@ -276,6 +271,7 @@ async def test_a_bucket_restored_while_disconnected_is_detected(gateways: StoreG
     before = first_gateway.store.state
     await first_gateway.stop()
     await restore_bucket(await gateways.client(), BUCKET, backup)
+    await mark_as_restored(await gateways.client(), BUCKET)
     new_gateway = await gateways.add()
     for number in range(3, 15):
         await new_gateway.store.write(register(app_id=f"app-{number}", limit=2))

@@ -83,7 +83,7 @@ async def test_a_first_record_during_a_backup_is_not_mistaken_for_a_lost_bucket(
         bucket = apps("first", 1)
         return bucket
 
-    async def read(kind: BucketKind) -> BucketSnapshot | None:
+    async def read(kind: BucketKind, _: object) -> BucketSnapshot | None:
         return bucket if kind is STATE else None
 
     monkeypatch.setattr(sources, "from_gateway", read_copy)

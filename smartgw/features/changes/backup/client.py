@@ -2,19 +2,21 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot
+from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.config_state import FullSync, KeyValueEntry
+from smartgw.state.config_state import ConfigState, FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, IncompatibleBucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders
+from smartgw.state.loss_check import LossCheck
 from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.nats_client.client import NatsUnavailable
@@ -29,33 +31,61 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
+class DamagedBucket(BackupError):
+    """A bucket has lost writes.
+
+    Attributes:
+        entries: The last readable entry of each key, including deletions.
+        is_forked: Whether the bucket has reused the revisions of the lost writes.
+    """
+
+    def __init__(self, name: str, entries: Records, *, is_forked: bool) -> None:
+        super().__init__(
+            f"the bucket {name} is damaged or incomplete. Repair it with `smartgw backup restore "
+            "--from-gateway` or `smartgw backup restore FILE`"
+        )
+        self.entries = entries
+        self.is_forked = is_forked
+
+
 class _Collector:
-    """A `BucketSink` that collects the current record of every key."""
+    """A `BucketSink` that collects the last entry of every key, including deletions."""
 
     position = ("", 0)
     record_count = 0
 
     def __init__(self) -> None:
-        self.records: dict[str, KeyValueEntry] = {}
+        self.entries: dict[str, KeyValueEntry] = {}
+        self.rejected: Records = {}
         self.revision = 0
         self.complete = False
+        self.is_forked = False
+        self.copy: ConfigState | None = None
+        self._check: LossCheck | None = None
+        self._seen: set[str] = set()
+
+    def loss_check(self) -> LossCheck | None:
+        copy = self.copy
+        self._check = None if copy is None else LossCheck.of(copy, copy.revision, time.time())
+        return self._check
 
     def begin_sync(self, full_sync: FullSync) -> None:
-        self.records = {}
+        self._seen = full_sync.seen
+        self.entries = {}
         self.revision = 0
         self.complete = False
 
     def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None:
         self.revision = max(self.revision, entry.revision)
-        if entry.value is None:
-            self.records.pop(entry.key, None)
-        else:
-            self.records[entry.key] = entry
+        self.entries[entry.key] = entry
+        self._seen.add(entry.key)
 
     async def end_sync(self, full_sync: FullSync) -> None:
         self.revision = max(self.revision, full_sync.floor)
 
     def abort_sync(self) -> None:
+        self.rejected = self.entries
+        self.is_forked = self._check is not None and self._check.is_forked
         self.complete = False
 
     def caught_up(self) -> None:
@@ -137,16 +167,33 @@ class BucketClient:
         """Write a record and return its revision, or 0 if a condition in `headers` failed."""
         return await self._buckets[kind].put(key, value, headers, tolerate=jetstream.WRONG_SEQUENCE)
 
-    async def read(self, kind: BucketKind) -> BucketSnapshot | None:
+    async def keys(self, kind: BucketKind) -> list[str]:
+        """Return all keys of a bucket, including those that are deleted or unreadable."""
+        return await self._buckets[kind].keys() or []
+
+    async def readable_entries(self, kind: BucketKind) -> Records:
+        """Return the last entry of each key, including deletions, even if the bucket is damaged."""
+        try:
+            return (await self._read_stream(kind, None)).records
+        except DamagedBucket as damage:
+            return damage.entries
+
+    async def read(
+        self, kind: BucketKind, copy: ConfigState | None = None
+    ) -> BucketSnapshot | None:
         """Return all records of a bucket, or None if it does not exist.
 
         The snapshot never contains part of an atomic change.
+
+        Raises:
+            DamagedBucket: Some records are unreadable, or the bucket lacks a write of `copy`.
         """
         bucket = await self.info(kind)
         if bucket is None:
             return None
         if kind in self._readers:
-            snapshot = await self._read_stream(kind)
+            snapshot = await self._read_stream(kind, copy)
+            snapshot = replace(snapshot, records=without_deletions(snapshot.records))
         else:
             if (keys := await self._buckets[kind].keys()) is None:
                 raise BackupError(f"the bucket {self.name(kind)} was deleted while it was read")
@@ -155,19 +202,29 @@ class BucketClient:
             snapshot = BucketSnapshot(records, bucket.revision)
         return replace(snapshot, replicas=bucket.replicas)
 
-    async def _read_stream(self, kind: BucketKind) -> BucketSnapshot:
+    async def _read_stream(self, kind: BucketKind, copy: ConfigState | None) -> BucketSnapshot:
         follower, collector = self._readers[kind]
         collector.complete = False
+        collector.copy = copy
+        collector.revision = furthest = bad_reads = 0
         clock = asyncio.get_running_loop().time
         follower.start()
         try:
             async with asyncio.timeout(TIMEOUT) as timeout:
                 while not collector.complete:
-                    revision = collector.revision
                     await asyncio.sleep(_POLL_INTERVAL)
-                    if collector.revision > revision:
+                    if follower.needs_restore:
+                        raise DamagedBucket(
+                            self.name(kind), collector.rejected, is_forked=collector.is_forked
+                        )
+                    # Repeating a read is progress only while it leads to a verdict on the bucket.
+                    if follower.bad_reads > bad_reads:
+                        bad_reads = follower.bad_reads
+                        collector.revision = furthest = 0
+                    if collector.revision > furthest:
+                        furthest = collector.revision
                         timeout.reschedule(clock() + TIMEOUT)
-            return BucketSnapshot(dict(collector.records), collector.revision)
+            return BucketSnapshot(dict(collector.entries), collector.revision)
         except TimeoutError:
             reason = self.nats.last_error or follower.fault
             raise BackupError(f"cannot read the bucket {self.name(kind)}: {reason}") from None
@@ -213,6 +270,11 @@ async def connect(settings: Settings, path: Path | None = None) -> AsyncIterator
         yield client
     finally:
         await client.nats.stop()
+
+
+def without_deletions(entries: Records) -> Records:
+    """Return the entries that have a value."""
+    return {key: entry for key, entry in entries.items() if entry.value is not None}
 
 
 async def for_each(request: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:

@@ -22,7 +22,7 @@ from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.apps.rule_effects import restored_passwords
 from smartgw.features.certificates.records import expiry_of
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
-from smartgw.features.changes.backup.client import BucketClient, for_each
+from smartgw.features.changes.backup.client import BucketClient, for_each, without_deletions
 from smartgw.features.changes.backup.sources import data_of
 from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.gateways.records import CLUSTERS, Cluster, is_key_replaced
@@ -332,12 +332,20 @@ def newer_changes(backup: BucketSnapshot, copy: BucketSnapshot) -> int:
 
 
 async def restore_bucket(
-    client: BucketClient, kind: BucketKind, snapshot: BucketSnapshot, replicas: int
+    client: BucketClient,
+    kind: BucketKind,
+    snapshot: BucketSnapshot,
+    replicas: int,
+    *,
+    repair: bool = False,
+    keep_later: bool = False,
 ) -> int:
     """Write a snapshot to a bucket, and read the bucket back to verify it.
 
     Args:
         replicas: The replica count, if the bucket has to be created.
+        repair: Whether to write every key again, because a replica may have lost any of them.
+        keep_later: Whether a repair keeps the bucket's writes after the snapshot's revision.
 
     Returns:
         The revision at which the restore was complete.
@@ -356,6 +364,8 @@ async def restore_bucket(
     if kind is BucketKind.USAGE:
         # The delete marker also prevents a gateway that detects the loss late from reporting it.
         await client.put(kind, LOST_KEY, b"", removal)
+    if repair:
+        snapshot = await _rewrite(client, kind, snapshot, keep_later=keep_later)
     # A gateway's write may have been in flight when the marker was set, so repeat until the bucket
     # matches.
     for attempt in range(_ATTEMPTS):
@@ -382,9 +392,36 @@ async def restore_bucket(
     return revision
 
 
-async def _apply(client: BucketClient, kind: BucketKind, plan: RestorePlan, live: Records) -> None:
+async def _rewrite(
+    client: BucketClient, kind: BucketKind, snapshot: BucketSnapshot, *, keep_later: bool
+) -> BucketSnapshot:
+    """Supersede every entry of a damaged bucket, and return the data that it should now have."""
+    readable = await client.readable_entries(kind)
+    if keep_later:
+        later = {key: new for key, new in readable.items() if new.revision > snapshot.revision}
+        merged = without_deletions({**snapshot.records, **later})
+        snapshot = data_of(kind, replace(snapshot, records=merged))
+    records = dict(snapshot.records)
+    for key, entry in without_deletions(readable).items():
+        # Certificates are merged with the snapshot afterward, as in any restore.
+        if key != RESTORE_KEY and (kind is BucketKind.CERTS or not kind.is_data(key)):
+            records[key] = entry
+    unwanted = set(await client.keys(kind)).difference(records, [RESTORE_KEY])
+    deletions = [KeyValueEntry(key, None, 0, 0.0) for key in unwanted]
+    plan = RestorePlan(add=[], overwrite=[*records.values()], delete=deletions)
+    await _apply(client, kind, plan, None)
+    return snapshot
+
+
+async def _apply(
+    client: BucketClient, kind: BucketKind, plan: RestorePlan, live: Records | None
+) -> None:
+    """Write a plan. Without the `live` records, the writes cannot be rolled back."""
+
     def history(key: str) -> dict[str, str]:
-        headers = jetstream.history_headers(live[key].revision if key in live else 0, None)
+        headers = {}
+        if live is not None:
+            headers = jetstream.history_headers(live[key].revision if key in live else 0, None)
         # As in ordinary writes, a secret's earlier versions are not kept.
         return headers | jetstream.ROLLUP if kind_at(key).history == "none" else headers
 

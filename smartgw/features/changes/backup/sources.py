@@ -1,9 +1,11 @@
 """Creates a backup from the buckets in NATS, or from a gateway's own copies in `state.dir`."""
 
+import asyncio
 import contextlib
 import sqlite3
 import time
 from dataclasses import replace
+from pathlib import Path
 
 from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
@@ -15,7 +17,7 @@ from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
 from smartgw.settings.gateway import Settings
 from smartgw.state import disk_cache as cache
 from smartgw.state.buckets import DURABLE_BUCKETS, LOST_KEY, RESTORE_KEY, BucketKind
-from smartgw.state.config_state import KeyValueEntry, Stored
+from smartgw.state.config_state import ConfigState, KeyValueEntry, Stored
 from smartgw.state.disk.bundle import HighestSeen, SnapshotRefused
 from smartgw.state.disk.folder import BundleFolder, check_format
 from smartgw.state.kinds import UnreadableRecord, decode, encode
@@ -47,6 +49,23 @@ def is_incomplete(live: BucketSnapshot | None) -> bool:
     return live is not None and (RESTORE_KEY in live.records or LOST_KEY in live.records)
 
 
+async def read_checked(
+    client: BucketClient, kind: BucketKind, settings: Settings
+) -> BucketSnapshot | None:
+    """Read a bucket. Raises DamagedBucket if it lacks a change that this gateway has saved."""
+    copy = None
+    if kind is BucketKind.STATE and settings.state.dir is not None:
+        with contextlib.suppress(OSError, SnapshotRefused, KeyFileError):
+            copy = await asyncio.to_thread(_saved_state, settings.state.dir, settings)
+    return await client.read(kind, copy)
+
+
+def _saved_state(directory: Path, settings: Settings) -> ConfigState:
+    files = BundleFolder(directory, settings.identity.seed_file)
+    bundle, changes = files.read_files()
+    return cache.read(bundle, changes, HighestSeen(), settings.cluster, *files.trusted_keys()).state
+
+
 async def from_nats(client: BucketClient, settings: Settings) -> Backup:
     """Read every durable bucket.
 
@@ -60,7 +79,7 @@ async def from_nats(client: BucketClient, settings: Settings) -> Backup:
         # Try twice, because a new bucket looks lost if its first record arrives between reading
         # the bucket and reading this gateway's copy.
         for _ in range(2):
-            live = await client.read(kind)
+            live = await read_checked(client, kind, settings)
             if not _is_lost(kind, live, settings):
                 break
         else:
@@ -152,10 +171,7 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
                 entries = reader.entries()
             revision = max((entry.revision for entry in entries), default=0)
         else:
-            files = BundleFolder(directory, settings.identity.seed_file)
-            bundle, changes = files.read_files()
-            keys = files.trusted_keys()
-            state = cache.read(bundle, changes, HighestSeen(), settings.cluster, *keys).state
+            state = _saved_state(directory, settings)
             entries = [
                 KeyValueEntry(
                     key=name,

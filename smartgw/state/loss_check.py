@@ -1,0 +1,115 @@
+"""Compares a full read of the bucket with a gateway's copy, to find writes that NATS has lost.
+
+A bucket's creation time and last revision prove nothing. The former changes when the bucket moves
+to other servers, and a damaged bucket can keep the latter or pass it again.
+"""
+
+from collections.abc import Iterable, Set
+from functools import cached_property
+
+from smartgw.state import jetstream
+from smartgw.state.buckets import RESTORE_KEY, BucketKind
+from smartgw.state.config_state import ConfigState, KeyValueEntry, digest_part_of
+from smartgw.state.interface import PastWrite
+from smartgw.state.kinds import kind_at
+
+
+class LossCheck:
+    """The comparison for one full read.
+
+    Args:
+        copy: The gateway's state before the read.
+        complete_revision: The revision up to which the copy has missed no write.
+        now: The Unix time.
+
+    Attributes:
+        is_forked: Whether the bucket has reused one of the copy's revisions for another write.
+        is_restored: Whether the bucket has completed a restore that the copy does not include.
+        last_revision: The highest revision that the read has returned.
+        outdated: The keys for which the read has so far returned only an outdated entry.
+    """
+
+    def __init__(self, copy: ConfigState, complete_revision: int, now: float) -> None:
+        self.copy = copy
+        self.is_forked = False
+        self.is_restored = False
+        self.last_revision = 0
+        self.outdated: set[str] = set()
+        self._complete_revision = min(complete_revision, copy.revision)
+        self._later_writes = 0
+        self._expiry_cutoff = now - jetstream.DELETE_MARKER_TTL
+
+    @classmethod
+    def of(cls, copy: ConfigState, complete_revision: int, now: float) -> "LossCheck | None":
+        """Return a check, or None if the copy has no data or does not know its revisions."""
+        if not copy.bucket or not any(map(BucketKind.STATE.is_data, copy.records)):
+            return None
+        return cls(copy, complete_revision, now)
+
+    def check_last_write(self, write: PastWrite) -> None:
+        """Compare the copy with the write that the bucket has at the copy's revision."""
+        if self._complete_revision < write.revision:
+            return
+        stored = self.copy.records.get(write.key)
+        if write.value is None:
+            revisions = (entry.revision for _, entry in self.copy.records.items())
+            self.is_forked = stored is not None or write.revision in revisions
+        else:
+            digest_part = digest_part_of(write.key, write.revision, write.value)
+            self.is_forked = stored is None or stored.digest_part != digest_part
+
+    def can_resume(self, bucket: jetstream.Bucket) -> bool:
+        """Return whether the bucket's later writes may be applied before a full read."""
+        if self.is_forked or bucket.key_count < len(self.copy.records):
+            return False
+        # New writes would hide that the copy is old enough to have missed an expired deletion.
+        return bucket.revision == self.copy.revision or not self._is_older_than_markers
+
+    def accepts(self, entry: KeyValueEntry) -> bool:
+        """Record an entry of the read, and return False if it would move the copy backward."""
+        self.last_revision = max(self.last_revision, entry.revision)
+        self._later_writes += entry.revision > self._complete_revision
+        if entry.key == RESTORE_KEY:
+            # Damage can uncover the marker of an earlier restore.
+            is_new = entry.revision > self.copy.revision or entry.time > self.copy.restored_at
+            self.is_restored = is_new and entry.value is None
+        elif self._is_outdated(entry):
+            self.outdated.add(entry.key)
+            return False
+        # A replica that lags delivers an old version first.
+        self.outdated.discard(entry.key)
+        return True
+
+    def missing_keys(self, keys: Iterable[str], seen: Set[str], bucket_revision: int) -> set[str]:
+        """Return those of the copy's `keys` that have vanished from the bucket. This is O(n)."""
+        missing = {key for key in keys if key not in seen}
+        unseen_writes = bucket_revision - self._complete_revision - self._later_writes
+        may_have_expired = 0 < len(missing) <= unseen_writes and self._is_older_than_markers
+        if may_have_expired:
+            return {key for key in missing if kind_at(key).history == "kept"}
+        return missing
+
+    def _is_outdated(self, entry: KeyValueEntry) -> bool:
+        stored = self.copy.records.get(entry.key)
+        is_covered = entry.revision <= self._complete_revision
+        if stored is None:
+            return is_covered and entry.value is not None  # its deletion was lost
+        if entry.revision < stored.revision:
+            return True
+        if entry.revision == stored.revision:
+            is_reused = entry.time != stored.time and stored.digest_part != digest_part_of(
+                entry.key, entry.revision, entry.value or b""
+            )
+        else:
+            # An earlier write is one that the copy lacks, because it came from a damaged replica.
+            is_reused = is_covered and entry.time > self._last_write_time
+        self.is_forked |= is_reused
+        return is_reused
+
+    @cached_property
+    def _last_write_time(self) -> float:
+        return max(stored.time for _, stored in self.copy.records.items())
+
+    @property
+    def _is_older_than_markers(self) -> bool:
+        return all(stored.time < self._expiry_cutoff for _, stored in self.copy.records.items())
