@@ -27,6 +27,7 @@ from smartgw.features.changes.backup.archive import Backup, BackupError, BucketS
 from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
 from smartgw.features.changes.backup.restore import (
     RestorePlan,
+    check_keeps_newer_records,
     has_lost_all_apps,
     needs_force,
     newer_changes,
@@ -176,11 +177,22 @@ async def _restore(
     warnings = []
     if BucketKind.STATE in pending:
         served = _served_state(live[BucketKind.STATE], settings)
+        source = sources[BucketKind.STATE]
+        check_keeps_newer_records(
+            source.records, data_of(BucketKind.STATE, live[BucketKind.STATE]).records
+        )
         damage = damaged.get(BucketKind.STATE)
         # An interrupted restore has already been confirmed.
         if damage is not None and not args.empty and not is_incomplete(live[BucketKind.STATE]):
             keeps_later = args.from_gateway and not damage.is_forked
-            if not keeps_later and (discarded := _changes_only_in_bucket(damage, served)):
+            # A change that has reused one of the copy's revisions is discarded in any case.
+            discarded = {
+                key: entry
+                for key, entry in _changes_only_in_bucket(damage, served).items()
+                if not keeps_later or entry.revision <= source.revision
+            }
+            if discarded:
+                check_keeps_newer_records(source.records, without_deletions(discarded))
                 print_progress(
                     f"The restore discards {len(discarded):,} changes that this gateway lacks."
                 )
@@ -355,7 +367,7 @@ def _changes_only_in_bucket(damage: DamagedBucket, copy: Records) -> Records:
         key: entry
         for key, entry in damage.entries.items()
         if BucketKind.STATE.is_data(key) and entry.time > last_write
-        if entry.value is not None or key in copy
+        if entry.value != (copy[key].value if key in copy else None)
     }
 
 

@@ -149,7 +149,9 @@ class Survivor:
         options.append("--ignore-missing-keys")  # the gateway already serves these records
         result = subprocess.run([*command, *options], capture_output=True, text=True)
         if result.returncode:
-            raise CommandError(result.stderr.strip())
+            raise CommandError(
+                f"`smartgw backup restore --from-gateway` failed: {result.stderr.strip()}"
+            )
 
     def continue_alone(self) -> None:
         """Have the supervisor drop all other machines, which NATS cannot decide without them."""

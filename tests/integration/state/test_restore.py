@@ -21,6 +21,7 @@ from smartgw.features.changes.backup.archive import (
 )
 from smartgw.features.changes.backup.client import BucketClient, connect
 from smartgw.features.changes.backup.restore import (
+    check_keeps_newer_records,
     needs_force,
     newer_changes,
     plan_restore,
@@ -70,7 +71,7 @@ def test_a_restore_leaves_a_newer_record_alone(backed_up: int) -> None:
     app = register(app_id="app-0")
     newer = KeyValueEntry(key_of(app), encode(app)[:-1] + b',"added":true}', 2, 0.0)
     with pytest.raises(BackupError, match="app-0 was written by a newer version"):
-        plan_restore(STATE, apps("app", backed_up).records, {newer.key: newer})
+        check_keeps_newer_records(apps("app", backed_up).records, {newer.key: newer})
 
 
 async def test_a_first_record_during_a_backup_is_not_mistaken_for_a_lost_bucket(

@@ -106,9 +106,6 @@ def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> Restore
 
     The shared state is made identical to the backup, except for its membership. Certificates and
     usage are merged, so that a restore never brings back an older certificate or a lower count.
-
-    Raises:
-        BackupError: The restore would replace or delete a record that a newer version wrote.
     """
     plan = RestorePlan(add=[], overwrite=[], delete=[])
     for key, entry in backed_up.items():
@@ -120,20 +117,21 @@ def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> Restore
     if kind is BucketKind.STATE:
         rewound = _without_membership(live)
         plan.delete.extend(entry for key, entry in rewound.items() if key not in backed_up)
-        for entry in (*plan.overwrite, *plan.delete):
-            _check_not_newer(live[entry.key])
     return plan
 
 
-def _check_not_newer(entry: KeyValueEntry) -> None:
-    try:
-        decode(entry.key, entry.value or b"")
-    except UnreadableRecord as error:
-        if error.newer:
-            raise BackupError(
-                f"{describe_key(entry.key)} was written by a newer version of Smart Gateway; "
-                "upgrade this machine before you restore"
-            ) from None
+def check_keeps_newer_records(restored: Records, live: Records) -> None:
+    """Raise BackupError if restoring the state would change a record of a newer version."""
+    plan = plan_restore(BucketKind.STATE, restored, live)
+    for entry in (*plan.overwrite, *plan.delete):
+        try:
+            decode(entry.key, live[entry.key].value or b"")
+        except UnreadableRecord as error:
+            if error.newer:
+                raise BackupError(
+                    f"{describe_key(entry.key)} was written by a newer version of Smart Gateway; "
+                    "upgrade this machine before you restore"
+                ) from None
 
 
 def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry) -> bool:
