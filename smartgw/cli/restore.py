@@ -124,6 +124,9 @@ async def _restore(
             # The read came from one replica, and says nothing about the others.
             sources[BucketKind.STATE] = data_of(BucketKind.STATE, intact)
             repairs.add(BucketKind.STATE)
+        elif args.from_gateway and is_incomplete(live.get(BucketKind.STATE)):
+            # An interrupted repair may not have reached the record that a replica has lost.
+            repairs.add(BucketKind.STATE)
     else:
         sources = {kind: backup.buckets[kind] for kind in kinds if kind in backup.buckets}
         if BucketKind.STATE in sources:
@@ -182,22 +185,16 @@ async def _restore(
             source.records, data_of(BucketKind.STATE, live[BucketKind.STATE]).records
         )
         damage = damaged.get(BucketKind.STATE)
-        # An interrupted restore has already been confirmed.
-        if damage is not None and not args.empty and not is_incomplete(live[BucketKind.STATE]):
-            keeps_later = args.from_gateway and not damage.is_forked
-            # A change that has reused one of the copy's revisions is discarded in any case.
-            discarded = {
-                key: entry
-                for key, entry in _changes_only_in_bucket(damage, served).items()
-                if not keeps_later or entry.revision <= source.revision
-            }
-            if discarded:
-                check_keeps_newer_records(source.records, without_deletions(discarded))
-                print_progress(
-                    f"The restore discards {len(discarded):,} changes that this gateway lacks."
-                )
-                in_use.append(client.name(BucketKind.STATE))
-                served = without_deletions({**served, **discarded})
+        if discarded := _discarded_changes(live[BucketKind.STATE], damage, served, source, args):
+            check_keeps_newer_records(source.records, without_deletions(discarded))
+            print_progress(
+                f"The restore discards {len(discarded):,} changes that this gateway lacks."
+            )
+            in_use.append(client.name(BucketKind.STATE))
+            served = without_deletions({**served, **discarded})
+            source = with_lasting_changes(source, served)
+            membership = without_deletions({**source.records, **discarded})
+            sources[BucketKind.STATE] = with_membership_of(source, membership)
         revived = revived_credentials(sources[BucketKind.STATE].records, served, time.time())
         warnings = review_restore(sources[BucketKind.STATE].records, served).warnings()
     report((f"warning: {warning['message']}" for warning in warnings), sys.stderr)
@@ -235,9 +232,7 @@ async def _restore(
             existing = live[kind]
             if existing is not None and existing.replicas < replicas:
                 await client.set_replicas(kind, replicas)
-            # Other gateways may have stored changes before they noticed the damage.
-            is_forked = kind in damaged and damaged[kind].is_forked
-            keep_later = args.from_gateway and not is_forked and not is_incomplete(existing)
+            keep_later = args.from_gateway and _can_keep_later(existing, damaged.get(kind))
             revision = await restore_bucket(
                 client, kind, sources[kind], replicas, repair=kind in repairs, keep_later=keep_later
             )
@@ -360,14 +355,36 @@ def _changes_only_on_gateway(
     return newer_changes(backup.buckets[BucketKind.STATE], copy)
 
 
-def _changes_only_in_bucket(damage: DamagedBucket, copy: Records) -> Records:
-    """Return the changes that other gateways have made in a damaged bucket since this copy."""
+def _can_keep_later(live: BucketSnapshot | None, damage: DamagedBucket | None) -> bool:
+    """Return whether a bucket's writes after this gateway's copy are changes that build on it.
+
+    Other gateways may have stored such changes before they noticed the damage.
+    """
+    is_forked = damage is not None and damage.is_forked
+    return not is_forked and not is_incomplete(live)
+
+
+def _discarded_changes(
+    live: BucketSnapshot | None,
+    damage: DamagedBucket | None,
+    copy: Records,
+    source: BucketSnapshot,
+    args: argparse.Namespace,
+) -> Records:
+    """Return the changes to the state that a repair drops, and that this gateway's copy lacks."""
+    is_confirmed = args.empty or (args.file is not None and is_incomplete(live))
+    if is_confirmed or live is None:
+        return {}
+    keeps_later = args.from_gateway and _can_keep_later(live, damage)
     last_write = max((entry.time for entry in copy.values()), default=0.0)
+    entries = live.records if damage is None else damage.entries
     return {
         key: entry
-        for key, entry in damage.entries.items()
+        for key, entry in entries.items()
         if BucketKind.STATE.is_data(key) and entry.time > last_write
         if entry.value != (copy[key].value if key in copy else None)
+        # A change that has reused one of the copy's revisions is discarded in any case.
+        if not keeps_later or entry.revision <= source.revision
     }
 
 

@@ -58,6 +58,32 @@ class LossCheck:
             digest_part = digest_part_of(write.key, write.revision, write.value)
             self.is_forked = stored is None or stored.digest_part != digest_part
 
+    def latest_record(self, keys: Iterable[str]) -> tuple[int, str]:
+        """Return the revision and key of the last data record among `keys`. This is O(n)."""
+        entries = ((key, self.copy.records.get(key)) for key in keys)
+        return max(
+            (stored.revision, key)
+            for key, stored in entries
+            if stored is not None and BucketKind.STATE.is_data(key)
+        )
+
+    def check_history(self, write: PastWrite, bucket_revision: int) -> None:
+        """Compare a record with the bucket's first write to it from the record's revision on.
+
+        This finds a loss that is hidden because another gateway has edited the outdated record.
+        """
+        stored = self.copy.records.get(write.key)
+        if stored is None:
+            return
+        if write.revision == stored.revision:
+            digest_part = digest_part_of(write.key, write.revision, write.value or b"")
+            self.is_forked |= stored.digest_part != digest_part
+        elif write.replaces:
+            self.is_forked |= write.replaces < stored.revision
+        elif write.replaces == 0 and kind_at(write.key).history == "kept":
+            # The record was created again, so a complete history would show its deletion first.
+            self.is_forked |= bucket_revision - write.revision + 1 < BucketKind.STATE.history
+
     def can_resume(self, bucket: jetstream.Bucket) -> bool:
         """Return whether the bucket's later writes may be applied before a full read."""
         if self.is_forked or bucket.key_count < len(self.copy.records):

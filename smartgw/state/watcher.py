@@ -468,10 +468,17 @@ class BucketFollower(BackgroundService):
             await self._read_all(replace=True)
 
     async def _begin_check(self) -> LossCheck | None:
-        """Return the sink's check, after showing it the write at the sink's last revision."""
+        """Return the sink's check, after showing it the bucket's version of its last writes."""
         check = self._sink.loss_check()
-        if check is not None and (write := await self._past_write(check.copy.revision)):
+        if check is None:
+            return None
+        if write := await self._past_write(check.copy.revision):
             check.check_last_write(write)
+        # The last write is often a presence record, which the next one removes from the bucket.
+        keys = yielding_gil(check.copy.records)
+        revision, key = await asyncio.to_thread(check.latest_record, keys)
+        if write := await self._past_write(revision, key):
+            check.check_history(write, (await self.kv.info()).revision)
         return check
 
     async def _past_write(self, revision: int, key: str | None = None) -> PastWrite | None:

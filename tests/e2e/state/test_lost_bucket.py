@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.features.apps.records import register
 from smartgw.state import jetstream
+from smartgw.state.buckets import RESTORE_KEY
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.jetstream_api import back_up, jetstream_request, restore_bucket
 from tests.support.servers import Nats
@@ -49,7 +51,8 @@ def test_a_new_gateway_rejects_writes_until_the_bucket_is_restored(tmp_path: Pat
 
 
 @pytest.mark.extended
-def test_a_repair_that_discards_later_changes_needs_force() -> None:
+@pytest.mark.parametrize("was_interrupted", [False, True])
+def test_a_repair_that_discards_later_changes_needs_force(was_interrupted: bool) -> None:
     async def lose_a_write_and_continue(gateway: Gateway) -> None:
         others = StoreGroup(nats)
         try:
@@ -60,6 +63,10 @@ def test_a_repair_that_discards_later_changes_needs_force() -> None:
             unaware = await others.add()
             for limit in range(1, 6):
                 await unaware.store.write(register(app_id="blog", limit=limit))
+            moved = replace(register(app_id="wiki"), owner="eu-1", owner_epoch=7)
+            await unaware.store.write(moved)
+            if was_interrupted:
+                await others.put(RESTORE_KEY, b"{}")
         finally:
             await others.stop()
 
@@ -77,6 +84,7 @@ def test_a_repair_that_discards_later_changes_needs_force() -> None:
         wait_until(lambda: not reports_loss(gateway), description=gateway.log)
         assert gateway.internal("/api/v3/apps/shop")[0] == 200
         assert gateway.internal("/api/v3/apps/blog")[0] == 404
+        assert json.loads(gateway.internal("/api/v3/apps/wiki")[1])["owner_epoch"] == 7
     finally:
         cluster.stop()
         nats.stop()

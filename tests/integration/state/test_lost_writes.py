@@ -97,6 +97,46 @@ async def test_an_older_bucket_is_refused_after_it_passes_the_old_revision(
     assert restarted.store.state.digest == copy.digest
 
 
+@pytest.mark.parametrize("is_created_again", [False, True])
+async def test_edits_of_the_outdated_record_do_not_hide_the_loss(
+    gateways: StoreGroup, is_created_again: bool
+) -> None:
+    client = await gateways.client()
+    first = await gateways.add()
+    await first.store.write(register(app_id="blog") if is_created_again else OLD)
+    backup = await jetstream_api.back_up(client, BUCKET)
+    await first.store.write(NEW)
+    copy = first.store.state
+    await first.stop()
+
+    await jetstream_api.restore_bucket(client, BUCKET, backup)
+    # These writes use up the lost revision, and leave nothing there to compare with.
+    for _ in range(3):
+        headers = {**jetstream.DELETION, **jetstream.ROLLUP}
+        await client.request(jetstream.subject(BUCKET, "probers.gone"), b"", headers=headers)
+    unaware = await gateways.add()
+    for limit in (1, 2):
+        await unaware.store.write(register(app_id="wiki", limit=limit))
+    restarted = await gateways.add(restored=(copy, time.time()), wait=False)
+    await until(lambda: reports_loss(restarted))
+    assert restarted.store.state.digest == copy.digest
+
+
+async def test_an_app_that_was_created_again_during_an_absence_is_not_a_loss(
+    gateways: StoreGroup,
+) -> None:
+    running = await gateways.add()
+    copy = await write_history(running)
+    await running.store.delete(app_key("blog"))
+    # The history first includes the copy's write, and finally begins after the new app's creation.
+    for limit in range(1, STATE.history + 2):
+        await running.store.write(register(app_id="blog", limit=limit))
+        if limit == 1 or limit >= STATE.history - 1:
+            returned = await gateways.add(restored=(copy, time.time()))
+            assert returned.store.state.digest == running.store.state.digest
+            await returned.stop()
+
+
 async def test_a_deletion_that_expired_during_an_absence_is_not_a_loss(
     gateways: StoreGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
