@@ -24,6 +24,7 @@ class LossCheck:
 
     Attributes:
         is_forked: Whether the bucket has reused one of the copy's revisions for another write.
+        has_gap: Whether one of the copy's last writes is unreadable, with nothing to replace it.
         is_restored: Whether the bucket has completed a restore that the copy does not include.
         last_revision: The highest revision that the read has returned.
         outdated: The keys for which the read has so far returned only an outdated entry.
@@ -32,6 +33,7 @@ class LossCheck:
     def __init__(self, copy: ConfigState, complete_revision: int, now: float) -> None:
         self.copy = copy
         self.is_forked = False
+        self.has_gap = False
         self.is_restored = False
         self.last_revision = 0
         self.outdated: set[str] = set()
@@ -86,7 +88,7 @@ class LossCheck:
 
     def can_resume(self, bucket: jetstream.Bucket) -> bool:
         """Return whether the bucket's later writes may be applied before a full read."""
-        if self.is_forked or bucket.key_count < len(self.copy.records):
+        if self.is_forked or self.has_gap or bucket.key_count < len(self.copy.records):
             return False
         # New writes would hide that the copy is old enough to have missed an expired deletion.
         return bucket.revision == self.copy.revision or not self._is_older_than_markers

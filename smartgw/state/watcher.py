@@ -69,7 +69,7 @@ INCOMPLETE_BATCH_TIMEOUT: Final = 60.0
 RESYNC_JITTER_SECONDS: Final = 30.0
 """After a NATS outage, each gateway does a full read at a random time within this many seconds."""
 _MIN_RESYNC_SECONDS: Final = 0.5
-_RESTORE_HINT: Final = "restore it with `smartgw backup restore`"
+_RESTORE_HINT: Final = "restore it with `smartgw backup restore --from-gateway`"
 
 _log = logging.getLogger(__name__)
 
@@ -474,11 +474,15 @@ class BucketFollower(BackgroundService):
             return None
         if write := await self._past_write(check.copy.revision):
             check.check_last_write(write)
+        elif self.bucket is not None and self.bucket.revision == check.copy.revision:
+            check.has_gap = True
         # The last write is often a presence record, which the next one removes from the bucket.
         keys = yielding_gil(check.copy.records)
         revision, key = await asyncio.to_thread(check.latest_record, keys)
         if write := await self._past_write(revision, key):
             check.check_history(write, (await self.kv.info()).revision)
+        else:
+            check.has_gap = True
         return check
 
     async def _past_write(self, revision: int, key: str | None = None) -> PastWrite | None:

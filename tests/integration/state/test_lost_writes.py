@@ -71,6 +71,23 @@ async def test_a_damaged_file_is_reported_and_repaired(gateways: StoreGroup, nam
     assert (await gateways.add()).store.state.record(app_key("wiki")) == NEW
 
 
+@pytest.mark.extended
+async def test_a_gateway_accepts_no_write_if_its_last_change_is_unreadable(
+    gateways: StoreGroup,
+) -> None:
+    gateway = await gateways.add()
+    await gateway.store.write(OLD)
+    await gateway.store.write(NEW)
+    copy = gateway.store.state
+    await gateway.stop()
+    gateways.nats.terminate()
+    damage(gateways.nats, "bit")
+    await gateways.nats.start_async()
+    restarted = await gateways.add(restored=(copy, time.time()), wait=False)
+    await until(lambda: reports_loss(restarted))
+    assert restarted.store.counters["sessions"] == 0
+
+
 @pytest.mark.parametrize("is_deletion", [False, True])
 async def test_an_older_bucket_is_refused_after_it_passes_the_old_revision(
     gateways: StoreGroup, is_deletion: bool
