@@ -22,6 +22,10 @@ class KeyFileError(Exception):
     """A key file cannot be used. The message gives the path, the reason and the fix."""
 
 
+class MalformedKeyFile(KeyFileError):
+    """A key file can be read, but does not contain a key."""
+
+
 def content_of(seed: bytes) -> str:
     """Return the content of the key file for a seed."""
     return f"{_PREFIX}{encode64(seed)}\n"
@@ -86,7 +90,7 @@ def load(path: str | Path) -> Identity:
     except ValueError:
         # Raise outside the handler, because the cause or context could reveal part of the seed.
         pass
-    raise KeyFileError(
+    raise MalformedKeyFile(
         f"{path}: not a key file (expected one line: {_PREFIX} and 43 base64url characters); "
         "restore it, or create a new key with `smartgw debug keypairs create` and enroll the new "
         "key"

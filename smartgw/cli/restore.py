@@ -237,7 +237,11 @@ async def _restore(
                 client, kind, sources[kind], replicas, repair=kind in repairs, keep_later=keep_later
             )
         except BackupError as error:
-            raise CommandError(f"{error}. The restore is incomplete; run it again") from None
+            # NATS can deadlock when a write replaces a message that it cannot read.
+            advice = ". If NATS has stopped responding, restart it first" if kind in repairs else ""
+            raise CommandError(
+                f"{error}. The restore is incomplete; run it again{advice}"
+            ) from None
         print_progress(f"{client.name(kind)}: restored and verified")
         if kind is BucketKind.STATE:
             await asyncio.to_thread(_wait_for_gateway, settings, revision)

@@ -24,6 +24,9 @@ LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
 DIRECTORY_VARIABLE = "SMARTGW_DIR"
 SYSTEM_DIRECTORY = Path("/var/lib/smartgw")
 CONFIG_NAME = "smartgw.toml"
+REGENERATE_CONFIG = (
+    f"To generate {CONFIG_NAME} again without your edits, move it away and restart the machine"
+)
 SYSTEM_CONFIG = Path("/etc/smartgw/smartgw.toml")
 DEMO_FOLDER = Path(".demo")
 DEMO_FILE = "demo.json"
@@ -107,8 +110,12 @@ def machine_address(directory: Path, default: str) -> str:
             f"{directory}: no machine or running demo is in this directory; pass the right "
             "directory with --dir"
         ) from None
-    except (OSError, ValueError) as error:
+    except OSError as error:
         raise CommandError(f"cannot read {directory / CONFIG_NAME}: {error}") from None
+    except ValueError as error:
+        raise CommandError(
+            f"cannot read {directory / CONFIG_NAME}: {error}. {REGENERATE_CONFIG}"
+        ) from None
 
 
 def find(default: str, *, exact: bool = False) -> str:

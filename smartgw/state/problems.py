@@ -2,13 +2,17 @@
 
 from smartgw.telemetry.problem import ProblemType, Severity
 
+_IF_CORRUPT = (
+    "If NATS reports corrupt files, stop that machine, move data/nats away, and start it again."
+)
+
 NATS_DOWN = ProblemType(
     id="nats_down",
     severity=Severity.CRITICAL,
     message="NATS is down: no connection to {addresses} ({why}).",
     effect="{hosts} known hosts keep serving traffic. New hosts and changes must wait for NATS.",
     next="Check that your NATS servers are running and reachable.",
-    next_supervised="On {gateway}, read {logs}/nats.log and {output}.",
+    next_supervised="On {gateway}, read {logs}/nats.log and {output}. " + _IF_CORRUPT,
     symptom=True,
 )
 NATS_DEGRADED = ProblemType(

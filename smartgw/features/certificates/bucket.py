@@ -280,17 +280,28 @@ class RecordBucket:
             sweep.seen.add(entry.key)
         try:
             old = 0 if replaced and first else self.records.latest(entry.key)
-            if entry.revision <= old:
+            is_damaged = from_sync and entry.revision >= old and self._is_copy_damaged(entry)
+            if entry.revision <= old and not is_damaged:
                 if sweep is not None and from_sync and entry.revision < old <= sweep.floor:
                     sweep.rewound = True
                 return
             self._write_back.discard(entry.key)
-            self.records.put(self._keep_certificate(entry, replaced=replaced))
+            self.records.put(self._keep_certificate(entry, replaced=replaced or is_damaged))
+            if is_damaged:
+                # Only a new revision makes the workers load a certificate again.
+                self._write_back.add(entry.key)
         except sqlite3.Error as error:
             raise self._on_write_error(error) from None
         self._dirty = True
         if not replaced:
             self._on_change((entry.key,))
+
+    def _is_copy_damaged(self, entry: KeyValueEntry) -> bool:
+        """Return whether the file has another value for this write. SQLite has no checksums."""
+        local = self.records.get(entry.key)
+        if local is None or (local.revision, local.time) != (entry.revision, entry.time):
+            return False
+        return local.value != entry.value
 
     def _keep_certificate(self, entry: KeyValueEntry, *, replaced: bool) -> KeyValueEntry:
         """Return the entry, preserving the local certificate if it is valid and would be lost.

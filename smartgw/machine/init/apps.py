@@ -27,7 +27,7 @@ from smartgw.features.gateways.records import Machine
 from smartgw.features.hosts.tokens import (
     JOIN_TOKENS_PATH,
 )
-from smartgw.machine.supervisor.local_hosts import LocalHost, join_token_ids
+from smartgw.machine.supervisor.local_hosts import LocalHost, credentials_digest, join_token_ids
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address
@@ -206,10 +206,16 @@ def _create_host(
         "local_to": machine.id,
     }
     token = JoinToken.parse(api.post(JOIN_TOKENS_PATH, body)["join"])
-    seed = secrets.token_bytes(SEED_BYTES)
-    directory.deliver(directory.host_key(host_id), keyfile.content_of(seed))
+    key = keyfile.content_of(secrets.token_bytes(SEED_BYTES))
+    directory.deliver(directory.host_key(host_id), key)
     directory.deliver(directory.host_token(host_id), token.secret)
-    return LocalHost(id=host_id, app=app.name, url=str(app.address), token_id=token.token_id)
+    return LocalHost(
+        id=host_id,
+        app=app.name,
+        url=str(app.address),
+        token_id=token.token_id,
+        digest=credentials_digest(key.encode(), token.secret.encode()),
+    )
 
 
 def _is_in_foreground(directory: MachineDirectory) -> bool:

@@ -13,6 +13,7 @@ from smartgw.client.client import ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import NO_DOMAIN
+from smartgw.machine.supervisor.config import read_saved_options
 from smartgw_hosts.files import write_atomic
 
 _ATTEMPTS: Final = 15
@@ -78,8 +79,7 @@ def apply_changes(
     Raises:
         CommandError, OSError
     """
-    path = directory.set_options
-    previous = json.loads(path.read_text()) if path.exists() else {}
+    previous = read_saved_options(directory.set_options)
     changes = {key: value for key, value in values.items() if previous.get(key) != value}
     if defaults is not None:
         changes |= {key: defaults.get(key) for key in previous if key not in values}

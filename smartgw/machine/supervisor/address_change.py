@@ -181,13 +181,14 @@ class AddressFollower:
         journal = directory.configured_addresses
         try:
             written = [_Binding.from_json(entry) for entry in json.loads(journal.read_bytes())]
-        except FileNotFoundError:
-            written = [_Binding.of(self.in_use, lost=False)]
-        outdated = [entry for entry in written if entry != wanted]
+            outdated = {entry: generate(entry) for entry in written if entry != wanted}
+        except (FileNotFoundError, ValueError, TypeError):  # missing or damaged
+            assumed = _Binding.of(self.in_use, lost=False)
+            outdated = {} if assumed == wanted else {assumed: generate(assumed)}
         # After an interruption, the file may have the values for any of these addresses.
         write_if_changed(journal, json.dumps([*outdated, wanted]))
-        for entry in outdated:
-            config.update_config(directory, generate(entry), generate(wanted))
+        for previous in outdated.values():
+            config.update_config(directory, previous, generate(wanted))
         write_if_changed(journal, json.dumps([wanted]))
         return generate(wanted)
 

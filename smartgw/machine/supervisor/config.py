@@ -158,11 +158,18 @@ def write_initial_settings(
 
 
 def read_initial_settings(directory: MachineDirectory) -> dict[str, Any]:
-    """Return the saved settings by dotted key. Only the first machine has any. Raises OSError."""
+    """Return the saved settings by dotted key. Only the first machine has any."""
+    return read_saved_options(directory.initial_settings)
+
+
+def read_saved_options(path: Path) -> dict[str, Any]:
+    """Return the values that `smartgw init` has saved, if any. Raises CommandError or OSError."""
     try:
-        return dict(json.loads(directory.initial_settings.read_text()))
+        return dict(json.loads(path.read_text()))
     except FileNotFoundError:
         return {}
+    except ValueError:
+        raise CommandError(f"{path} is damaged; delete it, and run `smartgw init` again") from None
 
 
 def shared_values(tables: Tables) -> dict[str, Any]:
@@ -191,7 +198,7 @@ def write_config(
     workers: int | None = None,
     overrides: Tables | None = None,
 ) -> None:
-    """Write smartgw.toml. Call this only before the machine's membership is first saved.
+    """Write smartgw.toml. This discards the operator's edits, if the file exists.
 
     The shared settings among `overrides` are left to `write_initial_settings`.
 

@@ -6,15 +6,18 @@ the change that deletes the app also revokes the host.
 """
 
 import asyncio
+import hashlib
 import json
 import sys
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import Final, Self
 
 from smartgw.client.client import ApiClient
 from smartgw.client.errors import CommandError
+from smartgw.features.gateways.local.checksums import verified, with_checksum
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw.machine.supervisor.services import HOST_PREFIX, smartgw_command
@@ -29,6 +32,7 @@ class LocalHost:
     """A host that connects the app at `url` to the gateways.
 
     Attributes:
+        digest: The `credentials_digest` of its key and token files.
         policy_option: The value of `--policy` that `smartgw init` has last applied, or None.
     """
 
@@ -36,11 +40,25 @@ class LocalHost:
     app: str
     url: str
     token_id: str
+    digest: str
     policy_option: str | None = field(default=None, compare=False)
+
+    def path(self, directory: MachineDirectory) -> Path:
+        return directory.managed / f"app-{self.app}.json"
+
+    def check_credentials(self, directory: MachineDirectory) -> None:
+        """Raise CommandError if the host's key or token has changed, or OSError."""
+        key = directory.host_key(self.id).read_bytes()
+        token = directory.host_token(self.id).read_bytes()
+        if credentials_digest(key, token) != self.digest:
+            raise CommandError(
+                f"the key or token of the host {self.id} is damaged; delete "
+                f"{self.path(directory)}, and run `smartgw init --app` again"
+            )
 
     def save(self, directory: MachineDirectory) -> None:
         """Have the supervisor run the host. Raises OSError."""
-        directory.deliver(directory.managed / f"app-{self.app}.json", json.dumps(asdict(self)))
+        directory.deliver(self.path(directory), json.dumps(with_checksum(asdict(self))))
 
     @classmethod
     def load_all(cls, directory: MachineDirectory) -> dict[str, Self]:
@@ -48,13 +66,18 @@ class LocalHost:
         hosts = {}
         for path in directory.managed.glob("app-*.json"):
             try:
-                host = cls(**json.loads(path.read_bytes()))
+                host = cls(**verified(json.loads(path.read_bytes())))
             except (ValueError, TypeError):
                 raise CommandError(
                     f"{path} is damaged; delete it, and run `smartgw init --app` again"
                 ) from None
             hosts[host.app] = host
         return hosts
+
+
+def credentials_digest(key: bytes, token: bytes) -> str:
+    """Return a hash of the contents of a host's key file and token file."""
+    return hashlib.sha256(key + token).hexdigest()
 
 
 def join_token_ids(api: ApiClient) -> set[str]:
@@ -93,6 +116,10 @@ class LocalHostsStep:
         for app, host in hosts.items():
             if host.token_id not in self._revoked:
                 await machine.services.ensure(HOST_PREFIX + app, _command(machine, host))
+        # This comes last, so that one host's damage does not keep the others from running.
+        for host in hosts.values():
+            if host.token_id not in self._revoked:
+                host.check_credentials(machine.directory)
 
     async def close(self) -> None:
         """Do nothing, because the supervisor stops all services."""

@@ -25,7 +25,7 @@ from smartgw.features.gateways.local.status import (
 )
 from smartgw.features.gateways.membership import Membership
 from smartgw.machine.overrides import MembershipOverrides
-from smartgw.machine.supervisor import native, upgrade
+from smartgw.machine.supervisor import integrity, native, upgrade
 from smartgw.machine.supervisor.address_change import AddressFollower
 from smartgw.machine.supervisor.cluster_list import ClusterListStep
 from smartgw.machine.supervisor.container import (
@@ -97,7 +97,7 @@ class Supervisor:
     """Repeats the steps and keeps the processes running until it is stopped.
 
     Raises:
-        CommandError: The directory has no machine, or another supervisor is using it.
+        CommandError: The directory has no machine or a damaged key, or another supervisor uses it.
     """
 
     def __init__(self, directory: MachineDirectory) -> None:
@@ -115,6 +115,12 @@ class Supervisor:
         self._lock: int = lock
         self._version = own_release()
         self._sync = MembershipSync(directory, *saved)
+        if self._inherited is None:
+            integrity.check_keys(directory, self._sync.membership, self._sync.record)
+            with suppress(OSError):  # a full disk must not prevent the start
+                integrity.repair_files(directory, self._sync.membership, self._sync.record)
+                if len(self._sync.membership.machines) > 1:
+                    integrity.drop_replica_indexes(directory)
         self._steps = [create() for create in STEPS]
         self._services = MachineServices(directory)
         self._addresses = AddressFollower(self._sync.membership, self._sync.record)

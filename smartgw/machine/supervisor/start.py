@@ -12,11 +12,12 @@ from smartgw.base.os import programs
 from smartgw.base.os.parent import die_with
 from smartgw.client.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.client.errors import CommandError
+from smartgw.client.local_gateway import REGENERATE_CONFIG
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import explain_departure, read_status
 from smartgw.features.gateways.records import Ports
 from smartgw.machine.ports import check_listen_ports
-from smartgw.machine.supervisor import systemd, upgrade
+from smartgw.machine.supervisor import integrity, systemd, upgrade
 from smartgw.machine.supervisor.privileges import drop_privileges
 from smartgw.machine.supervisor.services import smartgw_command
 
@@ -120,17 +121,34 @@ def explain_missing_gateway(directory: MachineDirectory) -> str:
     if directory.left.exists():
         return explain_departure(directory)
     if status is None:
-        try:
-            check_config(directory)
-        except CommandError as error:
-            return f"this machine is not running, and cannot start because {error}"
+        if obstacle := _damaged_identity(directory) or _invalid_config(directory):
+            return f"this machine is not running, and cannot start because {obstacle}"
         return (
             f"this machine is not running; start it with `{systemd.start_command(directory)}`, "
             "and allow it a few seconds"
         )
     if status.errors:
-        return f"the supervisor keeps failing ({status.describe_errors()}); see {directory.logs}"
+        failure = f"the supervisor keeps failing ({status.describe_errors()}); see {directory.logs}"
+        return "\n".join(filter(None, (failure, _invalid_config(directory))))
     return "the supervisor is starting or stopping the gateway; try again in a few seconds"
+
+
+def _damaged_identity(directory: MachineDirectory) -> str | None:
+    try:
+        machine_id, membership = directory.load() or ("", None)
+        if membership is not None and (record := membership.machine(machine_id)):
+            integrity.check_keys(directory, membership, record)
+    except CommandError as error:
+        return str(error)
+    return None
+
+
+def _invalid_config(directory: MachineDirectory) -> str | None:
+    try:
+        check_config(directory)
+    except CommandError as error:
+        return f"{error}\n{REGENERATE_CONFIG}"
+    return None
 
 
 def wait_for_discovery(api: ApiEndpoint, timeout: float = 10.0) -> None:

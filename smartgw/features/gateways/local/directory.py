@@ -8,6 +8,7 @@ from pathlib import Path
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
 from smartgw.client.errors import CommandError
+from smartgw.features.gateways.local import checksums
 from smartgw.features.gateways.membership import Membership
 from smartgw_hosts.files import make_directory, open_atomic, write_atomic
 
@@ -242,12 +243,17 @@ class MachineDirectory:
         """Return the machine's ID and the last membership it saw, or None if it has not joined.
 
         Raises:
-            CommandError: The directory has another data format.
+            CommandError: The directory has another data format, or the file is damaged.
         """
         try:
             document = json.loads(self._membership.read_bytes())
+            # Another data format need not have a checksum.
+            if checksums.FIELD in document or document.get("data_format") == DATA_FORMAT:
+                checksums.verified(document)
         except FileNotFoundError:
             return None
+        except ValueError:
+            raise CommandError(self.explain_damage(self._membership)) from None
         if document.get("data_format") != DATA_FORMAT:
             fix = "move it away and run `smartgw init` or `smartgw join` again"
             raise CommandError(incompatible(f"the directory {self.root}", fix=fix))
@@ -256,7 +262,16 @@ class MachineDirectory:
     def save(self, machine_id: str, membership: Membership) -> None:
         """Store the membership, so that the machine can start while the others are down."""
         document = {"data_format": DATA_FORMAT, "machine": machine_id, **membership.to_json()}
-        write_atomic(self._membership, json.dumps(document, indent=2))
+        write_atomic(self._membership, json.dumps(checksums.with_checksum(document), indent=2))
+
+    def explain_damage(self, path: Path) -> str:
+        """Say how to recover from damage to a file that the machine cannot create again."""
+        return (
+            f"{path} is damaged. Put back a current copy of it, or else move {self.root} away and "
+            "set this machine up again: if there are other gateways, run `smartgw gateways remove "
+            "NAME` and `smartgw invite gateway` on one of them, and otherwise run `smartgw init "
+            "--restore FILE --backup-key KEY` here"
+        )
 
     def deliver(self, path: Path, text: str = "") -> None:
         """Atomically write a file for the supervisor, in `root` or one of its subdirectories.

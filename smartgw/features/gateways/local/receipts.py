@@ -66,6 +66,21 @@ def issue(directory: MachineDirectory, membership: Membership, local: Machine) -
     return f"{number} {fingerprint} {_digest(_confirmation(directory, number, fingerprint))}"
 
 
+def repair_epochs(directory: MachineDirectory, saved: Machine) -> bool:
+    """Rewrite damaged epochs from the machine's saved record, and return whether that was needed.
+
+    The record is on the same disk, so an outdated disk gains no epoch that it has not seen.
+    """
+    match = _RECEIPT.fullmatch(receipt_of(saved))
+    known = {} if match is None else {int(match[1]): match[2]}
+    with suppress(ValueError, TypeError):
+        epochs = _load_epochs(directory)
+        if known.items() <= epochs.items():
+            return False
+    write_atomic(directory.epochs, json.dumps(list(known.items())))
+    return True
+
+
 def confirm_outdated(directory: MachineDirectory, receipt: str) -> str | None:
     """Return the confirmation for an untrusted receipt if it proves that this disk is outdated."""
     if (match := _RECEIPT.fullmatch(receipt)) is None:

@@ -5,9 +5,16 @@ import shutil
 from dataclasses import asdict
 from pathlib import Path
 
+from smartgw.client.errors import CommandError
+from smartgw.features.gateways.local.checksums import verified, with_checksum
 from smartgw.features.gateways.nats_plan import IDLE, Layout
 from smartgw_hosts.files import make_directory, sync_tree, write_atomic
 from smartgw_hosts.system import sync_path
+
+
+def replacement_advice(root: Path) -> str:
+    """Say how to replace the stores in `root` from the other machines or the gateway's copy."""
+    return f"stop this machine, move {root} away, start it again, and follow `smartgw status`"
 
 
 class Journal:
@@ -19,6 +26,9 @@ class Journal:
     Args:
         server: The name of the machine's server. The stores of an earlier join are not reused.
         alone: Whether this is the installation's only machine, which creates the first store.
+
+    Raises:
+        CommandError: The journal is damaged.
     """
 
     def __init__(self, root: Path, server: str, *, alone: bool) -> None:
@@ -29,7 +39,10 @@ class Journal:
         self._last_generation = 0
         self._last_committed = 0
         if self._path.exists():
-            document = json.loads(self._path.read_bytes())
+            try:
+                document = verified(json.loads(self._path.read_bytes()))
+            except ValueError:
+                raise CommandError(f"{self._path} is damaged; {replacement_advice(root)}") from None
             self._last_generation = document["last_generation"]
             self._last_committed = document["last_committed"]
             if document["server"] == server or alone:
@@ -83,7 +96,7 @@ class Journal:
             "last_committed": last_committed,
         }
         make_directory(self.root)
-        write_atomic(self._path, json.dumps(document))
+        write_atomic(self._path, json.dumps(with_checksum(document)))
         self.layout = layout
         self._last_committed = last_committed
 

@@ -37,7 +37,7 @@ class NatsServer:
         # The file says which store is in use, because the server outlives a supervisor's upgrade.
         # A reload can change neither the store nor the address.
         header = f"# Store: {store}\n{_address_comment(machine)}"
-        if not config.exists() or not config.read_text(encoding="utf-8").startswith(header):
+        if not config.exists() or not config.read_bytes().startswith(header.encode()):
             await self.stop()
         if routes is None:
             routes = machine.membership.trusted if layout.clustered else ()

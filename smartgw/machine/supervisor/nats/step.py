@@ -8,6 +8,7 @@ import time
 from dataclasses import replace
 from typing import Final
 
+from smartgw.client.errors import CommandError
 from smartgw.features.gateways import nats_plan
 from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.local.nats_health import NatsHealth
@@ -26,9 +27,10 @@ from smartgw.features.gateways.nats_plan import (
 )
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.supervisor.nats.admin import NATS_ERRORS
-from smartgw.machine.supervisor.nats.journal import Journal
+from smartgw.machine.supervisor.nats.journal import Journal, replacement_advice
 from smartgw.machine.supervisor.nats.move import Move, MoveFailed
 from smartgw.machine.supervisor.nats.recovery import RestartPolicy
+from smartgw.machine.supervisor.nats.replica_check import ReplicaCheck
 from smartgw.machine.supervisor.nats.server import NatsServer
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw_hosts.backoff import Backoff
@@ -67,6 +69,13 @@ class NatsStep:
             machine.keep_awake()
         if self._follower.failure:
             raise MoveFailed(self._follower.failure)
+        # An error would withhold the progress for which a join or a removal is waiting.
+        is_reported = self._follower.progress == dict(machine.record.progress).get(self.name)
+        if is_reported and (damaged := self._follower.replicas.damaged):
+            raise CommandError(
+                f"this machine's replica of {', '.join(damaged)} has lost records; while the "
+                f"other machines are up, {replacement_advice(machine.directory.nats_stores)}"
+            )
         return self._follower.progress
 
     async def close(self) -> None:
@@ -80,6 +89,7 @@ class _MembershipFollower:
 
     Attributes:
         failure: Why the last move failed, until NATS settles or a move succeeds.
+        replicas: The comparison of this machine's replicas with the others.
     """
 
     def __init__(self, machine: LocalMachine) -> None:
@@ -94,6 +104,7 @@ class _MembershipFollower:
         self._leaderless_since: float | None = None
         self._moved_at = float("-inf")
         self._restarts = RestartPolicy()
+        self.replicas = ReplicaCheck()
         self._failed_partner = ""
         self._retry_at = 0.0
         self._backoff = Backoff(GROW_RETRY_SECONDS, _MAX_RETRY_SECONDS)
@@ -116,6 +127,7 @@ class _MembershipFollower:
         if settled := nats_plan.is_settled(membership, layout, seen):
             self.progress = nats_plan.settled_progress(membership)
             self.failure = ""
+            await self._compare_replicas(seen)
         action = nats_plan.decide(membership, machine.record, layout, seen)
         if not settled or action is not None or health.down or health.excluded:
             machine.keep_awake()
@@ -132,6 +144,27 @@ class _MembershipFollower:
     async def _run_server(self) -> None:
         layout = self._journal.layout
         await self.server.run(layout, self._journal.store(layout))
+
+    async def _compare_replicas(self, seen: Observation) -> None:
+        if self.replicas.has_passed:
+            return
+        machine = self.server.machine
+        if seen.cluster is None:
+            self.replicas.observe({}, [], time.monotonic())
+            return
+        machine.keep_awake()
+        with contextlib.suppress(*NATS_ERRORS):
+            others = [
+                await self._count_keys(other)
+                for other in machine.membership.staying
+                if other.id != machine.record.id and nats_plan.peer_of(other) in seen.cluster.online
+            ]
+            self.replicas.observe(await self._count_keys(machine.record), others, time.monotonic())
+
+    async def _count_keys(self, target: Machine) -> dict[str, int]:
+        admin = await self.server.admin(system=True)
+        streams = await admin.stored_streams(nats_plan.server_name(target))
+        return {name: state.get("num_subjects", 0) for name, state in streams.items()}
 
     async def _restart_if_failed(self) -> None:
         try:

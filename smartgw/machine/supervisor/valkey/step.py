@@ -92,7 +92,10 @@ class ValkeyStep:
             ]
         )
         if time.monotonic() - self._follower.local_reply_at > UNRESPONSIVE_SECONDS:
-            raise TimeoutError("valkey-server is not responding")
+            raise TimeoutError(
+                "valkey-server is not responding. If its log says that it cannot load "
+                "data/valkey/dump.rdb, delete that file, which may reset the budgets"
+            )
         return self._follower.primary_id
 
     async def close(self) -> None:

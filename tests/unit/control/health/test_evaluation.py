@@ -77,7 +77,7 @@ def test_a_supervised_gateway_names_its_own_unit() -> None:
     """A machine from `smartgw init` has no nats-server unit, but other advice is the same."""
     runtime = Runtime(pid=7, directory="/srv", unit="smartgw")
     (problem,) = root_causes([NATS_FINDING], GATEWAY, runtime)
-    assert problem.next.endswith("read /srv/logs/nats.log and `journalctl -u smartgw`.")
+    assert "read /srv/logs/nats.log and `journalctl -u smartgw`." in problem.next
     assert root_causes([LIMITED], GATEWAY, runtime) == root_causes([LIMITED], GATEWAY)
 
 
