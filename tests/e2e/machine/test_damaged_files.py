@@ -1,129 +1,103 @@
-"""A damaged data file on a stopped machine never brings back an older state."""
+"""A damaged file never brings back an older state, and is repaired or reported with a remedy."""
 
-import itertools
-import logging
 import random
-import shutil
-import signal
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from itertools import product
 
 import pytest
 
-from smartgw.client.errors import CommandError
-from tests.e2e.machine.test_redundancy import wait_for_status
-from tests.e2e.machine.test_takeover import installation
-from tests.support.gateway import wait_until
+from tests.support.damage.files import DAMAGES, KINDS, damage, files_by_kind, remove_message
+from tests.support.damage.remedies import recover
+from tests.support.damage.site import PRIVATE, Site
 from tests.support.installation import InstalledMachine
 from tests.support.searches import Search
+from tests.support.upstreams import Upstream, serve
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.slow, pytest.mark.search, pytest.mark.timeout(900)]
 
-FILES = ("nats/**/KV_smartgw/msgs/*.blk",)
-DAMAGES = ("bit", "cut", "emptied")
-SHOP = "/api/v3/apps/shop"
-
-_log = logging.getLogger(__name__)
-
-
-def damage(file: Path, how: str, target: bytes, rng: random.Random) -> None:
-    """Damage a file where it last contains `target`, or else at a random place."""
-    data = bytearray(file.read_bytes())
-    position = data.rindex(target) if target in data else rng.randrange(len(data))
-    if how == "bit":
-        data[position] ^= 1
-    else:
-        del data[position if how == "cut" else 0 :]
-    file.write_bytes(data)
-
-
-def label_at(machine: InstalledMachine) -> str:
-    """Return the app's label as soon as the machine's gateway responds."""
-
-    def read() -> str:
-        with suppress(CommandError):
-            return str(machine.api.get(SHOP)["label"])
-        return ""
-
-    wait_until(read, 90)
-    return read()
+TOGETHER = {
+    "derived": (
+        "generated",
+        "runtime",
+        "bucket_indexes",
+        "applied_options",
+        "host_notes",
+        "epochs",
+    ),
+    "copies": ("gateway_copies", "gateway_notes", "counters", "host_keys"),
+    "setup": ("membership", "keys", "settings", "hosts", "nats_journal"),
+    "other_blocks": ("certificate_blocks", "usage_blocks"),
+}
+"""Kinds that share a case, because the repair of one does not repair another."""
+TARGETS = {
+    "state_blocks": PRIVATE,
+    "certificate_blocks": b'"chain"',
+    # Damage that leaves usable settings cannot be told from an edit.
+    "settings": b"[nats]",
+}
+"""Where to damage a kind of file, instead of at a random place."""
+GROUPS = TOGETHER | {
+    kind: (kind,) for kind in KINDS if not any(kind in kinds for kinds in TOGETHER.values())
+}
 
 
-def set_label(machine: InstalledMachine, label: str) -> None:
-    def write() -> bool:
-        return machine.api.request("PUT", f"{SHOP}?wait=30", {"label": label}).status < 300
-
-    wait_until(write, 60, lambda: machine.run("status")[1])
-
-
-def repair_if_needed(machine: InstalledMachine, backup: Path, label: str) -> None:
-    """Follow the advice of a backup that fails, until a backup succeeds."""
-
-    def back_up() -> bool:
-        code, _, errors = machine.run("backup", "create", str(backup))
-        assert label_at(machine) == label
-        if "--from-gateway" in errors:
-            wait_for_status(machine, "NATS has lost data", "smartgw backup restore --from-gateway")
-            assert label_at(machine) == label
-            result = machine.run("backup", "restore", "--from-gateway")
-            # NATS restarts if a write replaces a message that it cannot read.
-            if "run it again" in result[2]:
-                result = machine.run("backup", "restore", "--from-gateway")
-            _log.info("restore: %s", result)
-            assert result[0] == 0, result
-        return code == 0
-
-    wait_until(back_up, 120, lambda: machine.run("status")[1])
-
-
-@pytest.mark.search
-@pytest.mark.parametrize("count", [1, 3])
-def test_damaged_files_are_repaired(tmp_path: Path, search: Search, count: int) -> None:
-    rng = random.Random(search.seed)
-    cases = list(itertools.product(FILES, DAMAGES))
-    with ExitStack() as stack:
-        first, *others = machines = [
-            stack.enter_context(InstalledMachine(tmp_path, f"gw-{n}", address=f"127.0.0.{n}"))
-            for n in range(1, count + 1)
+@pytest.fixture(scope="module", params=[1, 3], ids=["one", "three"])
+def site(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Site]:
+    folder = tmp_path_factory.mktemp("site")
+    with closing(Upstream(serve)) as app, ExitStack() as stack:
+        machines = [
+            stack.enter_context(InstalledMachine(folder, f"gw-{n}", address=f"127.0.0.{n}"))
+            for n in range(1, request.param + 1)
         ]
-        first.init()
-        for other in others:
-            other.set_up("join", first.invite())
-        for number, (pattern, how) in enumerate(cases):
-            label = f"label-{number}"
-            set_label(first, "outdated")
-            set_label(first, label)
-            first.stop()
-            files = (first.directory.root / "data").glob(pattern)
-            file = max(files, key=lambda path: (path.stat().st_size > 0, path.stat().st_mtime))
-            _log.info("%s: %s", how, file)
-            damage(file, how, label.encode(), rng)
-            first.start()
-            assert label_at(first) == label
-            repair_if_needed(first, tmp_path / "backup", label)
-            if others:
-                # A backup reads only one of the replicas.
-                code, _, errors = first.run("backup", "restore", "--from-gateway")
-                assert code == 0, errors
-            assert {label_at(machine) for machine in machines} == {label}
-        set_label(first, "repaired")
-        wait_until(lambda: "NATS has lost data" not in first.run("status")[1])
+        yield Site(folder, machines, app.address)
 
 
-def test_a_survivor_whose_replica_lags_takes_over_without_losing_changes(tmp_path: Path) -> None:
-    with installation(tmp_path, "east-1", "west-1") as (east, west):
-        store = west.directory.nats_stores
-        shutil.copytree(store, tmp_path / "lagging")
-        set_label(west, "latest")
-        east.stop(signal.SIGKILL)
-        west.stop()
-        shutil.rmtree(store)
-        (tmp_path / "lagging").rename(store)
-        west.start()
-        wait_for_status(west, "smartgw gateways remove east-1")
+def start_and_recover(site: Site, *, has_copies: bool) -> None:
+    try:
+        with site.intruder():
+            for machine in site.machines:
+                machine.start()
+            recover(site, has_copies=has_copies)
+    finally:
+        site.stop()
 
-        code, _, errors = west.run("gateways", "remove", "east-1", "--yes")
-        assert code == 0, errors
-        assert label_at(west) == "latest"
-        set_label(west, "later")
-        wait_until(lambda: "NATS has lost data" not in west.run("status")[1])
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Try every combination with --search, and otherwise only two."""
+    if "group" in metafunc.fixturenames:
+        cases = [("state_blocks", "cut"), ("setup", "bit")]
+        if metafunc.config.getoption("search"):
+            cases = list(product(GROUPS, DAMAGES))
+        metafunc.parametrize(("group", "how"), cases)
+
+
+def test_recovery(site: Site, search: Search, group: str, how: str) -> None:
+    rng = random.Random(f"{search.seed} {group} {how}")
+    site.reset()
+    files = files_by_kind(site.first.directory.root)
+    if group.startswith("raft") and not site.others:
+        assert not files[group], "a single server has no Raft files"
+        return
+    for kind in GROUPS[group]:
+        assert files[kind], f"there is no file of the kind {kind}"
+        for file in files[kind]:
+            # The private app keeps its host, or no intruder could ever get a response from it.
+            if "vault" not in file.name:
+                damage(file, how, TARGETS.get(kind), rng)
+    start_and_recover(site, has_copies=True)
+
+
+def test_a_machine_can_be_set_up_again_without_a_copy_of_the_file(site: Site) -> None:
+    site.reset()
+    site.first.directory.machine_key.write_text("")
+    start_and_recover(site, has_copies=False)
+
+
+def test_a_gap_in_a_replica_does_not_last(site: Site) -> None:
+    site.reset()
+    block = files_by_kind(site.first.directory.root)["certificate_blocks"][-1]
+    remove_message(block, b"$KV.smartgw-certs.certificates.")
+    start_and_recover(site, has_copies=False)

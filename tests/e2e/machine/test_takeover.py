@@ -1,15 +1,17 @@
 """A smaller site takes over from three machines, which then come back."""
 
 import json
+import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
 import pytest
 
+from smartgw.client.errors import CommandError
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.machine.supervisor.start import wait_until_ready
 from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
@@ -25,6 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 EAST = ("east-1", "east-2", "east-3")
 REMOVE = ("gateways", "remove", *EAST)
+SHOP = "/api/v3/apps/shop"
 
 
 @contextmanager
@@ -193,3 +196,41 @@ def test_an_invitation_reunites_two_sites_that_have_both_taken_over(tmp_path: Pa
             returned.ports = east.ports
             rejoin(returned, west.invite())
             assert apps(east) == {"shop": "west"}
+
+
+def label_at(machine: InstalledMachine) -> str:
+    """Return the app's label as soon as the machine's gateway responds."""
+
+    def read() -> str:
+        with suppress(CommandError):
+            return str(machine.api.get(SHOP)["label"])
+        return ""
+
+    wait_until(read, 90)
+    return read()
+
+
+def set_label(machine: InstalledMachine, label: str) -> None:
+    def write() -> bool:
+        return machine.api.request("PUT", f"{SHOP}?wait=30", {"label": label}).status < 300
+
+    wait_until(write, 60, lambda: machine.run("status")[1])
+
+
+def test_a_survivor_whose_replica_lags_takes_over_without_losing_changes(tmp_path: Path) -> None:
+    with installation(tmp_path, "east-1", "west-1") as (east, west):
+        store = west.directory.nats_stores
+        shutil.copytree(store, tmp_path / "lagging")
+        set_label(west, "latest")
+        east.stop(signal.SIGKILL)
+        west.stop()
+        shutil.rmtree(store)
+        (tmp_path / "lagging").rename(store)
+        west.start()
+        wait_for_status(west, "smartgw gateways remove east-1")
+
+        code, _, errors = west.run("gateways", "remove", "east-1", "--yes")
+        assert code == 0, errors
+        assert label_at(west) == "latest"
+        set_label(west, "later")
+        wait_until(lambda: "NATS has lost data" not in west.run("status")[1])
