@@ -29,6 +29,7 @@ from smartgw.features.changes.backup.restore import (
     RestorePlan,
     check_keeps_newer_records,
     has_lost_all_apps,
+    is_confirmed,
     needs_force,
     newer_changes,
     plan_restore,
@@ -49,7 +50,7 @@ from smartgw.features.changes.backup.sources import (
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.settings.gateway import Settings
-from smartgw.state.buckets import DURABLE_BUCKETS, RESTORE_KEY, BucketKind
+from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
 
@@ -176,6 +177,7 @@ async def _restore(
         print_progress(
             f"This gateway's copy of the state has {newer:,} changes that the backup lacks."
         )
+    discarded: Records = {}
     revived = []
     warnings = []
     if BucketKind.STATE in pending:
@@ -185,7 +187,10 @@ async def _restore(
             source.records, data_of(BucketKind.STATE, live[BucketKind.STATE]).records
         )
         damage = damaged.get(BucketKind.STATE)
-        if discarded := _discarded_changes(live[BucketKind.STATE], damage, served, source, args):
+        discarded = await _discarded_changes(
+            client, live[BucketKind.STATE], damage, copy=served, source=source, args=args
+        )
+        if discarded:
             check_keeps_newer_records(source.records, without_deletions(discarded))
             print_progress(
                 f"The restore discards {len(discarded):,} changes that this gateway lacks."
@@ -220,6 +225,13 @@ async def _restore(
             "restore --from-gateway`, then restore this file with --only usage. To discard them, "
             "pass --force"
         )
+    if discarded and not args.force:
+        raise CommandError(
+            "nothing was written, because the bucket has changes that this gateway lacks. To keep "
+            "them instead of this gateway's copy, run `smartgw backup restore --from-gateway` on "
+            "a machine that has them, or repeat an interrupted restore where it began. To discard "
+            "them, pass --force"
+        )
     if in_use and not args.force:
         raise CommandError(
             f"nothing was written, because the restore would change live data in "
@@ -234,7 +246,13 @@ async def _restore(
                 await client.set_replicas(kind, replicas)
             keep_later = args.from_gateway and _can_keep_later(existing, damaged.get(kind))
             revision = await restore_bucket(
-                client, kind, sources[kind], replicas, repair=kind in repairs, keep_later=keep_later
+                client,
+                kind,
+                sources[kind],
+                replicas,
+                repair=kind in repairs,
+                keep_later=keep_later,
+                from_gateway=args.from_gateway,
             )
         except BackupError as error:
             # NATS can deadlock when a write replaces a message that it cannot read.
@@ -348,9 +366,7 @@ def _changes_only_on_gateway(
     backup: Backup, live: BucketSnapshot | None, settings: Settings
 ) -> int:
     """Count the changes made since a backup that exist only in this gateway's state copy."""
-    # An interrupted restore has already been confirmed.
-    is_resumed = live is not None and RESTORE_KEY in live.records
-    if is_resumed or data_of(BucketKind.STATE, live).records:
+    if is_confirmed(live) or not needs_restore(BucketKind.STATE, live):
         return 0
     try:
         copy = from_gateway(BucketKind.STATE, settings)
@@ -368,20 +384,27 @@ def _can_keep_later(live: BucketSnapshot | None, damage: DamagedBucket | None) -
     return not is_forked and not is_incomplete(live)
 
 
-def _discarded_changes(
+async def _discarded_changes(
+    client: BucketClient,
     live: BucketSnapshot | None,
     damage: DamagedBucket | None,
+    *,
     copy: Records,
     source: BucketSnapshot,
     args: argparse.Namespace,
 ) -> Records:
     """Return the changes to the state that a repair drops, and that this gateway's copy lacks."""
-    is_confirmed = args.empty or (args.file is not None and is_incomplete(live))
-    if is_confirmed or live is None:
+    if live is None or args.empty or (args.file is not None and is_confirmed(live)):
+        return {}
+    if damage is not None:
+        entries = damage.entries
+    elif is_incomplete(live):
+        # A deletion that this gateway has missed may be a revocation.
+        entries = await client.readable_entries(BucketKind.STATE)
+    else:
         return {}
     keeps_later = args.from_gateway and _can_keep_later(live, damage)
     last_write = max((entry.time for entry in copy.values()), default=0.0)
-    entries = live.records if damage is None else damage.entries
     return {
         key: entry
         for key, entry in entries.items()

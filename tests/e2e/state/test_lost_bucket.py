@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli.main import main
-from smartgw.features.apps.records import register
+from smartgw.features.apps.records import app_key, register
+from smartgw.features.changes.backup import restore
+from smartgw.features.changes.backup.archive import BackupError
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY
 from tests.support.gateway import Cluster, Gateway, wait_until
@@ -85,6 +87,49 @@ def test_a_repair_that_discards_later_changes_needs_force(was_interrupted: bool)
         assert gateway.internal("/api/v3/apps/shop")[0] == 200
         assert gateway.internal("/api/v3/apps/blog")[0] == 404
         assert json.loads(gateway.internal("/api/v3/apps/wiki")[1])["owner_epoch"] == 7
+    finally:
+        cluster.stop()
+        nats.stop()
+
+
+@pytest.mark.extended
+def test_an_interrupted_repair_does_not_permit_an_older_source(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def fail(*_: object) -> None:
+        raise BackupError("NATS restarted")
+
+    async def delete_a_record_and_begin_a_restore() -> None:
+        others = StoreGroup(nats)
+        try:
+            subject = jetstream.subject(BUCKET, app_key("shop"))
+            await (await others.client()).request(subject, b"", headers=jetstream.DELETION)
+            await others.put(RESTORE_KEY, b"{}")
+        finally:
+            await others.stop()
+
+    nats = Nats(jetstream=True).start()
+    cluster = Cluster("eu-1", nats)
+    try:
+        gateway = cluster.gateway()
+        wait_until(lambda: gateway.internal("/api/v3/apps/wiki", "PUT", {})[0] < 300)
+        file = str(tmp_path / "backup")
+        assert main(["backup", "create", file, "--config", str(gateway.config)]) == 0
+        assert gateway.internal("/api/v3/apps/shop", "PUT", {})[0] < 300
+        gateway.terminate()
+        jetstream_request(nats, f"$JS.API.STREAM.DELETE.{jetstream.stream(BUCKET)}")
+        command = ["backup", "restore", "--only", "state", "--config", str(gateway.config)]
+        with monkeypatch.context() as patch:
+            patch.setattr(restore, "_apply", fail)
+            assert main([*command, "--from-gateway"]) == 1
+        assert main([*command, file]) == 1
+        assert "changes made after the backup" in capsys.readouterr().err
+        assert main([*command, "--from-gateway"]) == 0
+
+        asyncio.run(delete_a_record_and_begin_a_restore())
+        assert main([*command, "--from-gateway"]) == 1
+        assert "on a machine that has them" in capsys.readouterr().err
+        assert main([*command, "--from-gateway", "--force"]) == 0
     finally:
         cluster.stop()
         nats.stop()

@@ -46,6 +46,7 @@ from smartgw.state.review import Review
 
 R = TypeVar("R")
 
+_FROM_GATEWAY: Final = b'{"from_gateway":true}'
 _ATTEMPTS: Final = 5
 _RETRY_SECONDS: Final = 0.5
 
@@ -306,6 +307,12 @@ def with_lasting_changes(backup: BucketSnapshot, current: Records) -> BucketSnap
     return backup
 
 
+def is_confirmed(live: BucketSnapshot | None) -> bool:
+    """Return whether an interrupted restore was already allowed to move a bucket backward."""
+    marker = None if live is None else live.records.get(RESTORE_KEY)
+    return marker is not None and marker.value != _FROM_GATEWAY
+
+
 def needs_force(kind: BucketKind, plan: RestorePlan, live: BucketSnapshot | None) -> bool:
     """Return whether a plan changes live data, other than to finish an interrupted restore."""
     if live is None or RESTORE_KEY in live.records:
@@ -337,6 +344,7 @@ async def restore_bucket(
     *,
     repair: bool = False,
     keep_later: bool = False,
+    from_gateway: bool = False,
 ) -> int:
     """Write a snapshot to a bucket, and read the bucket back to verify it.
 
@@ -344,6 +352,7 @@ async def restore_bucket(
         replicas: The replica count, if the bucket has to be created.
         repair: Whether to write every key again, because a replica may have lost any of them.
         keep_later: Whether a repair keeps the bucket's writes after the snapshot's revision.
+        from_gateway: Whether the snapshot is a gateway's copy instead of a backup.
 
     Returns:
         The revision at which the restore was complete.
@@ -357,7 +366,8 @@ async def restore_bucket(
         await client.create(kind, replicas, after_revision=snapshot.revision)
     elif bucket.write_prefix != jetstream.subject(name, ""):
         raise BackupError(f"the bucket {name} is a mirror; restore it at a gateway of its origin")
-    marker = await client.put(kind, RESTORE_KEY, b"{}", jetstream.put_headers(jetstream.ROLLUP))
+    origin = _FROM_GATEWAY if from_gateway else b"{}"
+    marker = await client.put(kind, RESTORE_KEY, origin, jetstream.put_headers(jetstream.ROLLUP))
     removal = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP)
     if kind is BucketKind.USAGE:
         # The delete marker also prevents a gateway that detects the loss late from reporting it.
