@@ -51,6 +51,7 @@ from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
     reserved_hosts,
+    suspended_tokens,
     token_key,
     token_tenant,
     unfilled_tokens,
@@ -82,6 +83,8 @@ MAX_OPEN_TOKENS: Final = 20
 """The maximum number of an app's tokens with which a host can still join."""
 MAX_APP_TOKEN_USES: Final = 100
 MAX_TTL: Final = 365 * DEFAULT_TTL
+MAX_SUSPENDED_TOKENS: Final = 200
+"""How many tokens of its deleted apps a tenant keeps when it creates another token."""
 _MAX_PRUNED: Final = 100
 _TOKEN_PATH: Final = f"{JOIN_TOKENS_PATH}/{{token_id}}"
 _GATEWAY_TTL: Final = 3_600
@@ -322,7 +325,8 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         """Create a join token for an app.
 
         Returns the command that connects a host. The host can serve only this app, and only through
-        a tunnel. Deleting the app or changing its tenant revokes the token and its hosts.
+        a tunnel. Changing the app's tenant revokes the token and its hosts. So does deleting the
+        app, unless you roll that back.
         """
         app_id = call.path["app_id"]
         if "*" in app_id:
@@ -492,7 +496,16 @@ def _plan_creation(
         for other in unfilled_tokens(state)
         if other.expires <= cutoff and not other.hosts and token_tenant(state, other) == tenant
     ]
-    return {**dict.fromkeys(unused[:_MAX_PRUNED]), token_key(token.token_id): token}
+    pruned = [*_excess_suspended(state, tenant), *unused][:_MAX_PRUNED]
+    return {**dict.fromkeys(pruned), token_key(token.token_id): token}
+
+
+def _excess_suspended(state: ConfigState, tenant: str | None) -> list[str]:
+    """Return the keys of a tenant's oldest suspended tokens, which no quota limits."""
+    own = (token for token in suspended_tokens(state) if token.suspended_for == tenant)
+    keys = (token_key(token.token_id) for token in own)
+    by_age = sorted((stored.revision, key) for key in keys if (stored := state.stored(key)))
+    return [key for _, key in by_age[:-MAX_SUSPENDED_TOKENS]]
 
 
 def _check_limits(
@@ -526,7 +539,7 @@ def _find(call: ApiRequest, state: ConfigState) -> EnrollmentToken:
     if token is None or not _is_visible(call, state, token):
         raise unknown("join_token", call.path["token_id"][:64])
     _require_role(call, token.role)
-    if token.app_id is not None and not call.can_access(None):
+    if token.app_id is not None and not token.suspended_for and not call.can_access(None):
         _writable_tenant(call, state, token.app_id)
     return token
 

@@ -31,7 +31,7 @@ from smartgw.features.gateways.records import (
 )
 from smartgw.features.gateways.rotation.plan import after_removal, gateway_token_revocation
 from smartgw.features.gateways.service import membership_of
-from smartgw.features.hosts.records import TOKENS, token_key
+from smartgw.features.hosts.records import TOKENS, suspended_tokens, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.state.config_state import ConfigState, StateChange
@@ -207,7 +207,9 @@ def local_tokens(state: ConfigState, machine: Machine) -> list[EnrollmentToken]:
 
 def _token_revocation(state: ConfigState, machine: Machine) -> StateChange:
     """Revoke all gateway tokens, and the hosts that a machine runs for `init --app`."""
-    local = {token_key(token.token_id): None for token in local_tokens(state, machine)}
+    suspended = (token for token in suspended_tokens(state) if token.local_to == machine.id)
+    tokens = (*local_tokens(state, machine), *suspended)
+    local = {token_key(token.token_id): None for token in tokens}
     return {**gateway_token_revocation(state), **local}
 
 

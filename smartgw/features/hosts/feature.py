@@ -24,7 +24,11 @@ from smartgw.features.hosts.cache import DiscoveryState, lag_findings
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.expiry import AppExpiry
-from smartgw.features.hosts.former_hosts import warn_about_grants
+from smartgw.features.hosts.former_hosts import (
+    check_newer_grants,
+    check_resumed_hosts,
+    warn_about_grants,
+)
 from smartgw.features.hosts.kinds import KINDS
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.monitor import HostMonitor
@@ -148,7 +152,11 @@ class HostsFeature(Feature):
         self.registrar.configure()
         if context.store is not None:
             context.store.prerequisites.append(self.registrar.invited_apps)
-            context.store.checks.append(warn_about_grants)
+            context.store.checks += (
+                check_newer_grants,
+                lambda state, change: check_resumed_hosts(state, change, time.time()),
+                warn_about_grants,
+            )
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
         context.data_plane.handlers.subscribe(topics.WRITE_REFUSED, self._on_write_refused)
         self.known.discovery = Discovery(

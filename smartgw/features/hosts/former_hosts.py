@@ -4,6 +4,7 @@ A grant is an enrollment, a join token or an API key. It keeps the ID of a delet
 rollback finds it unchanged, and loses the ID when a new app takes it.
 """
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager
@@ -12,19 +13,31 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.features.apps.deleted import CONTROLLER_PREFIXES, DeletedApp, active_marker, get_marker
+from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import tenant_in
+from smartgw.control.tenants.refusals import QuotaExceeded, enforced_quotas
+from smartgw.features.apps.deleted import (
+    CONTROLLER_PREFIXES,
+    DeletedApp,
+    active_marker,
+    get_marker,
+    was_deleted,
+)
 from smartgw.features.apps.queries import DEPLOYED, app_tenant
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.records import (
     app_tokens,
+    reserved_hosts,
+    suspended_tokens,
     token_key,
+    token_tenant,
 )
 from smartgw.features.hosts.tokens import AGENT_TOKEN_PREFIX, EnrollmentToken
 from smartgw.proxy.auth.api_keys import ApiKey
-from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, Skipped, StateChange
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import warn
-from smartgw.state.kinds import Record, all_kinds, describe_key, key_of
+from smartgw.state.interface import ChangeRefused, warn
+from smartgw.state.kinds import Record, all_kinds, describe_key, key_of, kind_at
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 
 MAX_LATER_GRANTS: Final = 100
@@ -129,17 +142,15 @@ def warn_about_grants(state: ConfigState, change: StateChange) -> None:
     # Each type has its own warning, because a tenant may not see the platform's records.
     stopped = defaultdict[tuple[str, type], list[str]](list)
     for grant in _grants(state) if deleted else ():
-        ends_with_app = isinstance(grant, EnrollmentToken) and grant.app_id is not None
+        if isinstance(grant, EnrollmentToken) and grant.app_id is not None:
+            continue  # suspending it has its own warning
         for app_id in deleted.keys() & grant.apps:
-            if ends_with_app:
-                message = f"{describe_key(key_of(grant))} is revoked, even if you roll back"
-                warn(state, Effect(app_key(app_id), "revoked", message))
-            elif key_of(grant) not in change and _reaches(grant, deleted[app_id].effective_tenant):
+            if key_of(grant) not in change and _reaches(grant, deleted[app_id].effective_tenant):
                 stopped[app_id, type(grant)].append(key_of(grant))
     for (app_id, _), keys in stopped.items():
         message = (
             f"access to app {app_id} ends for {name_some(map(describe_key, keys))}; a rollback "
-            "restores it until the ID is used again, and a new app does not inherit it"
+            f"restores it, but creating a new app named {app_id} revokes it for good"
         )
         warn(state, Effect(min(keys), "revoked", message))
 
@@ -150,10 +161,12 @@ def has_grants(state: ConfigState, app: App) -> bool:
     return any(_reaches(grant, app.effective_tenant) for grant in naming)
 
 
-def revoke_wildcards(state: ConfigState, change: StateChange, tenants: Set[str]) -> StateChange:
-    """Remove the wildcards for deleted tenants, which would cover the next tenant of that name."""
+def revoke_tenant_grants(state: ConfigState, change: StateChange, tenants: Set[str]) -> StateChange:
+    """Remove deleted tenants' wildcards and join tokens, so that no later tenant gets them."""
 
     def is_revoked(grant: _Grant, pattern: str) -> bool:
+        if isinstance(grant, EnrollmentToken) and token_tenant(state, grant) in tenants:
+            return True
         return not isinstance(grant, ApiKey) and split_pattern(pattern)[1] in tenants
 
     return _without_patterns(state, change, is_revoked) if tenants else {}
@@ -205,6 +218,7 @@ def _reaches(grant: _Grant, tenant: str) -> bool:
 
 
 def _grants(state: ConfigState) -> Iterator[_Grant]:
+    yield from suspended_tokens(state)
     for kind in all_kinds():
         if issubclass(kind.model, _Grant):
             yield from state.listed_records(kind.prefix, kind.model)
@@ -218,19 +232,80 @@ def _moves(state: ConfigState, app: App) -> bool:
     return marker is not None and marker.tenant != app.effective_tenant
 
 
-def revoke_orphaned_tokens(state: ConfigState, change: StateChange) -> dict[str, None]:
-    """Return the deletions of the tokens whose apps a change deletes or takes from a tenant.
+def stop_app_tokens(state: ConfigState, change: StateChange) -> StateChange:
+    """Suspend the tokens of the apps that a change deletes, and revoke those of apps that it moves.
 
     Otherwise the former owner's hosts would receive the requests of the next owner.
     """
     lost = {
-        before.app_id
+        before.app_id: before.effective_tenant
         for key, after in change.items()
         if isinstance(before := state.record(key), App) and _loses_hosts(before, after)
     }
-    if not lost:
-        return {}
-    return {token_key(token.token_id): None for token in app_tokens(state) if token.app_id in lost}
+    stopped: dict[str, Record | None] = {}
+    for token in app_tokens(state) if lost else ():
+        if token.app_id is not None and token.app_id in lost:
+            key = token_key(token.token_id)
+            can_return = change[app_key(token.app_id)] is None and key not in change
+            stopped[key] = replace(token, suspended_for=lost[token.app_id]) if can_return else None
+    return stopped
+
+
+def resume_app_tokens(state: ConfigState, change: StateChange) -> dict[str, EnrollmentToken | None]:
+    """Resume the suspended tokens of the apps that a rollback restores. A new app revokes them."""
+    created = _created_apps(state, change)
+    tokens: dict[str, EnrollmentToken | None] = {}
+    for token in suspended_tokens(state) if created else ():
+        app = created.get(token.apps[0])
+        if app is not None and (key := token_key(token.token_id)) not in change:
+            is_resumed = _is_restored(state, app) and token.suspended_for == app.effective_tenant
+            tokens[key] = replace(token, suspended_for=None) if is_resumed else None
+    return tokens
+
+
+def check_resumed_hosts(state: ConfigState, change: StateChange, now: float) -> None:
+    """Raise QuotaExceeded if a rollback brings back more hosts than their tenant has room for."""
+    resumed = {key: token for key, token in resume_app_tokens(state, change).items() if token}
+    if not resumed:
+        return
+    after, _ = state.with_change({**change, **resumed})
+    for tenant in filter(None, {token_tenant(after, token) for token in resumed.values()}):
+        limits = tenant_in(after, tenant)
+        usage = reserved_hosts(state, tenant, now)
+        needed = reserved_hosts(after, tenant, now)
+        is_exceeded = needed > max(usage, limits.limit(Quota.HOSTS))
+        if is_exceeded and Quota.HOSTS in enforced_quotas(limits):
+            raise QuotaExceeded(limits, Quota.HOSTS, usage=usage, needed=needed)
+
+
+def check_newer_grants(state: ConfigState, change: StateChange) -> None:
+    """Raise ChangeRefused if a new app may inherit a grant that this version cannot revoke."""
+    for app_id, app in _created_apps(state, change).items():
+        if not was_deleted(state, app_id) or _is_restored(state, app):
+            continue
+        quoted = json.dumps(app_id, ensure_ascii=False).encode()
+        for key in state.unreadable:
+            entry = state.records.get(key)
+            may_name_app = isinstance(entry, Skipped) and entry.newer and quoted in entry.value
+            if may_name_app and issubclass(kind_at(key).model, _Grant):
+                raise ChangeRefused(
+                    "newer_version",
+                    f"a credential for the deleted app {app_id} was written by a newer version; "
+                    "upgrade this gateway before you use the ID again",
+                )
+
+
+def _created_apps(state: ConfigState, change: StateChange) -> dict[str, App]:
+    added = (record for key, record in change.items() if key not in state.records)
+    return {app.app_id: app for app in added if isinstance(app, App)}
+
+
+def _is_restored(state: ConfigState, app: App) -> bool:
+    """Return whether writing an app undoes its deletion."""
+    marker = active_marker(state, app.app_id)
+    if marker is None or marker.staged or marker.tenant != app.effective_tenant:
+        return False
+    return _KEEPS_ACCESS.get()(app_key(app.app_id))
 
 
 def _loses_hosts(before: App, after: object) -> bool:

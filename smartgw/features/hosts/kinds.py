@@ -16,14 +16,16 @@ from smartgw.control.api.models import (
 from smartgw.features.apps.records import app_key
 from smartgw.features.hosts.former_hosts import (
     record_later_grants,
+    resume_app_tokens,
     revoke_former_grants,
-    revoke_orphaned_tokens,
+    stop_app_tokens,
 )
 from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
     DRAINS,
     ENROLLMENT_FIELDS,
     ENROLLMENTS,
+    SUSPENDED_TOKENS,
     TOKENS,
     UNFILLED_TOKENS,
     HostDrain,
@@ -59,8 +61,9 @@ def _credential(token: EnrollmentToken) -> Credential:
 def _implied(state: ConfigState, change: StateChange) -> StateChange:
     return {
         **record_later_grants(state, change),
+        **resume_app_tokens(state, change),
         **revoke_former_grants(state, change),
-        **revoke_orphaned_tokens(state, change),
+        **stop_app_tokens(state, change),
     }
 
 
@@ -70,6 +73,10 @@ def _index(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> Non
         draft.index(UNFILLED_TOKENS).put(key, None)
     else:
         draft.index(UNFILLED_TOKENS).drop(key)
+    if isinstance(token, EnrollmentToken) and token.suspended_for:
+        draft.index(SUSPENDED_TOKENS).put(key, None)
+    else:
+        draft.index(SUSPENDED_TOKENS).drop(key)
 
 
 def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -79,6 +86,13 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
     # The app's record decides which tenant sees the effects.
     about = key if old.app_id is None else app_key(old.app_id)
     name = f"join token {old.token_id}"
+    if old.suspended_for:
+        if new is not None and not new.suspended_for:
+            yield Effect(about, "notice", f"{name} and its hosts work again")
+        return  # its hosts are already disconnected, and the ID may now be another tenant's
+    if new is not None and new.suspended_for:
+        message = f"{name} and its hosts stop working, unless you roll back the deletion"
+        yield Effect(about, "revoked", message)
     lost = dict(old.hosts).keys() - dict(new.hosts if new else ()).keys()
     if lost:
         yield Effect(about, "revoked", f"hosts of {name} are disconnected: {name_some(lost)}")
@@ -117,6 +131,7 @@ _TOKEN_FIELDS: Final = {
     "machines": Annotated[tuple[tuple[str, str], ...], OPTIONAL],
     "policy": Annotated[Id | Literal[""], OPTIONAL],
     "local_to": Annotated[Id | None, OPTIONAL],
+    "suspended_for": Annotated[Id | None, OPTIONAL],
     "creator": Annotated[StoredCreator, OPTIONAL],
     "last_used": Annotated[UnixSeconds | None, OPTIONAL],
 }
@@ -135,7 +150,7 @@ TOKEN_KIND: Final = LinkedKind(
     index=_index,
     references=token_policy_keys,
     is_restored=lambda key: not key.startswith(token_key(ID_PREFIXES["gateway"])),
-    listed=lambda _: True,
+    listed=lambda token: not token.suspended_for,
 )
 KINDS: Final = (
     Kind(

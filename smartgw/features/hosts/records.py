@@ -32,6 +32,8 @@ TOKENS: Final = "tokens"
 """The key prefix of stored join tokens."""
 UNFILLED_TOKENS: Final[Index[None]] = Index()
 """The keys of the join tokens that have uses left or no hosts."""
+SUSPENDED_TOKENS: Final[Index[None]] = Index()
+"""The keys of the join tokens that belong to deleted apps."""
 
 HostId = Annotated[str, Field(pattern=f"^{HOST_ID_PATTERN}$")]
 HostnamePatterns = list[
@@ -50,6 +52,11 @@ def unfilled_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
     return filter(None, (state.get(key, EnrollmentToken) for key in state.index(UNFILLED_TOKENS)))
 
 
+def suspended_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
+    """Yield the join tokens of deleted apps, in arbitrary order."""
+    return filter(None, (state.get(key, EnrollmentToken) for key in state.index(SUSPENDED_TOKENS)))
+
+
 def app_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
     """Yield the join tokens of all apps, in arbitrary order."""
     return (token for token in state.listed_records(TOKENS, EnrollmentToken) if token.app_id)
@@ -57,7 +64,7 @@ def app_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
 
 def token_tenant(state: ConfigState, token: EnrollmentToken) -> str | None:
     """Return the tenant that owns a token, or None for a token of the platform."""
-    return None if token.app_id is None else app_tenant(state, token.app_id)
+    return None if token.app_id is None else token.suspended_for or app_tenant(state, token.app_id)
 
 
 def reserved_hosts(state: ConfigState, tenant: str, now: float) -> int:

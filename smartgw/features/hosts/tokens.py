@@ -28,7 +28,7 @@ Role = Literal["host", "app", "gateway"]
 """What a token admits.
 
 - `host`: hosts of the platform, for any apps, through tunnels or on NATS.
-- `app`: tunneled hosts of one app. The token belongs to the app's tenant, and ends with the app.
+- `app`: tunneled hosts of one app. The token belongs to the app's tenant, and stops with the app.
 - `gateway`: machines, which control the whole installation.
 """
 ID_PREFIXES: Final = {"host": "join-", "app": "app-", "gateway": "gateway-"}
@@ -57,6 +57,8 @@ class EnrollmentToken:
         last_used: when a host or a machine last joined, in Unix seconds.
         policy: the named policy for the apps that match a wildcard, or empty. An app that the
             token names got its policy when the token was created.
+        suspended_for: the tenant of the token's app while that app is deleted, or None. Such a
+            token is not listed and admits no host. It is kept only for a rollback.
     """
 
     token_id: str
@@ -77,6 +79,7 @@ class EnrollmentToken:
     creator: Creator = OPERATOR
     last_used: float | None = None
     policy: str = ""
+    suspended_for: str | None = None
 
     @property
     def app_id(self) -> str | None:
@@ -90,8 +93,8 @@ class EnrollmentToken:
 
     @property
     def enrollments(self) -> Iterator[Enrollment]:
-        """The enrollments created with this token."""
-        for host_id, key in self.hosts:
+        """The enrollments created with this token, unless it is suspended."""
+        for host_id, key in () if self.suspended_for else self.hosts:
             yield Enrollment(host_id, key, self.cluster, self.apps, policy=self.policy)
 
     def enroll(self, host_id: str, key: PublicKey) -> "EnrollmentToken":

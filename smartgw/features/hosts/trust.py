@@ -75,7 +75,7 @@ class EnrollmentRegistry:
             token = state.get(key, EnrollmentToken)
             self.tokens.pop(_token_id(key), None)
             self.ephemeral.pop(_token_id(key), None)
-            if token is None or not self._enrolls_local_hosts(token):
+            if token is None or token.suspended_for or not self._enrolls_local_hosts(token):
                 self._replace(key, ())
                 continue
             self.tokens[token.token_id] = token

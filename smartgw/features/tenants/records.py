@@ -18,7 +18,7 @@ from smartgw.control.tenants.records import (
 )
 from smartgw.features.apps.queries import ROUTING, TENANT_CONFIGS, TenantConfig, apps_using
 from smartgw.features.apps.records import App
-from smartgw.features.hosts.former_hosts import revoke_wildcards
+from smartgw.features.hosts.former_hosts import revoke_tenant_grants
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.effects import Effect, name_some
 
@@ -86,7 +86,7 @@ def _implied_by_tenants(state: ConfigState, change: StateChange) -> StateChange:
             deleted.add(old.tenant)
             marker = DeletedTenant(old.tenant)
             markers[marker.key] = marker
-    return {**state.effective_change(markers), **revoke_wildcards(state, change, deleted)}
+    return {**state.effective_change(markers), **revoke_tenant_grants(state, change, deleted)}
 
 
 def _tenant_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:

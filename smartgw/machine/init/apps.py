@@ -137,7 +137,7 @@ def connect_app(
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback "
             f"GENERATION` (see `smartgw history {app.name}`), or create it again with `smartgw "
-            f"apps create {app.name}` (add --policy NAME to keep it private); then repeat this "
+            f"apps create {app.name}` (add --policy NAME to keep it private) and repeat this "
             "command while the gateway is running"
         )
         return []

@@ -73,7 +73,7 @@ def read(path: Path, key_file: Path) -> Source:
     if not secrets:
         raise CommandError(f"{path} was written while its keys were changing; use another backup")
     settings = next(backup.records_of(SETTINGS_KIND), SharedSettings())
-    tokens = backup.records_of(TOKEN_KIND)
+    tokens = (token for token in backup.records_of(TOKEN_KIND) if not token.suspended_for)
     local_apps = frozenset(token.app_id for token in tokens if token.app_id and token.local_to)
     return Source(
         local_apps=local_apps,

@@ -2,7 +2,7 @@
 
 Each app gets a tunneled host instead of a URL upstream, because gateways that join later cannot
 reach this machine's loopback addresses. The host joins with a token that belongs to the app, so
-the change that deletes the app also revokes the host.
+the change that deletes the app also stops the host.
 """
 
 import asyncio

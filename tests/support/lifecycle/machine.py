@@ -127,6 +127,15 @@ class Lifecycle(RuleBasedStateMachine):
             if credential.is_revoked:
                 assert not credential.works(), f"revoked {credential.kind} {credential.id} works"
 
+    @invariant()
+    def app_tokens_work_only_while_their_tenant_has_the_app(self) -> None:
+        owners = {app: tenant for tenant in _NAMES for app in self._apps_of(tenant)}
+        for app in self.guards:
+            stopped = [each for each in self._app_tokens(app) if each.tenant != owners.get(app)]
+            for each in self.credentials:
+                if each in stopped or each.parent in stopped:
+                    assert not each.works(), f"{each.kind} {each.id} outlives {app}"
+
     # ---- steps ----
 
     @initialize(grants=st.tuples(GRANTS, GRANTS), guards=st.tuples(FIRST_GUARDS, FIRST_GUARDS))
@@ -152,6 +161,8 @@ class Lifecycle(RuleBasedStateMachine):
         with self._acting(tenant) as token:
             if change := self._write(tenant, "PUT", f"apps/{app}", {}, token):
                 self._set_guards(change, app, set())
+                for invitation in self._app_tokens(app):
+                    self._mark_revoked(invitation)
 
     @rule(tenant=TENANTS)
     def create_key(self, tenant: str) -> None:
@@ -394,13 +405,11 @@ class Lifecycle(RuleBasedStateMachine):
         """A deleted app keeps its guards in the model, because deleting it must not open it."""
         change.app = app
         change.removed = self.guards[app]
-        for each in self.credentials:
-            if (
-                each.kind == "join token"
-                and each.parent
-                and app in JoinToken.parse(each.secret).apps
-            ):
-                self._mark_revoked(each)
+
+    def _app_tokens(self, app: str) -> list[Credential]:
+        """Return the join tokens that tenants have created for an app ID."""
+        tokens = (each for each in self.credentials if each.kind == "join token" and each.parent)
+        return [each for each in tokens if app in JoinToken.parse(each.secret).apps]
 
     def _issued(self, tenant: str, kind: str) -> list[Credential]:
         return [each for each in self.credentials if (each.tenant, each.kind) == (tenant, kind)]

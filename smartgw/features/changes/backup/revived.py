@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.features.changes.backup.archive import Records
@@ -62,5 +62,6 @@ def _secrets(record: Record, now: float) -> Iterator[tuple[Revived, str]]:
         case EnrollmentToken():
             if not record.is_exhausted(now):
                 yield Revived("join token", record.token_id), record.digest
-            for enrollment in record.enrollments:
+            # A suspended token counts, because a rollback would bring back its hosts.
+            for enrollment in replace(record, suspended_for=None).enrollments:
                 yield from _secrets(enrollment, now)

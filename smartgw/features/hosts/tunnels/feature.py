@@ -70,7 +70,8 @@ class TunnelsFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.service.apply_state(state, changed)
-        if changed.of(REASSIGNED) or any(key not in state.records for key in changed.of(TOKENS)):
+        active = state.listed(TOKENS)
+        if changed.of(REASSIGNED) or any(key not in active for key in changed.of(TOKENS)):
             # A former owner's hosts must not get the next owner's requests until the next poll.
             self.service.check_grants()
         if placed := changed.of(PLACED):

@@ -309,8 +309,8 @@ def _with_host(
     """Return the token with the host enrolled. `now` is in Unix seconds.
     Raises HandshakeRefused.
     """
-    if token.digest != request.token.digest:
-        raise not_enrolled()  # the token was replaced after the request was checked
+    if token.digest != request.token.digest or token.suspended_for:
+        raise not_enrolled()  # the token has changed since the request was checked
     key = dict(token.hosts).get(request.host_id)
     if key is None and (enrollment := enrollments.get(request.host_id)) is not None:
         key = enrollment.key if enrollment.cluster == token.cluster else None

@@ -140,6 +140,21 @@ def test_record_from_newer_version_is_preserved(
     assert service.call("DELETE", resource_path).status in (200, 204)
 
 
+def test_a_new_app_does_not_inherit_a_newer_enrollment(cluster: Cluster, service: Service) -> None:
+    app = KINDS["app"]
+    for name in ("reused", "unrelated"):
+        assert put(service, app, name).status == 201
+        assert service.call("DELETE", app.path.format(name)).status in (200, 204)
+    key = enrollment_key("c1", "newer")
+    write_raw_record(cluster, key, b'{"v":2,"apps":["reused"]}')
+    wait_until(lambda: skipped(service.gateway) == 1)
+    assert reason(put(service, app, "reused")) == "newer_version"
+    assert put(service, app, "unrelated").status == 201
+    write_raw_record(cluster, key, b"{}")
+    wait_until(lambda: put(service, KINDS["enrollment"], "newer").status == 201)
+    assert put(service, app, "reused").status == 201
+
+
 def test_zone_with_corrupt_record_can_be_changed(
     cluster: Cluster, gateways: list[Gateway], service: Service
 ) -> None:

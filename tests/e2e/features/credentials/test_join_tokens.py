@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli.main import main
+from smartgw.features.credentials.join_tokens import MAX_SUSPENDED_TOKENS
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.api.issuer import token
 from tests.support.cli.host import host
@@ -56,7 +57,7 @@ def test_a_host_serves_only_its_app_until_the_app_changes_hands(
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_deleting_an_app_revokes_its_tokens(platform: Platform, atomic: bool) -> None:
+def test_deleting_an_app_stops_its_tokens(platform: Platform, atomic: bool) -> None:
     platform.call_ok("PUT", "apps/brief", {}, ACME)
     created = platform.call_ok("POST", "apps/brief/join-tokens", {}, ACME)
     if atomic:
@@ -64,6 +65,75 @@ def test_deleting_an_app_revokes_its_tokens(platform: Platform, atomic: bool) ->
     else:
         platform.call_ok("DELETE", "apps/brief", token=ACME)
     assert created["token_id"] not in str(platform.call_ok("GET", "join-tokens"))
+
+
+def delete_app(platform: Platform, app: str, bearer: str) -> dict[str, object]:
+    """Delete an app, and return the body of the rollback that restores it."""
+    deletion = platform.call_ok("POST", "changes?wait=30", {"delete": [f"apps/{app}"]}, bearer)
+    return {"generation": deletion["generation"], "force": True}
+
+
+def test_only_a_rollback_brings_back_a_deleted_apps_host(
+    platform: Platform, server: Upstream, tmp_path: Path
+) -> None:
+    platform.call_ok("PUT", "apps/undone", {}, ACME)
+    created = platform.call_ok("POST", "apps/undone/join-tokens", {}, ACME)
+    with host(server.address, "--join", created["join"], "--key", str(tmp_path / "key")) as process:
+        wait_until(lambda: status_of(platform, "undone") == 200)
+        undo = delete_app(platform, "undone", ACME)
+        assert any("not_enrolled" in line for line in process.stderr or ())
+        platform.call_ok("POST", "rollbacks", undo, ACME)
+        wait_until(lambda: status_of(platform, "undone") == 200)
+
+        delete_app(platform, "undone", ACME)
+        creation = platform.call_ok("PUT", "apps/undone?wait=30", {}, BETA)
+        assert created["token_id"] not in str(creation)
+        assert status_of(platform, "undone") == 503
+        assert platform.call_ok("GET", "hosts?app=undone", token=BETA)["hosts"] == []
+
+
+@pytest.mark.parametrize("event", ["revoked", "reused", "tenant-deleted"])
+def test_a_suspended_token_can_end_for_good(platform: Platform, event: str) -> None:
+    bearer = token(tenants=[event])
+    platform.call_ok("PUT", f"tenants/{event}", {})
+    platform.call_ok("PUT", f"apps/{event}", {}, bearer)
+    token_id = platform.call_ok("POST", f"apps/{event}/join-tokens", {}, bearer)["token_id"]
+    undo = delete_app(platform, event, bearer)
+    if event == "revoked":
+        assert platform.call("DELETE", f"join-tokens/{token_id}", token=BETA).status == 404
+        platform.call_ok("DELETE", f"join-tokens/{token_id}", token=bearer)
+    elif event == "reused":
+        platform.call_ok("PUT", f"apps/{event}", {}, bearer)
+        undo = delete_app(platform, event, bearer)
+    else:
+        platform.call_ok("DELETE", f"tenants/{event}")
+        platform.call_ok("PUT", f"tenants/{event}?force=true", {})
+    platform.call_ok("POST", "rollbacks", undo)
+    assert platform.call_ok("GET", f"join-tokens?app={event}")["tokens"] == []
+
+
+def test_a_rollback_stays_within_the_quota_of_hosts(platform: Platform) -> None:
+    bearer = token(tenants=["full"])
+    undos = []
+    for app in ("full-1", "full-2", "full-3"):
+        platform.call_ok("PUT", f"apps/{app}", {}, bearer)
+        platform.call_ok("POST", f"apps/{app}/join-tokens", {"uses": 100}, bearer)
+        undos.append(delete_app(platform, app, bearer))
+    for undo in undos[:2]:
+        platform.call_ok("POST", "rollbacks", undo, bearer)
+    assert platform.call("POST", "rollbacks", undos[2], bearer).body["error"]["quota"] == "hosts"
+
+
+@pytest.mark.slow
+def test_the_oldest_suspended_tokens_are_pruned(platform: Platform) -> None:
+    batches = []
+    for number in range(MAX_SUSPENDED_TOKENS // 20 + 2):
+        path = f"apps/churn-{number}"
+        platform.call_ok("PUT", path, {"tenant": "churn"})
+        batches.append([platform.call_ok("POST", f"{path}/join-tokens", {}) for _ in range(20)])
+        platform.call_ok("DELETE", path)
+    assert platform.call("DELETE", f"join-tokens/{batches[0][0]['token_id']}").status == 404
+    platform.call_ok("DELETE", f"join-tokens/{batches[1][0]['token_id']}")
 
 
 def test_an_app_id_is_never_a_pattern(platform: Platform) -> None:
