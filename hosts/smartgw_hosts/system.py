@@ -39,6 +39,13 @@ _DEFAULT_OPEN_FILES: Final = 10_240
 """OPEN_MAX of macOS. It also serves as the limit on Windows, which has none for sockets."""
 _TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform, 0)
 """Python builds that target older systems do not define this option, and Windows lacks it."""
+_SAFE_MTU: Final = 1_280
+"""The packet size that every IPv6 link must carry (RFC 8200 5), and that VPNs therefore support."""
+_TCP_IPV4_HEADER_BYTES: Final = 40
+_TCP_IPV6_HEADER_BYTES: Final = 60
+_TCP_TIMESTAMP_BYTES: Final = 12
+_IP_USER_MTU: Final = 76
+"""An option of Windows, where IPV6_USER_MTU has the same number."""
 _DISTANT_MICROSECONDS: Final = 2_000
 """The round trip below which any congestion control recovers quickly from a lost packet."""
 _TCP_INFO: Final = struct.Struct("68xI28xI44xI")
@@ -242,6 +249,24 @@ def limit_unsent(sock: Any, size: int) -> None:
     if _TCP_NOTSENT_LOWAT and sock is not None:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
+
+
+def limit_packet_size(sock: socket.socket) -> None:
+    """Keep a TCP socket's packets within 1,280 bytes, as far as the system allows.
+
+    Linux needs this before the socket connects, and announces the limit to the other end. macOS
+    accepts it only afterward, so it applies only to the packets that macOS sends.
+    """
+    is_ipv6 = sock.family == socket.AF_INET6
+    with suppress(OSError):
+        if sys.platform == "win32":
+            level = socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP
+            sock.setsockopt(level, _IP_USER_MTU, _SAFE_MTU)
+        else:
+            headers = _TCP_IPV6_HEADER_BYTES if is_ipv6 else _TCP_IPV4_HEADER_BYTES
+            if not IS_LINUX:  # Linux subtracts the TCP options by itself
+                headers += _TCP_TIMESTAMP_BYTES
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SAFE_MTU - headers)
 
 
 def use_bbr_if_distant(sock: Any) -> None:

@@ -67,6 +67,7 @@ def new_session(
     tls: ssl.SSLContext | bool = True,
     keep_alive: bool = True,
     max_connections: int = 100,
+    socket_factory: aiohttp.SocketFactoryType | None = None,
     **options: Any,
 ) -> aiohttp.ClientSession:
     """Return a session without cookies, decompression, or proxies from the environment.
@@ -75,9 +76,11 @@ def new_session(
         resolve: Returns the addresses to dial for a hostname. It is called for every connection,
             so it can enforce an address policy. It is not called for an IP address in a URL.
         tls: The TLS context, or whether to verify servers with the system's CA certificates.
+        socket_factory: Creates the socket of each connection.
         **options: Passed to `aiohttp.ClientSession`.
     """
     connector = aiohttp.TCPConnector(
+        socket_factory=socket_factory,
         resolver=_DelegatingResolver(resolve),
         use_dns_cache=False,
         ssl=tls,

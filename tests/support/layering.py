@@ -85,7 +85,8 @@ DOES_IO = _patterns("""
     smartgw_certs: account dns_provider lexicon_process
     smartgw_dns: authority forwarder server
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
-        key_exchange pinned_tls resolver servers signals system tasks ticks write_guard version
+        key_exchange pinned_tls resolver segments servers signals system tasks ticks write_guard
+        version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.http: http2_scheduler http2_session reader relay tls tls_client writer

@@ -59,11 +59,16 @@ class Machine:
 
 
 class Network:
-    """A bridge that machines are added to, each with an address in 10.18.0.0/24."""
+    """A bridge that machines are added to, each with an address in 10.18.0.0/24.
+
+    Args:
+        mtu: The bridge drops larger packets, without an ICMP error.
+    """
 
     addresses = "10.18.0.0/24"
 
-    def __init__(self) -> None:
+    def __init__(self, mtu: int = 1_500) -> None:
+        self._mtu = mtu
         self._bridge = Machine()
         with self._bridge.inside():
             _ip("link add bridge type bridge")
@@ -78,7 +83,7 @@ class Network:
         port = f"to-{addresses[0].rpartition('.')[2]}"
         with self._bridge.inside():
             _ip(f"link add {port} type veth peer name eth0 netns {new_machine.path}")
-            _ip(f"link set {port} master bridge up")
+            _ip(f"link set {port} mtu {self._mtu} master bridge up")
         with new_machine.inside():
             for address in addresses:
                 _ip(f"address add {address}/24 dev eth0")

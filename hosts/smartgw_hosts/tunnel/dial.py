@@ -23,6 +23,7 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import RETRY_SECONDS, CachingResolver
+from smartgw_hosts.segments import connect_with_small_segments
 from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
     APP_URL_HEADER,
@@ -224,10 +225,10 @@ class GatewayDialer:
     ) -> GatewayConnection:
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
             raise OSError("connections without TLS are allowed only to this machine; use https://")
-        loop = asyncio.get_running_loop()
+        port = (proxy or url).port
         # A forward proxy resolves the name itself, and may have several addresses of its own.
         async with turns.connecting(ip if proxy is None else f"{url.host} via {ip}", url.port):
-            _, connection = await loop.create_connection(GatewayConnection, ip, (proxy or url).port)
+            _, connection = await connect_with_small_segments(GatewayConnection, ip, port)
             connection.url = url
             try:
                 if proxy is not None:

@@ -55,6 +55,7 @@ from smartgw_hosts.protocol.challenge import (
 )
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
+from smartgw_hosts.segments import connect_with_small_segments
 
 if TYPE_CHECKING:
     from smartgw.settings.gateway import Settings
@@ -279,7 +280,12 @@ class Dialer:
             connection = self._connection(self._host_names, handshake=None, proven=proven)
             try:
                 transport = await self._open(
-                    protocol=connection, ip=ip, port=url.port, tls=tls, name=url.host
+                    protocol=connection,
+                    ip=ip,
+                    port=url.port,
+                    tls=tls,
+                    name=url.host,
+                    small_segments=False,
                 )
             except ssl.SSLCertVerificationError as error:
                 raise AddressRefused(f"certificate: {error.verify_message}") from None
@@ -485,11 +491,19 @@ class Dialer:
         _log.info("Connections to hosts and peers can be opened again")
 
     async def _open(
-        self, protocol: asyncio.Protocol, ip: str, port: int, tls: ssl.SSLContext | None, name: str
+        self,
+        protocol: asyncio.Protocol,
+        ip: str,
+        port: int,
+        tls: ssl.SSLContext | None,
+        name: str,
+        *,
+        small_segments: bool = True,
     ) -> asyncio.Transport:
         """Connect a protocol. `name` is the TLS server name. Raises OSError, including for TLS."""
+        connect = connect_with_small_segments if small_segments else self._loop.create_connection
         if tls is None:
-            return (await self._loop.create_connection(lambda: protocol, ip, port))[0]
+            return (await connect(lambda: protocol, ip, port))[0]
         client = TlsClient(
             self._loop,
             self.handler.flush_queue,
@@ -497,7 +511,8 @@ class Dialer:
             server_name=name,
             app_protocol=protocol,
         )
-        return await client.connect(ip, port)
+        await connect(lambda: client, ip, port)
+        return await client.established()
 
     def _challenge(self, host_id: str, address: str, key: PublicKey) -> Challenge:
         return Challenge(

@@ -17,6 +17,7 @@ from smartgw.settings.keys import load_remote_identity
 from smartgw.state.disk.bundle import BUNDLE, GENERATION_HEADER, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.segments import small_segment_socket
 
 _POLL_TIMEOUT: Final = aiohttp.ClientTimeout(total=600, connect=5, sock_read=POLL_SECONDS + 10)
 _REPORT_TIMEOUT: Final = aiohttp.ClientTimeout(total=5)
@@ -70,7 +71,10 @@ class SourceClient:
                 raise OSError(f"state.cert_file {state.cert_file}: {error}") from None
             tls.load_cert_chain(state.cert_file)
         self._session = new_session(
-            CachingResolver().resolve, tls=tls, headers={"Accept-Encoding": "identity"}
+            CachingResolver().resolve,
+            tls=tls,
+            socket_factory=small_segment_socket,
+            headers={"Accept-Encoding": "identity"},
         )
 
     @property
