@@ -17,7 +17,6 @@ from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
-from smartgw.proxy.load_balancer import is_failing
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.plugins.consumers import RequireCallerPlugin
 from smartgw.proxy.plugins.plugin import Plugin
@@ -40,6 +39,7 @@ from smartgw.routing.rules.routed import DeployedCall, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost, reaches_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
+from smartgw.transport.upstream.pool import HostPool
 from smartgw_hosts.http.heads import CHUNKED, HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
@@ -593,7 +593,7 @@ class Explanation:
                 "weight": host.weight,
                 "outstanding": pool.outstanding,
                 "suspect": pool.suspect,
-                "failing": pool.is_ejected() or is_failing(pool, vhost.app_id),
+                "failing": pool.is_ejected() or _is_avoided(pool, vhost.app_id),
                 "error": self._address_refusal(host)
                 or pool.last_error
                 or (_TUNNELS_FULL if pool.is_busy() else ""),
@@ -637,3 +637,8 @@ class Explanation:
             "hosts": [],
             "hosts_total": None,
         }
+
+
+def _is_avoided(pool: HostPool, app_id: str) -> bool:
+    score = pool.scores.get(app_id)
+    return score is not None and score.avoided_for(pool.pools.loop.time()) is not None

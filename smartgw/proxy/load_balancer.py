@@ -1,7 +1,7 @@
 """Chooses one of an app's healthy hosts.
 
-`pick` takes the less loaded of two random hosts. It avoids suspect hosts and sends few requests to
-hosts that keep failing. `pick_by_hash` always gives a caller the same host.
+`pick` takes the less loaded of two random hosts. It avoids suspect hosts, and those with a bad
+`HostScore`. `pick_by_hash` always gives a caller the same host.
 """
 
 import math
@@ -9,27 +9,23 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from itertools import accumulate
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
+from smartgw.routing.host_score import HostScore
 from smartgw.routing.snapshot import HostEntry
 
-FAILURE_THRESHOLD = 5
-"""Consecutive failures after which a host counts as failing."""
-PROBE_FRACTION = 0.05
-"""Fraction of its usual traffic that a failing host still gets, so that it can recover."""
+_MAX_INSPECTED: Final = 10
 
 
 class HostCandidate(Protocol):
-    """The load and health of a host.
+    """The load and health of a host."""
 
-    Attributes:
-        failures: consecutive failures of each app.
-    """
-
-    failures: dict[str, int]
     outstanding: int
     weight: int
     suspect: bool
+
+    def score_for(self, app_id: str) -> HostScore:
+        """Return the host's score for an app."""
 
 
 Host = TypeVar("Host")
@@ -42,6 +38,10 @@ def pick(
     draw: Callable[[], float],
     app_id: str,
     shares: Sequence[int] = (),
+    *,
+    client: str = "",
+    is_read: bool = True,
+    now: float = 0.0,
 ) -> C | None:
     """Choose a host by the power of two choices, or return None if there are no hosts.
 
@@ -49,39 +49,33 @@ def pick(
         candidate: returns a host's load and health.
         draw: returns random numbers in [0, 1).
         shares: cumulative host weights. If empty, all hosts are equally likely.
+        client: the address of the request's client.
+        now: the monotonic time in seconds.
     """
     count = len(hosts)
     if count < 2:
         return candidate(hosts[0]) if count else None
-    if shares:
-        first, second = _two_by_weight(shares, draw)
-    else:
-        first = int(draw() * count)
-        second = int(draw() * (count - 1))
-        if second >= first:
-            second += 1
+    first, second = _two_by_weight(shares, draw) if shares else _two_of(count, draw)
     first_host, second_host = candidate(hosts[first]), candidate(hosts[second])
+    first_score, second_score = first_host.score_for(app_id), second_host.score_for(app_id)
+    if first_score.is_suspected(client, now) and second_score.is_suspected(client, now):
+        # Two bad hosts would pass for equals, so look for a good one to compare with.
+        for offset in range(1, min(count, _MAX_INSPECTED)):
+            neighbor = candidate(hosts[(second + offset) % count])
+            if not neighbor.score_for(app_id).is_suspected(client, now):
+                second_host = neighbor
+                second_score = neighbor.score_for(app_id)
+                break
     if first_host.suspect or second_host.suspect:
         # This is rare, and a full scan is cheaper than a failed attempt on a suspect host.
         healthy = [host for host in hosts if not candidate(host).suspect]
         if healthy and len(healthy) < count:
-            weights = (candidate(host).weight for host in healthy)
+            shares = tuple(accumulate([candidate(host).weight for host in healthy]))
             return pick(
-                hosts=healthy,
-                candidate=candidate,
-                draw=draw,
-                app_id=app_id,
-                shares=tuple(accumulate(weights)),
+                healthy, candidate, draw, app_id, shares, client=client, is_read=is_read, now=now
             )
-    if first_host.failures or second_host.failures:
-        first_failing, second_failing = (
-            is_failing(first_host, app_id),
-            is_failing(second_host, app_id),
-        )
-        if first_failing != second_failing:
-            # A host that fails fast has the fewest outstanding requests and would attract all
-            # traffic.
-            return first_host if first_failing == (draw() < PROBE_FRACTION) else second_host
+    first_score.reference = second_score.own
+    second_score.reference = first_score.own
     # Take the second host only if it is less loaded both before and after adding this request. The
     # first test alone overloads low-weight hosts, and the second starves them.
     if (
@@ -89,13 +83,8 @@ def pick(
         and (first_host.outstanding + 1) * second_host.weight
         > (second_host.outstanding + 1) * first_host.weight
     ):
-        return second_host
-    return first_host
-
-
-def is_failing(host: HostCandidate, app_id: str) -> bool:
-    """Return whether all recent requests for this app failed at a host."""
-    return host.failures.get(app_id, 0) >= FAILURE_THRESHOLD
+        return first_host if second_score.divert(first_score, client, is_read, now) else second_host
+    return second_host if first_score.divert(second_score, client, is_read, now) else first_host
 
 
 def pick_by_hash(hosts: Sequence[HostEntry], caller: bytes) -> HostEntry | None:
@@ -113,6 +102,13 @@ def pick_by_hash(hosts: Sequence[HostEntry], caller: bytes) -> HostEntry | None:
         if score > highest:
             best, highest = host, score
     return best
+
+
+def _two_of(count: int, draw: Callable[[], float]) -> tuple[int, int]:
+    """Return two different random indexes below `count`."""
+    first = int(draw() * count)
+    second = int(draw() * (count - 1))
+    return first, second + 1 if second >= first else second
 
 
 def _two_by_weight(shares: Sequence[int], draw: Callable[[], float]) -> tuple[int, int]:

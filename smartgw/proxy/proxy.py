@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
-from smartgw.proxy import grpc_errors
+from smartgw.proxy import grpc_errors, scoring
 from smartgw.proxy.api_responses import ApiResponses
 from smartgw.proxy.auth.filter import Recheck
 from smartgw.proxy.error_format import overload_response
@@ -56,6 +56,7 @@ from smartgw.routing import cors
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
 from smartgw.routing.credentials import SUBPROTOCOLS
+from smartgw.routing.host_score import HostFault
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.telemetry.app_refusal import decode_refusal
 from smartgw.telemetry.counters import Counters
@@ -342,6 +343,8 @@ class Proxy(ExchangeHandler):
     def body_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         """Finish the request body, and pass on the trailers that a host may see."""
         exchange.end_request()
+        if exchange.score is not None:
+            exchange.waiting_since = self._loop.time()
         if trailers:
             trailers = headers.passing_trailers(
                 trailers, self.request_names, exchange.request.nominated
@@ -400,10 +403,12 @@ class Proxy(ExchangeHandler):
         if exchange.routed is not None:
             exchange.routed.held = None  # discard a response that was waiting for a plugin
         if exchange.pool is not None:
-            exchange.pool.failed(exchange.app_id)
+            exchange.pool.count_missing_response()
             if exchange.pool.tunneled:
                 self.targets.fence.abandon(exchange)  # the app may outlive its tunnel
         response_started = exchange.status != 0
+        fault = HostFault.TRUNCATED if response_started else HostFault.ERRORS
+        scoring.on_failure(exchange, fault, self._loop.time())
         if response_started:
             self.fail(exchange, reason, detail)
         else:
@@ -633,7 +638,8 @@ class Proxy(ExchangeHandler):
     # ---- completion and errors ----
 
     def downstream_lost(self, exchange: Exchange) -> None:
-        """Cancel the request without counting it as a host failure."""
+        """Cancel the request of a client that has left."""
+        scoring.on_client_left(exchange, self._loop.time())
         self.counters.downstream_aborts += 1
         self.targets.fence.abandon(exchange)
         self.router.drop(exchange)
@@ -655,6 +661,9 @@ class Proxy(ExchangeHandler):
                 return
         self.targets.fence.abandon(exchange)
         stalled = by_client and response_started
+        if not by_client and exchange.request_done:
+            fault = HostFault.TRUNCATED if response_started else HostFault.TIMEOUTS
+            scoring.on_failure(exchange, fault, self._loop.time())
         timeout_reason = self.router.error_reason(exchange, Reason.UPSTREAM_TIMEOUT)
         self.fail(exchange, Reason.CLIENT_STALLED if stalled else timeout_reason)
 
@@ -837,7 +846,9 @@ class Proxy(ExchangeHandler):
         if exchange.attempts is not None:
             # An attempt at a peer may still be open, and it says nothing about the peer's health.
             self.chooser.end_attempt(exchange, outcome=None)
-        duration = self._loop.time() - exchange.started
+        now = self._loop.time()
+        scoring.on_end(exchange, now)
+        duration = now - exchange.started
         self._count(exchange, duration)
         if self._log is not None and not exchange.is_probe:
             entry = build_log_entry(exchange, duration, self.cluster)

@@ -25,7 +25,7 @@ from typing import Final, cast
 
 from smartgw.base.capacity import CapacityLimit, limit_named_in
 from smartgw.base.errors import Reason
-from smartgw.proxy import upstreams
+from smartgw.proxy import scoring, upstreams
 from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.selection import TargetSource
 from smartgw.proxy.waiting import PEER_SLACK, RestartWaiter
@@ -48,6 +48,7 @@ from smartgw.routing.clusters.retries import (
     UNREACHABLE,
     AttemptFailure,
 )
+from smartgw.routing.host_score import HostFault
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import (
@@ -249,6 +250,10 @@ class Router:
             return
         exchange.pool = pool
         pool.outstanding += 1
+        target = exchange.target
+        if exchange.to_peer is None and target is not None and len(target.hosts) > 1:
+            exchange.score = pool.score_for(target.app_id)
+            exchange.waiting_since = self._loop.time()
         if exchange.trace is not None:
             destination = pool.host_id or pool.cluster_id
             exchange.trace.attempts.append((self._loop.time(), destination))
@@ -297,6 +302,8 @@ class Router:
     def cancel_attempt(self, exchange: Exchange) -> None:
         """Detach the request from its host or peer, so that it can be sent elsewhere."""
         self.drop(exchange)
+        exchange.score = None
+        exchange.unscored_wait = None
         pool = exchange.pool
         if pool is not None:
             exchange.pool = None
@@ -343,6 +350,7 @@ class Router:
         pool = exchange.pool
         assert pool is not None
         exchange.pool = None
+        exchange.score = None
         if self._waiter.keeps_sticky_host(exchange, cast("HostPool", pool)):
             pool.done(exchange)
             self._waiter.wait(exchange, self.dispatch)
@@ -480,6 +488,7 @@ class Router:
         pool = exchange.pool
         attempts = exchange.track_attempts()
         assert pool is not None
+        scoring.on_failure(exchange, HostFault.TIMEOUTS, now)
         at_local_host = exchange.to_peer is None
         other_pool = self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
         if other_pool is None and self._retry_at_sibling(exchange):
@@ -490,7 +499,7 @@ class Router:
         if has_alternative and self.take_retry(exchange, AttemptFailure.SILENT, exchange.app_id):
             self._counters.retries += 1
             if other_pool is None:
-                pool.failed(exchange.app_id)
+                pool.count_missing_response()
                 self._fall_back_to_next_upstream(exchange)
             else:
                 if at_local_host:
@@ -503,7 +512,7 @@ class Router:
         # For a forwarded request, the sender decides whether to try another cluster.
         sender_decides = exchange.forward_token is not None
         if sender_decides or self._chooser.has_next_cluster(exchange, now):
-            pool.failed(exchange.app_id)
+            pool.count_missing_response()
             self.failed(exchange, Reason.UPSTREAM_UNRESPONSIVE)
 
     # ---- responses ----
@@ -520,11 +529,11 @@ class Router:
             pool = exchange.pool
             target = exchange.target
             if pool is not None and target is not None:
-                if head.status >= 500:
-                    pool.failed(target.app_id, answered=True)
-                elif pool.failures or self._outages:  # both are usually empty
-                    # The app works, so forget any failures and outage that were recorded for it.
-                    pool.succeeded(target.app_id)
+                if exchange.score is not None:
+                    scoring.on_head(exchange, exchange.score, head, self._loop.time())
+                if target.external:
+                    pool.count_response()
+                if self._outages and head.status < 500:
                     self._outages.pop(target.app_id, None)
                 may_be_from_sidecar = head.status == 502 and bool(head.captured)
                 if may_be_from_sidecar and self._handle_app_failure(exchange, pool, head):
@@ -566,7 +575,7 @@ class Router:
             if reason is Reason.UPSTREAM_RESET:
                 # This counts toward `MAX_RESETS`, like any request that an app has dropped.
                 exchange.track_attempts().resets += 1
-            selector.app_down(exchange, pool)
+            selector.unreachable(exchange, pool)
             self._retry_unprocessed(exchange, reason, excluded=pool)
             return True
         # The tunnel itself works, so another server is a better choice than another tunnel.

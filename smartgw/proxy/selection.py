@@ -13,16 +13,17 @@ host or URL has a connection pool, which is:
 
 import random
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
-from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, is_failing, pick
+from smartgw.proxy.load_balancer import pick
 from smartgw.routing.clusters.failover import RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.telemetry.labels import TokenKind
-from smartgw.transport.exchange import ConnectionPool, Exchange
+from smartgw.transport.exchange import SAFE_METHODS, ConnectionPool, Exchange
 from smartgw.transport.upstream.pool import HostPool, Pools
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -98,7 +99,7 @@ class Selector:
         if target.external:
             # Unlike hosts, unhealthy URLs stay in the routing table, so filter them out here.
             return self.choose(exchange, self.untried(exchange, tried=set()))
-        pool = pick(target.hosts, self._pool_for, _random, target.app_id, target.shares)
+        pool = self._pick(exchange, target.hosts, target.shares)
         if pool is not None and len(target.hosts) > 1 and pool.is_busy():
             # The request would have to wait there, so look for a host with room. The scan is rare
             # or short, because `limits.requests` can fill only a few dozen hosts.
@@ -107,7 +108,21 @@ class Selector:
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
         """Choose one of the remaining hosts."""
-        return pick(hosts, self._pool_for, _random, exchange.app_id)
+        return self._pick(exchange, hosts, ())
+
+    def _pick(
+        self, exchange: Exchange, hosts: Sequence[HostEntry], shares: Sequence[int]
+    ) -> HostPool | None:
+        return pick(
+            hosts,
+            self._pool_for,
+            _random,
+            exchange.app_id,
+            shares,
+            client=exchange.client,
+            is_read=exchange.request.method in SAFE_METHODS,
+            now=exchange.started,
+        )
 
     def untried(self, exchange: Exchange, tried: set[ConnectionPool]) -> list[HostEntry]:
         """Return the usable hosts of the request's target that are not in `tried`.
@@ -124,7 +139,7 @@ class Selector:
         # Only a working host counts. A broken one always has room, and would otherwise get every
         # request while the working hosts are busy.
         working_host_has_room = any(
-            not (pool.is_busy() or pool.suspect or is_failing(pool, exchange.app_id))
+            not (pool.is_busy() or pool.suspect or _is_failing(pool, exchange))
             for _, pool in candidates
         )
         if working_host_has_room:
@@ -145,14 +160,6 @@ class Selector:
 
     def unreachable(self, exchange: Exchange, pool: ConnectionPool | None) -> None:
         """Record that the server behind a host or a peer accepts no connections."""
-
-    def app_down(self, exchange: Exchange, pool: ConnectionPool) -> None:
-        """Avoid a host whose sidecar cannot reach its app, which the host will soon announce."""
-        self.unreachable(exchange, pool)
-        is_catalog_call = exchange.deployed is not None
-        if not is_catalog_call:  # for a catalog call, `unreachable` has recorded the failure
-            # The load balancer avoids a host whose failures have reached this threshold.
-            pool.failures[exchange.app_id] = FAILURE_THRESHOLD
 
     def interrupted(self, exchange: Exchange) -> bool:
         """Handle a failure in the middle of a buffered error response. Return True if rerouted."""
@@ -180,7 +187,23 @@ class StickySelector(Selector):
         # Unlike hosts, unhealthy URLs stay in the routing table, so a session may still name one.
         if host is None or (target.external and self._pool_for(host).is_ejected()):
             return super().first(exchange, target)
-        return self._pool_for(host)
+        pool = self._pool_for(host)
+        if len(target.hosts) > 1 and self._should_leave(exchange, target, pool):
+            others = self.untried(exchange, tried={pool})
+            working = [each for each in others if not _is_failing(self._pool_for(each), exchange)]
+            return self.choose(exchange, working or others) or pool
+        return pool
+
+    def _should_leave(self, exchange: Exchange, target: VirtualHost, pool: HostPool) -> bool:
+        """Return whether a session's host keeps failing, while a random other host does not."""
+        index = int(_random() * len(target.hosts))
+        other = self._pool_for(target.hosts[index])
+        if other is pool:
+            other = self._pool_for(target.hosts[index - 1])
+        is_read = exchange.request.method in SAFE_METHODS
+        return pool.score_for(target.app_id).divert_session(
+            other.score_for(target.app_id), exchange.client, is_read, exchange.started
+        )
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
         """Choose which of the remaining hosts takes over the caller's session."""
@@ -232,3 +255,7 @@ class StickySelector(Selector):
         lines += self.sessions.response_headers(
             target, request, responder, exchange.status, lines, scheme, routed=has_routes
         )
+
+
+def _is_failing(pool: ConnectionPool, exchange: Exchange) -> bool:
+    return pool.is_failing(exchange.app_id, exchange.client, exchange.started)

@@ -19,6 +19,7 @@ from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import AttemptFailure, Replay, RequestKind, may_retry
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
+from smartgw.routing.host_score import HostScore
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.telemetry.app_refusal import AppRefusal
@@ -254,7 +255,7 @@ class UpgradedConnection(ABC):
         """Close both sides."""
 
 
-_MAX_FAILING_APPS = 4_096
+_MAX_SCORED_APPS = 4_096
 
 
 class ConnectionPool(ABC):
@@ -263,7 +264,7 @@ class ConnectionPool(ABC):
     Attributes:
         outstanding: requests and upgraded connections in progress. The router increments it.
         upgraded: the upgraded connections among them.
-        failures: for each app, the number of consecutive 5xx or missing responses.
+        scores: how well the host serves each app that has other hosts too.
         suspect: a recent connection failed. The host is chosen last until it is verified again.
         tunneled: the host opened the connections itself.
         host_id: id of the host, empty for a peer.
@@ -273,10 +274,10 @@ class ConnectionPool(ABC):
 
     __slots__ = (
         "cluster_id",
-        "failures",
         "host_id",
         "is_sibling",
         "outstanding",
+        "scores",
         "suspect",
         "tunneled",
         "upgraded",
@@ -290,17 +291,29 @@ class ConnectionPool(ABC):
         self.upgraded = 0
         self.tunneled = False
         self.suspect = False
-        self.failures: dict[str, int] = {}
+        self.scores: dict[str, HostScore] = {}
 
-    def failed(self, app_id: str, *, answered: bool = False) -> None:
-        """Count a failure of an app. `answered` distinguishes a 5xx response from no response."""
-        if len(self.failures) >= _MAX_FAILING_APPS:
-            self.failures.clear()
-        self.failures[app_id] = self.failures.get(app_id, 0) + 1
+    def score_for(self, app_id: str) -> HostScore:
+        """Return the host's score for an app, creating it on first use."""
+        score = self.scores.get(app_id)
+        if score is None:
+            if len(self.scores) >= _MAX_SCORED_APPS:
+                del self.scores[next(iter(self.scores))]
+            score = self.scores[app_id] = HostScore()
+        return score
 
-    def succeeded(self, app_id: str) -> None:
-        """Reset an app's failure count after a successful response."""
-        self.failures.pop(app_id, None)
+    def is_failing(self, app_id: str, client: str, now: float) -> bool:
+        """Return whether the host's score speaks against sending it a request of this client."""
+        score = self.scores.get(app_id)
+        return score is not None and score.is_suspected(client, now)
+
+    def count_response(self) -> None:
+        """Count a response of any status. Only the pool of a URL uses this."""
+        return
+
+    def count_missing_response(self) -> None:
+        """Count a request that got no complete response. Only the pool of a URL uses this."""
+        return
 
     @abstractmethod
     def acquire(self, exchange: "Exchange") -> UpstreamStream | None:
@@ -739,6 +752,9 @@ class Exchange:
             body extends it to `timeout` seconds later.
         idle_timeout: maximum seconds between two parts of the response, 0 for the default.
         pool: the pool of the chosen host or peer, None until it is chosen.
+        score: the score of the current attempt's host, or None. See `proxy/scoring.py`.
+        waiting_since: monotonic time since which that host has had a complete request to serve.
+        unscored_wait: the seconds until the response head, if they count only once the body ends.
         pending: body bytes buffered for an upstream connection or a retry, at most PENDING_LIMIT.
         next_filter: index of the filter to resume at.
         refusal: a filter's reason to reject the request, while the rate limit is being charged.
@@ -798,6 +814,7 @@ class Exchange:
         "response_state",
         "retry_after",
         "routed",
+        "score",
         "sent",
         "sent_bytes",
         "started",
@@ -809,11 +826,13 @@ class Exchange:
         "to_peer",
         "trace",
         "trailers",
+        "unscored_wait",
         "upgrade",
         "upstream",
         "variant",
         "vhost",
         "view",
+        "waiting_since",
     )
 
     def __init__(
@@ -846,6 +865,9 @@ class Exchange:
         self.routed: Routed | None = None
         self.variant: RolloutVariant | None = None
         self.pool: ConnectionPool | None = None
+        self.score: HostScore | None = None
+        self.waiting_since = 0.0
+        self.unscored_wait: float | None = None
         self.upstream: UpstreamStream | None = None
         self.upgrade: bytes | None = None
         self.pending: list[bytes] | None = None

@@ -784,7 +784,7 @@ class HostPool(ExchangePool):
         """Put a retired pool back into service, without the failures from before."""
         if self._endpoint.retired:
             self._endpoint.retired = False
-            self.failures.clear()
+            self.scores.clear()
 
     def retire(self, abort: bool) -> None:
         """Close idle connections, because the host gets no more requests.
@@ -804,10 +804,10 @@ class HostPool(ExchangePool):
 
     def restrict(self, may_serve: Callable[[str], bool]) -> None:
         """Abort the requests of apps that the host may no longer serve."""
-        # Failure counts are kept only for the apps that the host serves.
-        forbidden_apps = [app_id for app_id in self.failures if not may_serve(app_id)]
+        # Scores are kept only for the apps that the host serves.
+        forbidden_apps = [app_id for app_id in self.scores if not may_serve(app_id)]
         for app_id in forbidden_apps:
-            del self.failures[app_id]
+            del self.scores[app_id]
         streams = self.streams(self._endpoint)
         active_apps = {stream.app_id for stream in streams}  # None for an idle stream
         active_apps |= {queued.app_id for queued in self.waiting}

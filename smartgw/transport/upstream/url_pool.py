@@ -79,22 +79,17 @@ class UrlPool(HostPool):
 
     def count_failure(self, verdict: Verdict) -> None:
         super().count_failure(verdict)
-        self.failed("")
+        self.count_missing_response()
 
-    def failed(self, app_id: str, *, answered: bool = False) -> None:
-        super().failed(app_id, answered=answered)
-        if answered:
-            self.health.answered()
-        elif self.health.failed(self.pools.loop.time(), self.pools.url_ejection_time):
+    def count_missing_response(self) -> None:
+        if self.health.failed(self.pools.loop.time(), self.pools.url_ejection_time):
             _log(
                 logging.WARNING,
                 self.address,
                 f"Upstream {self.host_id} is temporarily ejected after repeated failures",
             )
 
-    def succeeded(self, app_id: str) -> None:
-        super().succeeded(app_id)
-        super().succeeded("")
+    def count_response(self) -> None:
         self.health.answered()
 
     async def check(self) -> None:

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.proxy.load_balancer import FAILURE_THRESHOLD
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
 from tests.support.servers import free_port
 from tests.support.tunnel_hosts import MakeAnyHost
@@ -184,7 +183,7 @@ def test_failing_app_does_not_affect_other_app_on_same_host(
     shared = make_host(per_request(respond), apps)
     other = make_host(app=apps[1])
     for _ in range(60):
-        assert statuses(gateway, shared.hostname, FAILURE_THRESHOLD) == {503: FAILURE_THRESHOLD}
+        assert statuses(gateway, shared.hostname, 5) == {503: 5}
         assert gateway.request(other.hostname).status == 200
     assert 10 < len(other.upstream.requests) < 50
 

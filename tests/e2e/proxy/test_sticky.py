@@ -245,3 +245,22 @@ def test_owner_cluster_picks_the_sticky_host(tmp_path: Path) -> None:
             )
         clusters.heal()
         assert clusters.request("c1", app, fields=[cookie]).body == first.body
+
+
+@pytest.mark.extended
+def test_a_session_leaves_a_host_that_keeps_failing(
+    cluster: Cluster, gateways: list[Gateway]
+) -> None:
+    def fail_after_login(connection: Connection, request: Request) -> None:
+        connection.reply(b"bad", "500 Broken" if request.header("x-signed-in") else "200 OK")
+
+    app = cluster.new_app()
+    bad = cluster.host(per_request(fail_after_login), app)
+    register(gateways, app, "cookie")
+    cookie = cookie_of(gateways[0].request(bad.hostname))
+    cluster.host(respond_as("good", "200 OK"), app)
+    send = partial(gateways[0].request, bad.hostname, "/", "GET", "X-Signed-In: yes")
+    assert {send(cookie).status for _ in range(10)} == {500}
+    wait_until(lambda: send(cookie).status == 200, 30)
+    moved = [answer for answer in (send(cookie), send(cookie)) if answer.status == 200]
+    assert cookie_of(moved[0]) not in (cookie, "Cookie: ")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from itertools import accumulate
 from random import Random
 
@@ -12,38 +11,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.proxy.load_balancer import FAILURE_THRESHOLD, pick
-
-APP = "shop"
-
-
-@dataclass(slots=True)
-class FakeHost:
-    """The host attributes that the load balancer reads."""
-
-    name: int
-    weight: int = 100
-    outstanding: int = 0
-    suspect: bool = False
-    failures: dict[str, int] = field(default_factory=dict)
+from smartgw.proxy.load_balancer import pick
+from smartgw.routing.host_score import HostFault
+from tests.support.balancer_simulation import APP, Candidate
 
 
-def failing_host(name: int, app: str = APP, times: int = FAILURE_THRESHOLD) -> FakeHost:
-    """Return a host with the given number of failures for an app."""
-    return FakeHost(name, failures={app: times})
+def failing_host(name: int, app: str = APP) -> Candidate:
+    """Return a host that has failed an app's requests for the last ten seconds."""
+    host = Candidate(name)
+    for second in range(-10, 0):
+        host.score_for(app).failed(HostFault.ERRORS, f"10.0.0.{-second}", second)
+    return host
 
 
-def make_hosts(*weights: int) -> list[FakeHost]:
+def make_hosts(*weights: int) -> list[Candidate]:
     """Return hosts with the given weights."""
-    return [FakeHost(name, weight) for name, weight in enumerate(weights)]
+    return [Candidate(name, weight) for name, weight in enumerate(weights)]
 
 
 def shares_under_load(
-    hosts: Sequence[FakeHost], concurrency: int, rounds: int = 20_000
+    hosts: Sequence[Candidate], concurrency: int, rounds: int = 20_000
 ) -> list[float]:
     """Distribute requests at a fixed concurrency and return each host's share."""
     random = Random(7)
-    running: deque[FakeHost] = deque()
+    running: deque[Candidate] = deque()
     served: Counter[int] = Counter()
     weights = [host.weight for host in hosts]
     sums = tuple(accumulate(weights)) if len(set(weights)) > 1 else ()
@@ -86,7 +77,7 @@ def test_light_host_gets_its_share() -> None:
         assert 0.0003 < light < 0.004
 
 
-def picked(hosts: Sequence[FakeHost], times: int = 200) -> set[int]:
+def picked(hosts: Sequence[Candidate], times: int = 200) -> set[int]:
     """Return the names of the hosts that are chosen at least once."""
     random = Random(3)
     sums = tuple(accumulate(host.weight for host in hosts))
@@ -97,21 +88,21 @@ def picked(hosts: Sequence[FakeHost], times: int = 200) -> set[int]:
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        (FakeHost(0), FakeHost(1), {0, 1}),
-        (FakeHost(0, outstanding=3), FakeHost(1, outstanding=3), {0, 1}),
-        (FakeHost(0, outstanding=1), FakeHost(1), {1}),
-        (FakeHost(0, outstanding=4), FakeHost(1, outstanding=5), {0}),
-        (FakeHost(0, 300, 5), FakeHost(1, 100, 2), {0}),
-        (FakeHost(0, 300, 9), FakeHost(1, 100, 2), {1}),
-        (FakeHost(0, 1000, 900), FakeHost(1, 1, 0), {0}),
-        (FakeHost(0, 1000, 1100), FakeHost(1, 1, 0), {1}),
-        (FakeHost(0, 1000, 5), FakeHost(1, 1, 1), {0}),
-        (FakeHost(0, suspect=True), FakeHost(1, outstanding=1000), {1}),
-        (FakeHost(0, 1000, suspect=True), FakeHost(1, 1, 9), {1}),
-        (FakeHost(0, suspect=True), FakeHost(1, outstanding=1, suspect=True), {0}),
+        (Candidate(0), Candidate(1), {0, 1}),
+        (Candidate(0, outstanding=3), Candidate(1, outstanding=3), {0, 1}),
+        (Candidate(0, outstanding=1), Candidate(1), {1}),
+        (Candidate(0, outstanding=4), Candidate(1, outstanding=5), {0}),
+        (Candidate(0, 300, 5), Candidate(1, 100, 2), {0}),
+        (Candidate(0, 300, 9), Candidate(1, 100, 2), {1}),
+        (Candidate(0, 1000, 900), Candidate(1, 1, 0), {0}),
+        (Candidate(0, 1000, 1100), Candidate(1, 1, 0), {1}),
+        (Candidate(0, 1000, 5), Candidate(1, 1, 1), {0}),
+        (Candidate(0, suspect=True), Candidate(1, outstanding=1000), {1}),
+        (Candidate(0, 1000, suspect=True), Candidate(1, 1, 9), {1}),
+        (Candidate(0, suspect=True), Candidate(1, outstanding=1, suspect=True), {0}),
     ],
 )
-def test_choice_between_two_hosts(first: FakeHost, second: FakeHost, expected: set[int]) -> None:
+def test_choice_between_two_hosts(first: Candidate, second: Candidate, expected: set[int]) -> None:
     """The lower load per weight wins, and suspect hosts come last."""
     assert picked([first, second]) == expected
 
@@ -119,23 +110,23 @@ def test_choice_between_two_hosts(first: FakeHost, second: FakeHost, expected: s
 def test_zero_or_one_host() -> None:
     """An empty list yields no host, and a single host is chosen even if suspect."""
     assert pick([], lambda host: host, Random(1).random, APP) is None
-    assert picked([FakeHost(7)]) == {7}
-    assert picked([FakeHost(7, suspect=True)]) == {7}
+    assert picked([Candidate(7)]) == {7}
+    assert picked([Candidate(7, suspect=True)]) == {7}
 
 
 def test_suspects_get_nothing_while_others_live() -> None:
     """A host that refuses connections is chosen only as a last resort."""
-    hosts = [FakeHost(name, suspect=name != 13) for name in range(50)]
+    hosts = [Candidate(name, suspect=name != 13) for name in range(50)]
     assert picked(hosts) == {13}
-    hosts = [FakeHost(name, suspect=name % 2 == 0, outstanding=name % 2) for name in range(10)]
+    hosts = [Candidate(name, suspect=name % 2 == 0, outstanding=name % 2) for name in range(10)]
     assert picked(hosts, 1000) == {1, 3, 5, 7, 9}
-    assert picked([FakeHost(name, suspect=True) for name in range(5)], 1000) == set(range(5))
+    assert picked([Candidate(name, suspect=True) for name in range(5)], 1000) == set(range(5))
 
 
-def draw_traffic(idle: FakeHost, rounds: int = 4_000, concurrency: int = 20) -> float:
+def draw_traffic(idle: Candidate, rounds: int = 4_000, concurrency: int = 20) -> float:
     """Return the traffic share of a host that responds instantly next to a slow host."""
     random = Random(11)
-    healthy, served = FakeHost(1), 0
+    healthy, served = Candidate(1), 0
     for _ in range(rounds):
         selected = pick([idle, healthy], lambda host: host, random.random, APP)
         assert selected is not None
@@ -148,20 +139,18 @@ def draw_traffic(idle: FakeHost, rounds: int = 4_000, concurrency: int = 20) -> 
 
 def test_fast_failing_host_does_not_attract_traffic() -> None:
     """A host that always fails looks idle but is not preferred."""
-    assert draw_traffic(failing_host(0, times=4)) > 0.9
-    assert 0.03 < draw_traffic(failing_host(0)) < 0.07
-    hosts = [FakeHost(0), FakeHost(1), failing_host(2)]
-    assert picked(hosts) == {0, 1, 2}
+    assert draw_traffic(Candidate(0)) > 0.9
+    assert 0 < draw_traffic(failing_host(0)) < 0.005
 
 
 def test_failures_are_tracked_per_app() -> None:
     """Failures are tracked per app."""
-    assert draw_traffic(failing_host(0, "blog", 99)) > 0.9
+    assert draw_traffic(failing_host(0, "blog")) > 0.9
 
 
 def test_hosts_are_equal_when_all_fail() -> None:
     """An app that fails on every host is balanced normally."""
-    first, other = failing_host(0, times=9), failing_host(1)
+    first, other = failing_host(0), failing_host(1)
     assert picked([first, other]) == {0, 1}
     first.outstanding = 3
     assert picked([first, other]) == {1}
@@ -172,7 +161,7 @@ def test_only_two_hosts_are_inspected() -> None:
     hosts = make_hosts(*[100] * 10_000)
     inspected: list[int] = []
 
-    def inspect(host: FakeHost) -> FakeHost:
+    def inspect(host: Candidate) -> Candidate:
         inspected.append(host.name)
         return host
 
@@ -182,13 +171,15 @@ def test_only_two_hosts_are_inspected() -> None:
 
 
 FAKE_HOSTS = st.builds(
-    FakeHost, st.integers(0, 9), st.integers(1, 1000), st.integers(0, 5), st.booleans()
+    Candidate, st.integers(0, 9), st.integers(1, 1000), st.integers(0, 5), st.booleans()
 )
 DRAWS = st.floats(0, 1, exclude_max=True) | st.sampled_from([0.0, 1 - 2**-53])
 
 
 @given(st.lists(FAKE_HOSTS, min_size=1, max_size=8), st.lists(DRAWS, min_size=8, max_size=8))
-def test_suspect_is_chosen_only_as_a_last_resort(hosts: list[FakeHost], draws: list[float]) -> None:
+def test_suspect_is_chosen_only_as_a_last_resort(
+    hosts: list[Candidate], draws: list[float]
+) -> None:
     """Suspect is chosen only as a last resort."""
     selected = pick(hosts, lambda host: host, iter(draws).__next__, APP)
     assert selected is not None
@@ -204,7 +195,7 @@ def test_two_different_hosts_are_compared(
     hosts = make_hosts(*weights)
     inspected: list[int] = []
 
-    def inspect(host: FakeHost) -> FakeHost:
+    def inspect(host: Candidate) -> Candidate:
         inspected.append(host.name)
         return host
 

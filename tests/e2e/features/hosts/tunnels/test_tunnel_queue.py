@@ -6,7 +6,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from smartgw.proxy.load_balancer import FAILURE_THRESHOLD
 from tests.support.container_agent import container, scripted_agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.raw_http import Downstream
@@ -113,7 +112,7 @@ def test_a_host_with_room_is_preferred(full: FullHost) -> None:
 def test_waiting_is_preferred_to_a_host_that_keeps_failing(full: FullHost) -> None:
     script = per_request(lambda connection, _: connection.reply(b"", "500 Broken"))
     failing = full.start_second_host(script)
-    for _ in range(FAILURE_THRESHOLD):
+    for _ in range(2):
         assert full.gateway.request(failing.hostname).status == 500
 
     def has_to_wait() -> bool:

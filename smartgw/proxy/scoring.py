@@ -1,0 +1,52 @@
+"""Reports the end of each attempt at a local host to that host's score.
+
+`Exchange.score` is None if the app has no other host, and after the attempt has counted as failed.
+Only the time for which a complete request has waited for its response head counts, so slow uploads
+and downloads do not. `now` is the event loop's time.
+"""
+
+from smartgw.routing.host_score import HostFault, HostScore
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.headers import first_value
+from smartgw_hosts.http.heads import ResponseHead
+
+
+def on_head(exchange: Exchange, score: HostScore, head: ResponseHead, now: float) -> None:
+    """Record a final response head."""
+    if head.status >= 500:
+        on_failure(exchange, HostFault.ERRORS, now)
+    elif score.needs_whole_response and not _is_endless(head):
+        exchange.unscored_wait = _wait(exchange, now)
+    else:
+        score.responded(_wait(exchange, now), exchange.client, now)
+
+
+def on_failure(exchange: Exchange, fault: HostFault, now: float) -> None:
+    """Record a failure of the host, at most once for each attempt."""
+    score = exchange.score
+    if score is not None:
+        exchange.score = None
+        score.failed(fault, exchange.client, now)
+
+
+def on_client_left(exchange: Exchange, now: float) -> None:
+    """Record that the client has given up, unless its response has begun."""
+    if exchange.score is not None and exchange.status == 0:
+        exchange.score.abandoned(_wait(exchange, now), exchange.client, now)
+
+
+def on_end(exchange: Exchange, now: float) -> None:
+    """Record a response whose head was not enough to judge the host."""
+    if exchange.score is not None and exchange.unscored_wait is not None:
+        exchange.score.responded(exchange.unscored_wait, exchange.client, now)
+
+
+def _is_endless(head: ResponseHead) -> bool:
+    media_type = (first_value(head.lines, b"content-type") or b"").lower()
+    return media_type.startswith((b"text/event-stream", b"application/grpc"))
+
+
+def _wait(exchange: Exchange, now: float) -> float:
+    # A model's time depends on the length of its answer.
+    is_model_call = exchange.call is not None and exchange.call.is_model
+    return now - exchange.waiting_since if exchange.request_done and not is_model_call else 0.0

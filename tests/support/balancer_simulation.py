@@ -1,0 +1,186 @@
+"""Simulates an app's traffic in virtual time, with the real load balancer and host scores."""
+
+import heapq
+import itertools
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+
+from smartgw.proxy.load_balancer import pick
+from smartgw.routing.host_score import HostFault, HostScore
+
+APP = "shop"
+PATIENCE = 8.0
+"""Seconds after which a client gives up."""
+
+
+@dataclass(frozen=True)
+class Host:
+    """How a host behaves from `start` to `end`. At other times, it is healthy.
+
+    Attributes:
+        errors: the fraction of requests that get a 500.
+        delay: additional seconds before each response head.
+        threads: how many requests it serves at once, at all times. Others queue.
+    """
+
+    errors: float = 0.0
+    fails_writes: bool = False
+    truncates: bool = False
+    delay: float = 0.0
+    threads: int = 1_000
+    start: float = 0.0
+    end: float = math.inf
+
+
+@dataclass(frozen=True)
+class Visitors:
+    """A Poisson stream of requests for one page.
+
+    Attributes:
+        rate: requests per second.
+        seconds: the page's mean time to a response head.
+        body_seconds: how long the body takes, because it is a stream or its client is slow.
+        is_broken: the page fails on every host.
+        session: the host to which the clients stick.
+    """
+
+    rate: float
+    clients: int = 200
+    writes: float = 0.25
+    seconds: float = 0.05
+    body_seconds: float = 0.01
+    is_broken: bool = False
+    session: int | None = None
+
+
+@dataclass(frozen=True)
+class Visit:
+    """A request and its result. `met_suspicion` means that some host was suspected for it."""
+
+    at: float
+    visitors: Visitors
+    is_read: bool
+    host: int
+    seconds: float
+    has_failed: bool
+    met_suspicion: bool
+
+
+@dataclass
+class Candidate:
+    """What one worker knows about a host."""
+
+    name: int
+    weight: int = 100
+    outstanding: int = 0
+    suspect: bool = False
+    scores: defaultdict[str, HostScore] = field(default_factory=lambda: defaultdict(HostScore))
+
+    def score_for(self, app_id: str) -> HostScore:
+        return self.scores[app_id]
+
+
+class Simulation:
+    """Runs traffic from a minute before time 0 until `seconds`."""
+
+    def __init__(
+        self,
+        hosts: Sequence[Host],
+        *traffic: Visitors,
+        seconds: float = 120,
+        workers: int = 1,
+        seed: int = 1,
+    ) -> None:
+        self.visits: list[Visit] = []
+        self.workers = [[Candidate(name) for name in range(len(hosts))] for _ in range(workers)]
+        self._hosts = hosts
+        self._traffic = traffic
+        self._random = Random(seed)
+        self._free_at = [[-math.inf] * host.threads for host in hosts]
+        self._events: list[tuple[float, int, Callable[[float], None]]] = []
+        self._order = itertools.count()
+        for visitors in traffic:
+            self._schedule(-60, partial(self._visit, visitors))
+        while self._events[0][0] < seconds:
+            now, _, event = heapq.heappop(self._events)
+            event(now)
+
+    def between(self, start: float, end: float = math.inf) -> list[Visit]:
+        """Return the requests that the first stream of visitors made in a period."""
+        visits = (visit for visit in self.visits if visit.visitors is self._traffic[0])
+        return [visit for visit in visits if start <= visit.at < end]
+
+    def share(self, host: int, start: float, end: float = math.inf) -> float:
+        """Return a host's fraction of those requests."""
+        visits = self.between(start, end)
+        return sum(visit.host == host for visit in visits) / len(visits)
+
+    def spoiled(self, start: float) -> float:
+        """Return the fraction of those requests that failed or took over a second."""
+        visits = self.between(start)
+        return sum(visit.has_failed or visit.seconds > 1 for visit in visits) / len(visits)
+
+    def _schedule(self, at: float, event: Callable[[float], None]) -> None:
+        heapq.heappush(self._events, (at, next(self._order), event))
+
+    def _choose(self, visitors: Visitors, client: str, is_read: bool, now: float) -> Candidate:
+        hosts = self._random.choice(self.workers)
+        if visitors.session is not None:
+            own, other = hosts[visitors.session], hosts[visitors.session - 1]
+            leaves = own.score_for(APP).divert_session(other.score_for(APP), client, is_read, now)
+            return other if leaves else own
+        draw = self._random.random
+        chosen = pick(hosts, lambda host: host, draw, APP, client=client, is_read=is_read, now=now)
+        assert chosen is not None
+        return chosen
+
+    def _visit(self, visitors: Visitors, now: float) -> None:
+        random = self._random
+        self._schedule(now + random.expovariate(visitors.rate), partial(self._visit, visitors))
+        client = f"10.0.{self._traffic.index(visitors)}.{random.randrange(visitors.clients)}"
+        is_read = random.random() >= visitors.writes
+        chosen = self._choose(visitors, client, is_read, now)
+        scores = (host.score_for(APP) for host in self.workers[0])
+        met_suspicion = any(each.is_suspected(client, now) for each in scores)
+        chosen.outstanding += 1
+        score = chosen.score_for(APP)
+        host = self._hosts[chosen.name]
+        if not host.start <= now < host.end:
+            host = Host()
+        refuses_write = host.fails_writes and not is_read
+        is_error = visitors.is_broken or refuses_write or random.random() < host.errors
+        work = 0.002 if is_error else visitors.seconds * random.gammavariate(4, 0.25)
+        threads = self._free_at[chosen.name]
+        done_at = max(now, threads[0]) + work
+        heapq.heapreplace(threads, done_at)
+        seconds = min(done_at - now + host.delay, PATIENCE)
+        has_failed = is_error or host.truncates or seconds == PATIENCE
+        self.visits.append(
+            Visit(now, visitors, is_read, chosen.name, seconds, has_failed, met_suspicion)
+        )
+
+        def head(at: float) -> None:
+            if seconds == PATIENCE:
+                score.abandoned(seconds, client, at)
+            elif is_error:
+                score.failed(HostFault.ERRORS, client, at)
+            else:
+                is_deferred = score.needs_whole_response
+                if not is_deferred:
+                    score.responded(seconds, client, at)
+                self._schedule(at + visitors.body_seconds, partial(end, is_deferred))
+                return
+            chosen.outstanding -= 1
+
+        def end(is_deferred: bool, at: float) -> None:
+            chosen.outstanding -= 1
+            if host.truncates:
+                score.failed(HostFault.TRUNCATED, client, at)
+            elif is_deferred:
+                score.responded(seconds, client, at)
+
+        self._schedule(now + seconds, head)
