@@ -46,6 +46,7 @@ from smartgw.machine.cli.survivor import has_replicas
 from smartgw.machine.cli.waiting import TIMEOUT_SECONDS, wait_for_machine, wait_until
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import Tables, write_config
+from smartgw.machine.supervisor.integrity import restore_config
 from smartgw.machine.supervisor.nat import answering_probes
 from smartgw.machine.supervisor.pinned import (
     CONNECT_TIMEOUT,
@@ -235,6 +236,7 @@ def _resume(
         print_error("smartgw join", "an earlier attempt was abandoned; starting over")
         uninstall(directory)
         return None
+    restore_config(directory, membership, machine, args.workers)
     _reject_changes(args, directory, machine)
     return machine
 

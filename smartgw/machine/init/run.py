@@ -52,6 +52,7 @@ from smartgw.machine.init import apps, container, recovery, shared_settings
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor import preflight, systemd
 from smartgw.machine.supervisor.config import Tables, initial_values, read_initial_settings
+from smartgw.machine.supervisor.integrity import restore_config
 from smartgw.machine.supervisor.start import START_SECONDS, start, wait_for_discovery
 from smartgw.state.settings import SharedSettings
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
@@ -97,6 +98,8 @@ def initialize(args: argparse.Namespace) -> int:
             f"changed; {replacement_hint(installation.domain, domain)}"
         )
     recovery.check_repeat(directory, installation, source)
+    with reporting_write_errors(directory):
+        restore_config(directory, membership, machine, args.workers)
     # A container repeats its first command forever, so later changes must not count as conflicts.
     initial = read_initial_settings(directory)
     if initial and args.join_file:

@@ -54,9 +54,16 @@ def repair_files(directory: MachineDirectory, membership: Membership, record: Ma
     if is_copy and _is_damaged(secondary):
         directory.deliver(secondary, directory.encryption_key.read_text())
         _log.warning("replaced the damaged file %s", secondary)
+    restore_config(directory, membership, record)
+
+
+def restore_config(
+    directory: MachineDirectory, membership: Membership, record: Machine, workers: int | None = None
+) -> None:
+    """Generate smartgw.toml again if it is missing. Raises OSError."""
     if not directory.config.exists():
         remove_file(directory.configured_addresses)
-        write_config(directory, membership.installation, record)
+        write_config(directory, membership.installation, record, workers=workers)
         _log.warning("generated %s again, without any earlier edits", directory.config)
 
 

@@ -7,8 +7,9 @@ import pytest
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local import receipts
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.machine.supervisor.integrity import check_keys, repair_files
+from smartgw.machine.supervisor.integrity import check_keys, repair_files, restore_config
 from smartgw.machine.supervisor.main import load_machine
+from smartgw.machine.supervisor.workers import configured_workers
 from smartgw_hosts import keyfile
 from tests.support.golden import RELEASES, private_copy
 
@@ -25,6 +26,14 @@ def test_another_valid_key_is_refused(directory: MachineDirectory, name: str) ->
     (directory.keys / name).write_text(keyfile.content_of(bytes(32)))
     with pytest.raises(CommandError, match=f"{name} is damaged"):
         check_keys(directory, membership, membership.machines[0])
+
+
+def test_only_a_missing_configuration_is_generated_again(directory: MachineDirectory) -> None:
+    _, membership = load_machine(directory)
+    directory.config.unlink()
+    for workers in (3, 5):
+        restore_config(directory, membership, membership.machines[0], workers)
+    assert configured_workers(directory.config) == 3
 
 
 def test_a_changed_membership_is_refused(directory: MachineDirectory) -> None:
