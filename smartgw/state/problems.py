@@ -22,8 +22,8 @@ NATS_DEGRADED = ProblemType(
     effect="NATS has lost redundancy. Hosts that pass verification keep serving.",
     next="{next}",
     next_supervised=(
-        "Check the firewall between the machines. On the server's machine, read logs/nats.log and "
-        "run: {status_command}"
+        "Check the firewall and the MTU between the machines. On the server's machine, read "
+        "logs/nats.log and run: {status_command}"
     ),
     caused_by=(NATS_DOWN,),
     symptom=True,

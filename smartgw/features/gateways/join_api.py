@@ -130,6 +130,12 @@ class JoinStatus(Model):
     local: bool = Field(default=False, description="Whether this gateway runs on that machine.")
 
 
+class Echo(Model):
+    """A message that is too large for one packet."""
+
+    padding: str = Field(max_length=16_384, pattern="^x*$", examples=["xxxx"])
+
+
 class JoinApi(Endpoints, tag="gateways"):
     """Admits machines."""
 
@@ -237,6 +243,14 @@ class JoinApi(Endpoints, tag="gateways"):
             return Reply(JoinStatus(state="absent"))
         local = machine.id == self._context.settings.gateway
         return Reply(JoinStatus(state=machine.state, local=local))
+
+    @endpoint("POST", "/api/v3/join/echo", Echo, access=Access.OPEN, documented=False)
+    async def echo_padding(self, call: ApiRequest, body: Echo) -> Reply:
+        """Return the request's body.
+
+        Used by a joining machine to check that large packets arrive in both directions.
+        """
+        return Reply(body)
 
     @endpoint(
         "POST",

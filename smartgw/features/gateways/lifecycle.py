@@ -18,7 +18,7 @@ from smartgw.control.context import Context
 from smartgw.features.gateways import changes, nats_users
 from smartgw.features.gateways.local.receipts import receipt_of
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.nats_plan import membership_settled
+from smartgw.features.gateways.nats_plan import has_join_failed, membership_settled
 from smartgw.features.gateways.ownership import forecast_moves, pin_apps
 from smartgw.features.gateways.records import (
     CLUSTERS,
@@ -153,7 +153,7 @@ class MachineLifecycle(BackgroundService):
                 await self._pin_apps(store, membership, machine)
                 await _update(store, machine, lambda _, m: _put(replace(m, state="active")))
                 _log.info("machine %s has joined cluster %s", machine.id, machine.cluster)
-            elif changes.is_abandoned(machine, now):
+            elif changes.is_abandoned(machine, now) or has_join_failed(membership, machine):
                 await _update(store, machine, removal)
                 _log.warning("removing machine %s, which did not finish joining", machine.id)
             elif machine.state in ("leaving", "removed") and membership_settled(membership):

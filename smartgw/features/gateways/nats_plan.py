@@ -303,6 +303,19 @@ def settled_progress(membership: Membership) -> str:
     return " ".join(sorted(names))
 
 
+def given_up_progress(partner: Machine) -> str:
+    """Return the progress of a machine that has stopped trying to form a cluster with `partner`."""
+    return f"given up: {server_name(partner)}"
+
+
+def has_join_failed(membership: Membership, machine: Machine) -> bool:
+    """Return whether an active machine has given up on a machine that is joining."""
+    if machine.state != "joining":
+        return False
+    report = (STEP_NAME, given_up_progress(machine))
+    return any(report in other.progress for other in membership.active)
+
+
 def membership_settled(membership: Membership) -> bool:
     """Return whether NATS has taken in the joining machines and let go of the departing ones."""
     report = (STEP_NAME, settled_progress(membership))

@@ -77,7 +77,8 @@ def lost_quorum(
     if not down or health.tolerance() >= 0:
         step = (
             "Enough machines are running, so wait for them to elect a leader. If they do not, "
-            "check that the firewall allows the NATS route port between them."
+            "check that the firewall allows the NATS route port between them, and that the "
+            "network does not drop large packets (MTU)."
         )
     elif 2 * len(health.down) < len(membership.trusted):
         # Only a bucket has lost its majority, and `gateways remove` would wait for an election.

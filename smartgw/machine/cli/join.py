@@ -349,9 +349,11 @@ def _check(
         body = _request(args, invitation, MACHINE_CODEC.dump(candidate))
         answer = gateway.post("/api/v3/join/check", {**body, "probe": probe if ports else None})
     membership = Membership.from_json(answer["membership"])
+    cluster = args.cluster or answer["cluster"]
     for other in membership.active:
         if other.id != plan.id:
-            _check_reachable(other, args.cluster or answer["cluster"])
+            _check_reachable(other, cluster)
+            _check_packet_size(other, PinnedGateway.of(membership, other, cluster))
     return membership, answer["cluster"]
 
 
@@ -382,6 +384,17 @@ def _check_reachable(other: Machine, own_cluster: str) -> None:
                     "machine is gone for good, run on a gateway: smartgw gateways remove "
                     f"{other.id}"
                 ) from None
+
+
+def _check_packet_size(other: Machine, gateway: PinnedGateway) -> None:
+    if gateway.path_drops_large_packets():
+        raise CommandError(
+            f'the network path to the machine "{other.id}" at {gateway.address} drops large '
+            "packets, so NATS could not replicate the shared state. This usually means that a VPN "
+            "or container network has the wrong MTU. Lower the MTU of the interface that leads "
+            "there with `sudo ip link set dev INTERFACE mtu 1280` and in this machine's network "
+            "configuration, or enable MSS clamping on the router. Then run this command again."
+        )
 
 
 def _reject_changes(args: argparse.Namespace, directory: MachineDirectory, stored: Machine) -> None:

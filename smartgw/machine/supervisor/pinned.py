@@ -4,6 +4,7 @@ import http.client
 import json
 import socket
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -16,10 +17,16 @@ from smartgw.features.gateways.records import Machine
 from smartgw_hosts.pinned_tls import host_client_context
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.segments import small_segment_socket
 
 CONNECT_TIMEOUT: Final = 5.0
 _RESPONSE_TIMEOUT: Final = 30.0
 _MAX_RESPONSE_BYTES: Final = 4 << 20
+_ECHO_BYTES: Final = 10_000
+"""Enough to fill a packet, even with jumbo frames."""
+_ECHO_TIMEOUT: Final = 2.0
+"""NATS allows a TLS handshake this long, so the kernel's slower MTU probing must not pass."""
+_ECHO_ROUNDS: Final = 3
 
 
 class KeysSwitching(CommandError):
@@ -76,8 +83,55 @@ class PinnedGateway:
             return None
         return str(answer["state"])
 
-    def post(self, path: str, body: Mapping[str, object]) -> Any:
+    def path_drops_large_packets(self) -> bool:
+        """Return whether a message repeatedly gets through in small packets, but not in large ones.
+
+        A gateway that is down or slow fails both ways, which does not count.
+        """
+        return all(
+            not self._echoes(small_segments=False) and self._echoes(small_segments=True)
+            for _ in range(_ECHO_ROUNDS)
+        )
+
+    def _echoes(self, *, small_segments: bool) -> bool:
+        body = {"padding": "x" * _ECHO_BYTES}
+        try:
+            self.post(
+                "/api/v3/join/echo", body, timeout=_ECHO_TIMEOUT, small_segments=small_segments
+            )
+        except CommandError as error:
+            return not isinstance(error, Unreachable)
+        return True
+
+    def _connect(self, timeout: float, *, small_segments: bool) -> socket.socket:
+        if not small_segments:
+            return socket.create_connection((self.address, self.port), timeout)
+        failure = OSError("it has no address")
+        for info in socket.getaddrinfo(self.address, self.port, type=socket.SOCK_STREAM):
+            try:
+                with ExitStack() as cleanup:
+                    sock = cleanup.enter_context(small_segment_socket(info))
+                    sock.settimeout(timeout)
+                    sock.connect(info[4])
+                    cleanup.pop_all()
+                    return sock
+            except OSError as error:
+                failure = error
+        raise failure
+
+    def post(
+        self,
+        path: str,
+        body: Mapping[str, object],
+        *,
+        timeout: float = _RESPONSE_TIMEOUT,
+        small_segments: bool = True,
+    ) -> Any:
         """Send a request and return the body of its successful response.
+
+        Args:
+            timeout: The longest wait for the gateway at any step, in seconds.
+            small_segments: Whether to use packets that fit a path with a small MTU.
 
         Raises:
             Unreachable: The gateway did not respond.
@@ -87,7 +141,7 @@ class PinnedGateway:
         name = format_authority(self.address, self.port)
         connection = http.client.HTTPConnection(MACHINE_API_HOSTNAME)
         try:
-            sock = socket.create_connection((self.address, self.port), CONNECT_TIMEOUT)
+            sock = self._connect(min(timeout, CONNECT_TIMEOUT), small_segments=small_segments)
             connection.sock = tls = host_client_context().wrap_socket(sock)
             key = peer_public_key(tls)
             if key is None or key not in self.pins:
@@ -96,7 +150,7 @@ class PinnedGateway:
                     "sent. The key may have been rotated, or the address may belong to another "
                     "installation. Create a new token with: smartgw invite gateway"
                 )
-            tls.settimeout(_RESPONSE_TIMEOUT)
+            tls.settimeout(timeout)
             connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
             response = connection.getresponse()
             document = json.loads(response.read(_MAX_RESPONSE_BYTES))

@@ -226,7 +226,7 @@ def test_join_can_be_killed_at_every_step(machines: list[InstalledMachine]) -> N
     for function, calls, admitted in (
         ("smartgw.machine.cli.join:_check", 1, False),
         ("smartgw.machine.cli.setup:prepare_machine", 1, False),
-        ("smartgw.machine.supervisor.pinned:PinnedGateway:post", 2, True),
+        ("smartgw.machine.cli.join:_request_admission", 1, True),
         ("smartgw.machine.cli.join:write_atomic", 1, True),
         ("smartgw.machine.cli.join:write_config", 1, True),
         ("smartgw.features.gateways.local.directory:MachineDirectory:save", 1, True),
@@ -416,6 +416,27 @@ def test_abandoned_join_is_cleaned_up(tmp_path: Path) -> None:
         second.set_up("join", first.invite())
         assert states(second) == {"gw-1": "active", "gw-2": "active"}
         assert second.directory.cluster_key.read_text() == key
+
+
+def test_a_join_that_keeps_failing_is_ended(tmp_path: Path) -> None:
+    with (
+        InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as first,
+        InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
+    ):
+        (tmp_path / "sitecustomize.py").write_text(
+            "from smartgw.machine.supervisor.nats import move, step\n"
+            "move.STAGE_TIMEOUT = 5\n"
+            "step.GROW_RETRY_SECONDS = 1\n"
+            # NATS refuses a route between servers with different cluster names.
+            "from smartgw.machine.supervisor.nats import server\n"
+            "server.cluster_name = lambda layout: 'other'\n"
+        )
+        first.init()
+        code, _, errors = run("join", first.invite(), *second.options, timeout=120)
+        assert code != 0
+        assert "could not finish joining" in errors
+        wait_until(lambda: states(first) == {"gw-1": "active"})
+        first.api.put("/api/v3/apps/shop", {})
 
 
 def test_last_machine_of_a_cluster_leaves(machines: list[InstalledMachine]) -> None:

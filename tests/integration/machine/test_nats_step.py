@@ -169,6 +169,7 @@ async def test_a_joiner_that_fails_leaves_the_first_machine_standalone(
     monkeypatch.setattr(move, "STAGE_TIMEOUT", 20.0)
     monkeypatch.setattr(nats_plan, "ABANDON_SECONDS", 5.0)
     monkeypatch.setattr(step, "GROW_RETRY_SECONDS", 1.0)
+    monkeypatch.setattr(step, "MAX_GROW_ATTEMPTS", 5)
 
     # It never starts, which does not even interrupt the gateway's connection.
     second = site.add("b")

@@ -113,6 +113,13 @@ def explain_departure(directory: MachineDirectory) -> str:
     leave = f"smartgw gateways leave --dir {directory.root}"
     machine_id, membership = directory.load() or ("", None)
     machine = None if membership is None else membership.machine(machine_id)
+    if machine is not None and machine.state == "joining" and reason is Departure.REMOVED:
+        return (
+            "this machine could not finish joining, and was removed. Look for the cause in "
+            f"{directory.logs} and in the other machines' logs, and check that the network allows "
+            "the NATS ports and large packets (MTU). Then run here the line that `smartgw invite "
+            f"gateway` prints on another gateway. To delete its data instead, run `{leave}`"
+        )
     if machine is None or reason not in (Departure.OUTDATED, Departure.COPY):
         return (
             "this machine has left its installation or was removed from it. Take it out of DNS. "

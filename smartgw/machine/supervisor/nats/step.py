@@ -33,12 +33,12 @@ from smartgw.machine.supervisor.nats.recovery import RestartPolicy
 from smartgw.machine.supervisor.nats.replica_check import ReplicaCheck
 from smartgw.machine.supervisor.nats.server import NatsServer
 from smartgw.machine.supervisor.steps import LocalMachine
-from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.tasks import cancel_and_wait
 
 GROW_RETRY_SECONDS: Final = 30.0
-"""The pause after a failed attempt to grow. It doubles, because each attempt blocks changes."""
-_MAX_RETRY_SECONDS: Final = 900.0
+"""The pause after a failed attempt to grow."""
+MAX_GROW_ATTEMPTS: Final = 2
+"""The limit for one join, because each attempt blocks changes."""
 _ROUND_WAIT_SECONDS: Final = 0.5
 _RECONNECT_SECONDS: Final = 6.0
 """How long after a move the gateway may still be waiting to reconnect."""
@@ -105,9 +105,9 @@ class _MembershipFollower:
         self._moved_at = float("-inf")
         self._restarts = RestartPolicy()
         self.replicas = ReplicaCheck()
-        self._failed_partner = ""
+        self._partner = ""
+        self._attempts = 0
         self._retry_at = 0.0
-        self._backoff = Backoff(GROW_RETRY_SECONDS, _MAX_RETRY_SECONDS)
 
     async def advance(self) -> None:
         """Observe NATS and take one action."""
@@ -248,13 +248,30 @@ class _MembershipFollower:
 
     async def _grow(self, partner: Machine) -> None:
         name = nats_plan.server_name(partner)
-        if name != self._failed_partner:
-            self._backoff = Backoff(GROW_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        elif time.monotonic() < self._retry_at:
-            return
-        if not await self._move(partner):
-            self._failed_partner = name
-            self._retry_at = time.monotonic() + self._backoff.next_delay()
+        if name != self._partner:
+            self._partner = name
+            self._attempts = 0
+            self._retry_at = 0.0
+        if partner.state != "joining":
+            self._attempts = 0  # only a join can be given up
+        if self._attempts >= MAX_GROW_ATTEMPTS:
+            self._give_up(partner)
+        elif time.monotonic() >= self._retry_at:
+            # A move that succeeds counts too, because it is undone if the partner then fails.
+            self._attempts += 1
+            if await self._move(partner):
+                return
+            self._retry_at = time.monotonic() + GROW_RETRY_SECONDS
+            if self._attempts >= MAX_GROW_ATTEMPTS:
+                self._give_up(partner)
+
+    def _give_up(self, partner: Machine) -> None:
+        """Report that a join has failed, so that the gateway removes the machine."""
+        progress = nats_plan.given_up_progress(partner)
+        if progress != self.progress:
+            _log.error("nats: giving up on %s: %s", partner.id, self.failure or "it keeps failing")
+        self.progress = progress
+        self.failure = ""  # a step that fails reports no progress
 
     async def _move(self, partner: Machine | None) -> bool:
         """Move the buckets, and return whether that succeeded."""
