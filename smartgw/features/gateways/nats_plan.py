@@ -18,6 +18,7 @@ from smartgw.features.gateways.records import Machine
 STEP_NAME: Final = "nats"
 ABANDON_SECONDS: Final = 15.0
 """How long the only active machine waits for a machine that failed while joining or leaving."""
+_STALLED_JOIN_SECONDS: Final = 60.0
 _PEER_ID_DIGITS: Final = string.digits + string.ascii_uppercase + string.ascii_lowercase
 
 
@@ -91,6 +92,7 @@ class Observation:
         streams: None if they could not be listed.
         cluster_size: The number of servers that the local server counts, even without a leader.
         leaderless_seconds: How long the cluster has had no leader.
+        stalled_seconds: How long the cluster or any bucket has had no leader.
         layouts: The layouts of the other machines that responded, by ID. They are only requested
             while `cluster` is None.
         refused_by: The IDs of the machines that reject this machine's credentials.
@@ -100,6 +102,7 @@ class Observation:
     streams: tuple[Stream, ...] | None = None
     cluster_size: int | None = None
     leaderless_seconds: float = 0.0
+    stalled_seconds: float = 0.0
     layouts: Mapping[str, Layout] = field(default_factory=dict)
     refused_by: frozenset[str] = frozenset()
 
@@ -222,6 +225,8 @@ def _must_shrink(membership: Membership, local: Machine, seen: Observation) -> b
     if seen.cluster is None:
         abandoned = seen.leaderless_seconds >= ABANDON_SECONDS and not seen.refused_by
         return abandoned and seen.cluster_size is not None and seen.cluster_size <= 2
+    if all(other.state == "joining" for other in others):
+        return len(seen.cluster.members) == 2 and seen.stalled_seconds >= _STALLED_JOIN_SECONDS
     return (
         all(other.state == "leaving" for other in others)
         and len(seen.cluster.members) == 2

@@ -238,7 +238,12 @@ class Dialer:
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
             connection = self._connection(self._peer_names, handshake, proven, signer)
             await self._open(
-                protocol=connection, ip=ip, port=gateway.port, tls=tls, name=gateway.host
+                protocol=connection,
+                ip=ip,
+                port=gateway.port,
+                tls=tls,
+                name=gateway.host,
+                small_segments=True,
             )
             return connection
 
@@ -280,12 +285,7 @@ class Dialer:
             connection = self._connection(self._host_names, handshake=None, proven=proven)
             try:
                 transport = await self._open(
-                    protocol=connection,
-                    ip=ip,
-                    port=url.port,
-                    tls=tls,
-                    name=url.host,
-                    small_segments=False,
+                    protocol=connection, ip=ip, port=url.port, tls=tls, name=url.host
                 )
             except ssl.SSLCertVerificationError as error:
                 raise AddressRefused(f"certificate: {error.verify_message}") from None
@@ -498,7 +498,7 @@ class Dialer:
         tls: ssl.SSLContext | None,
         name: str,
         *,
-        small_segments: bool = True,
+        small_segments: bool = False,
     ) -> asyncio.Transport:
         """Connect a protocol. `name` is the TLS server name. Raises OSError, including for TLS."""
         connect = connect_with_small_segments if small_segments else self._loop.create_connection

@@ -65,7 +65,9 @@ async def test_a_tunnel_carries_large_messages_both_ways(
 
 
 @pytest.mark.parametrize("kind", ["peer", "direct host", "source", "upstream URL"])
-async def test_a_gateway_limits_all_but_upstream_urls(listener: socket.socket, kind: str) -> None:
+async def test_a_gateway_limits_only_connections_to_gateways(
+    listener: socket.socket, kind: str
+) -> None:
     loop = asyncio.get_running_loop()
     settings = Settings.model_validate(
         {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["10.18.0.0/24"]}
@@ -91,7 +93,7 @@ async def test_a_gateway_limits_all_but_upstream_urls(listener: socket.socket, k
     accepted, _ = await asyncio.to_thread(listener.accept)
     with accepted:
         await cancel_and_wait(dialing)
-        assert (segment_size(accepted) > 1_240) == (kind == "upstream URL")
+        assert (segment_size(accepted) > 1_240) == (kind in ("direct host", "upstream URL"))
 
 
 @pytest.mark.usefixtures("listener")

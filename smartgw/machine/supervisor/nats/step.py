@@ -33,10 +33,12 @@ from smartgw.machine.supervisor.nats.recovery import RestartPolicy
 from smartgw.machine.supervisor.nats.replica_check import ReplicaCheck
 from smartgw.machine.supervisor.nats.server import NatsServer
 from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.tasks import cancel_and_wait
 
 GROW_RETRY_SECONDS: Final = 30.0
-"""The pause after a failed attempt to grow."""
+"""The pause after a failed attempt to grow. It doubles with each attempt."""
+_MAX_RETRY_SECONDS: Final = 900.0
 MAX_GROW_ATTEMPTS: Final = 2
 """The limit for one join, because each attempt blocks changes."""
 _ROUND_WAIT_SECONDS: Final = 0.5
@@ -102,6 +104,7 @@ class _MembershipFollower:
             alone=len(machine.membership.machines) == 1,
         )
         self._leaderless_since: float | None = None
+        self._stalled_since: float | None = None
         self._moved_at = float("-inf")
         self._restarts = RestartPolicy()
         self.replicas = ReplicaCheck()
@@ -197,6 +200,11 @@ class _MembershipFollower:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = now
+        has_leaders = seen.streams is not None and all(each.group.leader for each in seen.streams)
+        if has_leaders or not in_cluster:
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = now
         others = [other for other in machine.membership.trusted if other.id != machine.record.id]
         if seen.cluster is not None:
             others = []
@@ -215,6 +223,7 @@ class _MembershipFollower:
         return replace(
             seen,
             leaderless_seconds=now - (self._leaderless_since or now),
+            stalled_seconds=now - (self._stalled_since or now),
             layouts=layouts,
             refused_by=frozenset(refused_by),
         )
@@ -252,17 +261,17 @@ class _MembershipFollower:
             self._partner = name
             self._attempts = 0
             self._retry_at = 0.0
-        if partner.state != "joining":
-            self._attempts = 0  # only a join can be given up
-        if self._attempts >= MAX_GROW_ATTEMPTS:
+        is_joining = partner.state == "joining"
+        if is_joining and self._attempts >= MAX_GROW_ATTEMPTS:
             self._give_up(partner)
         elif time.monotonic() >= self._retry_at:
             # A move that succeeds counts too, because it is undone if the partner then fails.
             self._attempts += 1
             if await self._move(partner):
                 return
-            self._retry_at = time.monotonic() + GROW_RETRY_SECONDS
-            if self._attempts >= MAX_GROW_ATTEMPTS:
+            delay = backoff_delay(self._attempts - 1, GROW_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+            self._retry_at = time.monotonic() + delay
+            if is_joining and self._attempts >= MAX_GROW_ATTEMPTS:
                 self._give_up(partner)
 
     def _give_up(self, partner: Machine) -> None:
@@ -286,6 +295,7 @@ class _MembershipFollower:
             return False
         finally:
             self._leaderless_since = None
+            self._stalled_since = None
             self._moved_at = time.monotonic()
         _log.info("nats: moved the shared state to %s", target)
         self.failure = ""

@@ -380,3 +380,11 @@ def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
         findings = [refused, *redundancy.findings(members("a b+"), health, "a")]
         problems = root_causes(findings, Subject(SubjectKind.GATEWAY, "east/a"))
         assert [problem.id for problem in problems] == [expected]
+
+
+def test_the_first_machine_continues_alone_if_a_joiner_stalls_a_bucket() -> None:
+    stalled = replace(running("ab"), streams=None, stalled_seconds=60)
+    assert next_action("a b+", "a", CLUSTERED, stalled) == Shrink()
+    assert next_action("a b+", "a", CLUSTERED, replace(stalled, stalled_seconds=59)) is None
+    assert next_action("a b+", "b", CLUSTERED, stalled) is None
+    assert next_action("a b", "a", CLUSTERED, stalled) is None
