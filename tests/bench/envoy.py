@@ -43,11 +43,11 @@ def _listener(port: int, chain: Json) -> Json:
 
 def _connection_manager(site: Site) -> Json:
     hosts = [_virtual_host("app", site.hostnames), _virtual_host("ws", [ECHO_HOSTNAME])]
-    router = _extension(
+    router = extension(
         "filters.http.router", "Router", dynamic_stats=False, suppress_envoy_headers=True
     )
-    log = _extension("access_loggers.file", "FileAccessLog", path=str(site.access_log))
-    return _extension(
+    log = extension("access_loggers.file", "FileAccessLog", path=str(site.access_log))
+    return extension(
         "filters.network.http_connection_manager",
         "HttpConnectionManager",
         stat_prefix="bench",
@@ -69,7 +69,7 @@ def _virtual_host(cluster: str, hostnames: Sequence[str]) -> Json:
 
 def _tls(site: Site) -> Json:
     file = {"filename": str(site.certificate)}
-    return _extension(
+    return extension(
         "transport_sockets.tls",
         "DownstreamTlsContext",
         disable_stateless_session_resumption=True,
@@ -83,7 +83,7 @@ def _tls(site: Site) -> Json:
 
 def _upstream_tls() -> Json:
     # As a client, Envoy may stop at TLS 1.2 by default, and our gateways use TLS 1.3.
-    return _extension(
+    return extension(
         "transport_sockets.tls",
         "UpstreamTlsContext",
         common_tls_context={"tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}},
@@ -104,6 +104,6 @@ def _address(port: int) -> Json:
     return {"socket_address": {"address": "127.0.0.1", "port_value": port}}
 
 
-def _extension(name: str, message: str, **settings: object) -> Json:
+def extension(name: str, message: str, **settings: object) -> Json:
     kind = f"type.googleapis.com/envoy.extensions.{name}.v3.{message}"
     return {"name": f"envoy.{name}", "typed_config": {"@type": kind, **settings}}

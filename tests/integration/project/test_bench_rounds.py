@@ -1,4 +1,4 @@
-"""Tests what the failover, overload, growth and network benchmarks publish from their rounds."""
+"""Tests what the stand-alone benchmarks publish from their rounds."""
 
 import json
 import math
@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from tests.bench import publish, rounds
+from tests.bench.degraded_stage import FAULTS, App
 from tests.bench.failover_impact import Impact
 from tests.bench.load import Result
 from tests.bench.network_stage import Figures
-from tests.bench.scenarios import failover, growth, network, overload
+from tests.bench.scenarios import degraded, failover, growth, network, overload
 from tests.support.paths import REPO
 
 
@@ -55,6 +56,17 @@ def test_overload_shows_medians_ranges_and_rounds_without_responses(root: Path) 
     paths = chart.iter("{http://www.w3.org/2000/svg}path")
     ranges = [path for path in paths if "V" in path.attrib["d"]]
     assert len(ranges) == 2 * len(results)
+
+
+def test_degraded_shows_every_row_even_if_another_proxy_wins(root: Path) -> None:
+    runs = {"smartgw": [9.0, 2.0, 3.0], "envoy": [0.0], "haproxy": [50.0]}
+    apps = [App(fault, rate) for fault in FAULTS for rate in (10, 1)]
+    results = {(app, proxy): runs[proxy] for app in apps for proxy in runs}
+    degraded.write_results(root, results, "The method.")
+    page = (root / publish.PAGE).read_text()
+    assert page.count("| 3.0% (2.0 to 9.0) | 0.0% | 50.0% |") == len(apps)
+    labels = list(ET.parse(root / "docs/assets/degraded.svg").getroot().itertext())
+    assert labels.count("3.0%") == labels.count("50.0%") == len(apps)
 
 
 def test_growth_shows_medians_and_ranges(root: Path) -> None:

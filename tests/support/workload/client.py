@@ -321,14 +321,22 @@ class Client:
     Args:
         tls: False for plain HTTP, True for TLS without verification, or the CA file to trust.
         connect_timeout: Seconds for connecting, including the TLS handshake.
+        source: The local IP address to connect from.
     """
 
     def __init__(
-        self, hostname: str, protocol: str, *, tls: bool | Path = False, connect_timeout: float = 50
+        self,
+        hostname: str,
+        protocol: str,
+        *,
+        tls: bool | Path = False,
+        connect_timeout: float = 50,
+        source: str | None = None,
     ) -> None:
         self.protocol = protocol
         self._hostname = hostname
         self._connect_timeout = connect_timeout
+        self._local_address = (source, 0) if source else None
         self._tls: ssl.SSLContext | None = None
         if tls:
             self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -435,5 +443,5 @@ class Client:
         server_name = self._hostname if self._tls else None
         async with asyncio.timeout(self._connect_timeout):
             return await asyncio.open_connection(
-                *address, ssl=self._tls, server_hostname=server_name
+                *address, ssl=self._tls, server_hostname=server_name, local_addr=self._local_address
             )
