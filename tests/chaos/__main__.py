@@ -6,6 +6,7 @@ import random
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -16,12 +17,13 @@ from smartgw.base.os.parent import die_with
 from tests.chaos import checker, planted, runner, schedule, timeline
 from tests.chaos.history import History
 from tests.chaos.topology import SPARE
+from tests.support.disk_guard import start_guard
 from tests.support.disks import can_create_disks
 from tests.support.internet import can_create_namespaces
 from tests.support.paths import REPO
 
 _PROGRAMS = ("ip", "tc", "nft", "unshare", "nsenter", "named", "pebble")
-_DISK_FAULTS = ("power-loss", "full-disk")
+_DISK_FAULTS = ("power-loss", "full-disk", "stalled-disk")
 _SHOWN_VIOLATIONS = 5
 SKIPPED = 77
 """The conventional exit code of a test that cannot run on this machine."""
@@ -64,6 +66,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--dry-run", action="store_true", help="only print the schedule")
     parser.add_argument("--check", type=Path, metavar="DIR", help="check earlier results again")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--disk-guard", type=int, help=argparse.SUPPRESS)
     return parser
 
 
@@ -139,11 +142,13 @@ def _run_isolated() -> int:
     """Repeat this command in new namespaces, whose processes and mounts end with this process."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     unshare = ["unshare", "--mount-proc", "--net", "--pid", "--fork", "--kill-child"]
-    return subprocess.call(
-        [*unshare, *sys.orig_argv, "--isolated"],
-        start_new_session=True,
-        preexec_fn=partial(die_with, os.getpid()),
-    )
+    with start_guard() as guard:
+        return subprocess.call(
+            [*unshare, *sys.orig_argv, "--isolated", f"--disk-guard={guard.fileno()}"],
+            pass_fds=[guard.fileno()],
+            start_new_session=True,
+            preexec_fn=partial(die_with, os.getpid()),
+        )
 
 
 def main() -> int:
@@ -178,7 +183,7 @@ def main() -> int:
     if not options.isolated:
         return _run_isolated()
     if not can_create_disks():
-        reason = "simulating a power loss or a full disk requires loop devices and mkfs.ext4"
+        reason = "simulating a power loss or a disk fault requires loop devices and mkfs.ext4"
         if any(step.kind in _DISK_FAULTS for episode in episodes for step in episode):
             print(f"skipped: {reason}")
             return SKIPPED
@@ -195,6 +200,7 @@ def main() -> int:
         one_gateway=options.one_gateway,
         round_trip=options.round_trip / 1_000,
         bug=planted.BUGS.get(options.plant),
+        disk_guard=socket.socket(fileno=options.disk_guard),
     )
     history.command = _command(options)
     history.save(output / "history.json")

@@ -10,10 +10,12 @@ from pathlib import Path
 
 from aiohttp import web
 
-from tests.chaos.topology import CALL_TOKENS, STREAM_EVENTS, WRITE_SECONDS
+from tests.chaos.topology import BALANCED_APP, CALL_TOKENS, STREAM_EVENTS, WRITE_SECONDS
 from tests.support.workload.app import add_routes
 
 LEDGER = "ledger"
+HALF_BROKEN = "half-broken"
+"""While this file exists, the host fails the requests of `BALANCED_APP`."""
 _SHUTDOWN_SECONDS = 2
 """With the SDK, the app's own server decides how long open streams delay a restart."""
 
@@ -40,7 +42,26 @@ def _record(line: str) -> None:
         ledger.write(line)
 
 
+def _is_half_broken() -> bool:
+    return Path("/var/lib", HALF_BROKEN).exists()
+
+
+async def _fail(request: web.Request, request_id: str) -> web.StreamResponse:
+    """Respond to half of the requests with 500, and cut the other responses short."""
+    if int(request_id) % 2:
+        return web.Response(status=500)
+    response = web.StreamResponse()
+    await response.prepare(request)
+    await response.write(b"cut")
+    await asyncio.sleep(0.05)
+    if request.transport is not None:
+        request.transport.abort()
+    return response
+
+
 async def _respond(request: web.Request, request_id: str) -> web.StreamResponse:
+    if request.host.startswith(f"{BALANCED_APP}.") and _is_half_broken():
+        return await _fail(request, request_id)
     if request.path in ("/stream", "/feed"):
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)

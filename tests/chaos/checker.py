@@ -24,7 +24,7 @@ from tests.chaos.history import (
     visitor_name,
 )
 from tests.chaos.schedule import DISK_REPLACEMENTS, FAULTS, STOPS, Step
-from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, MOVED_APPS
+from tests.chaos.topology import BALANCED_APP, GATEWAYS, HOSTS, MEMBERS, MOVED_APPS
 from tests.support.workload.client import PROTOCOLS
 from tests.support.workload.unruly import KINDS
 
@@ -48,7 +48,16 @@ BUDGET_COPY_SECONDS = 10
 """The most recent charges that a Valkey failure may lose: one interval to save, and one to copy."""
 FORCED_MOVE_SECONDS = 5
 """How long a running gateway may take to learn of a forced move, once it can reach another."""
+MAX_SPOILED_SHARE = 0.05
+"""The fraction of its app's reads that a half-broken host may get once it is detected."""
+RETURN_SECONDS = 60
+"""How long a repaired host may go without requests."""
+STALL_SECONDS = 5
+"""A read or write that takes this long has waited for a stalled disk or a dropped packet."""
 
+_MIN_READS_FOR_SHARE = 150
+_HARMLESS = ("burst", "clone-host", "small-mtu", "half-broken-host")
+"""Steps that excuse no error, apart from those that a half-broken host itself produces."""
 _RESTARTS = ("restart-gateway", "restart-host")
 _OUTAGES = frozenset(
     (
@@ -86,6 +95,7 @@ _SPECIFIC_PROBLEMS = {
     "freeze-worker": ("process_failing",),
     "clock-step": ("host_clock_skew",),
     "clone-host": ("host_duplicate",),
+    "half-broken-host": ("host_avoided",),
 }
 _ABOUT_THE_REPORTER = (
     "disk_full",
@@ -263,11 +273,56 @@ def availability(history: History) -> Verdicts:
             errors = Counter(event.lost).most_common(3)
             violation = f"{event.step} lost {len(event.lost)} clients: {errors}"
             yield _verdict(not event.lost, event.start, violation)
+    spoiled = _spoiled_reads(history)
     for request in history.requests:
         events = _disturbances(history, request.start, request.end)
         required = _has_healthy_path(request, events) if request.kind == "read" else not events
-        if required:
+        if required and request.id not in spoiled:
             yield _verdict(not request.failed, request.start, f"{request} failed")
+
+
+def avoidance(history: History) -> Verdicts:
+    """Reads avoid a half-broken host once it is detected, and return after its repair."""
+    spoiled = _spoiled_reads(history)
+    reads = {read.id: read for read in history.of_kind("read") if read.app == BALANCED_APP}
+    for event in history.events:
+        if event.step.kind != "half-broken-host":
+            continue
+        during = [read for read in reads.values() if event.overlaps(read.start, read.end)]
+        had_effect = any(read.failed and read.id in spoiled for read in during)
+        yield _verdict(had_effect, event.start, f"{event.step} failed no read")
+        avoidable = {
+            read.id
+            for read in during
+            if read.start > event.start + DETECTION_SECONDS
+            and _can_compare_hosts(history, read.start, read.end)
+        }
+        if len(avoidable) >= _MIN_READS_FOR_SHARE:
+            share = len(avoidable & spoiled) / len(avoidable)
+            violation = f"{event.step} still got {share:.0%} of {len(avoidable)} reads"
+            yield _verdict(share <= MAX_SPOILED_SHARE, event.start, violation)
+        deadline = event.end + RETURN_SECONDS
+        has_returned = any(
+            delivery.id in reads and event.end < delivery.time < deadline
+            for delivery in history.deliveries
+            if delivery.host == event.step.machine
+        )
+        is_due = deadline <= history.duration and _can_compare_hosts(history, event.end, deadline)
+        if has_returned or is_due:
+            yield _verdict(has_returned, deadline, f"no read returned after {event.step}")
+
+
+def stalls(history: History) -> Verdicts:
+    """No read or write fails or waits because of a stalled disk or a small MTU."""
+    for request in history.of_kind("read", "write"):
+        for event in history.during(request.start, request.end):
+            if event.step.kind not in ("stalled-disk", "small-mtu"):
+                continue
+            if all(other is event for other in _disturbances(history, request.start, request.end)):
+                seconds = request.end - request.start
+                holds = seconds < STALL_SECONDS and not request.failed
+                violation = f"{request} took {seconds:.1f} s during {event.step}"
+                yield _verdict(holds, request.start, violation)
 
 
 def workload(history: History) -> Verdicts:
@@ -299,6 +354,9 @@ def status(history: History) -> Verdicts:
         step = event.step
         if min(step.duration, event.end - event.start) < LASTING_SECONDS:
             continue
+        is_half_broken = step.kind == "half-broken-host"
+        if is_half_broken and not _can_compare_hosts(history, event.start, event.end):
+            continue
         if expected := _expected_problems(step):
             named = any(
                 problem.id in expected and _names(problem, step)
@@ -323,7 +381,14 @@ def liveness(history: History) -> Verdicts:
         gap = sample.time - sampled_at.get(key, sample.time)
         sampled_at[key] = sample.time
         steps = [event.step for event in history.during(sample.time, sample.time)]
-        if any(step.peers or step.kind == "packet-loss" for step in steps):
+        has_bad_link = any(step.peers or step.kind == "packet-loss" for step in steps)
+        # An app that returns errors of its own is still live.
+        may_fail_itself = (
+            sample.app == BALANCED_APP
+            and sample.live
+            and any(step.kind == "half-broken-host" for step in steps)
+        )
+        if has_bad_link or may_fail_itself:
             first_wrong.pop(key, None)
             continue
         first = first_wrong.pop(key, sample)
@@ -394,6 +459,8 @@ CHECKS: tuple[Callable[[History], Verdicts], ...] = (
     limits,
     budgets,
     availability,
+    avoidance,
+    stalls,
     status,
     liveness,
     operations,
@@ -414,7 +481,32 @@ def check(history: History) -> dict[str, Result]:
 def _disturbances(history: History, start: float, end: float) -> list[Event]:
     """Return the events that may cause errors in a period."""
     events = history.during(start - RECOVERY_SECONDS, end)
-    return [event for event in events if event.step.kind not in ("burst", "clone-host")]
+    return [event for event in events if event.step.kind not in _HARMLESS]
+
+
+def _spoiled_reads(history: History) -> set[int]:
+    """Return the IDs of the reads that reached a host which was failing them on purpose."""
+    reads = {read.id for read in history.of_kind("read") if read.app == BALANCED_APP}
+    return {
+        delivery.id
+        for event in history.events
+        if event.step.kind == "half-broken-host"
+        for delivery in history.deliveries
+        if delivery.id in reads
+        and delivery.host == event.step.machine
+        and event.start <= delivery.time <= event.end
+    }
+
+
+def _can_compare_hosts(history: History, start: float, end: float) -> bool:
+    """Return whether the gateways reach both hosts of `BALANCED_APP`, and keep their scores."""
+    for event in _disturbances(history, start, end):
+        step = event.step
+        if step.machine in HOSTS and BALANCED_APP not in HOSTS[step.machine].apps:
+            continue
+        if _is_outage(step) or step.peers or step.kind in ("upgrade", "rotate"):
+            return False
+    return True
 
 
 def _writes_by_move(history: History) -> Iterator[tuple[Event, list[tuple[Request, Delivery]]]]:
@@ -553,7 +645,8 @@ def _must_know(history: History, gateways: Iterable[str], changed_at: float, now
 
 
 def _disturbs_replication(step: Step) -> bool:
-    if step.kind.endswith("valkey") or step.kind in (*MOVED_APPS, "rollout", "clock-step", "burst"):
+    unrelated = (*MOVED_APPS, *_HARMLESS, "rollout", "clock-step")
+    if step.kind.endswith("valkey") or step.kind in unrelated:
         return False
     return step.machine in GATEWAYS
 
@@ -562,7 +655,7 @@ def _disturbs_counters(step: Step) -> bool:
     """Return whether a step can interrupt the Valkey of `east`, or the connections to it."""
     if step.machine in HOSTS or step.kind.endswith("nats"):
         return False
-    if step.kind in (*MOVED_APPS, "rollout", "restore", "clock-step", "kill-worker", "burst"):
+    if step.kind in (*MOVED_APPS, *_HARMLESS, "rollout", "restore", "clock-step", "kill-worker"):
         return False
     return step.kind == "rotate" or GATEWAYS[step.machine] == "east"
 
@@ -629,6 +722,8 @@ def _expected_problems(step: Step) -> tuple[str, ...]:
     """Return the problems that may name a fault, or none if the fault need not be reported."""
     if step.kind == "packet-loss":
         return ()  # TCP hides it.
+    if step.kind == "small-mtu":
+        return ()  # It must have no effect.
     if step.kind == "clock-step" and (not _is_outage(step) or step.machine == "tunnel-1"):
         return ()  # The step is tolerated, and a tunnel host needs no accurate clock.
     if step.kind == "clock-step" and step.machine in GATEWAYS:

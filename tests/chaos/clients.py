@@ -12,6 +12,7 @@ from tests.chaos.history import AppStatus, History, Problem, Request, RequestKin
 from tests.chaos.installation import Installation
 from tests.chaos.topology import (
     APPS,
+    BALANCED_APP,
     BASE_DOMAIN,
     CALL_TOKENS,
     CUSTOM_DOMAIN,
@@ -64,10 +65,15 @@ class Clients:
         self._stopping = False
         self._clients: dict[tuple[str, str], Client] = {}
 
-    async def run(self) -> None:
-        """Send requests until `stop` is called, and then wait for the outstanding ones."""
+    async def run(self, *, measures_balance: bool) -> None:
+        """Send requests until `stop` is called, and then wait for the outstanding ones.
+
+        Args:
+            measures_balance: Whether `BALANCED_APP` needs enough reads to show each host's share.
+        """
         intervals = {
             self._read: 0.2,
+            self._read_balanced_app: 0.125 if measures_balance else 2,
             self._write: 0.4,
             self._send_extra_writes: 0.25,
             self._stream: 2,
@@ -186,6 +192,9 @@ class Clients:
         request = self._new("read", self._random.choice(("shop", *OPEN_APPS)))
         custom = request.app == "shop" and self._random.random() < 0.5
         await self._send(request, "GET", "/read", hostname=CUSTOM_DOMAIN if custom else "")
+
+    async def _read_balanced_app(self) -> None:
+        await self._send(self._new("read", BALANCED_APP), "GET", "/read")
 
     async def _write(self) -> None:
         request = self._new("write", self._random.choice(("shop", *OPEN_APPS)))

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -92,7 +93,9 @@ class Installation:
         disks: The disk behind each `home`. Without loop devices, `home` is a tmpfs instead.
     """
 
-    def __init__(self, internet: Internet, source: Path, *, one_gateway: bool) -> None:
+    def __init__(
+        self, internet: Internet, source: Path, *, one_gateway: bool, disk_guard: socket.socket
+    ) -> None:
         """Boot the machines. They run the packages in the source tree `source`."""
         self.internet = internet
         self.members = list(MEMBERS[:1] if one_gateway else MEMBERS)
@@ -100,6 +103,7 @@ class Installation:
         self.api_token = ""
         self.join_tokens: dict[str, str] = {}
         self._one_gateway = one_gateway
+        self._disk_guard = disk_guard
         self._mounts = contextlib.ExitStack()
         self._log_offsets: dict[str, dict[int, int]] = {name: {} for name in GATEWAYS}
         self._log_lock = threading.RLock()
@@ -174,6 +178,7 @@ class Installation:
             "cart": {"owner": "east"},
             "blog": {"owner": "east"},
             "docs": {"owner": "east"},
+            topology.BALANCED_APP: {"owner": "east"},
             "wiki": {"owner": self._cluster_of("sdk-1")},
             **{
                 app: {"owner": "east", "limit": limit}
@@ -278,6 +283,10 @@ class Installation:
         self[name].power_off()
         with self._preserving_logs(name):
             self.disks[name].cut_power()
+
+    def stalled_disk(self, name: str) -> contextlib.AbstractContextManager[None]:
+        """Make a machine's writes to its disk wait until the block ends."""
+        return self.disks[name].stalled(self._disk_guard)
 
     def take_snapshot(self, name: str, label: str) -> None:
         """Copy a running gateway's directory, pausing its processes so that the copy is atomic."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import Ports
 from smartgw_hosts.joining.token import JoinToken
+from tests.chaos.app import HALF_BROKEN
 from tests.chaos.history import Event
 from tests.chaos.installation import Installation, retry
 from tests.chaos.schedule import Step
@@ -33,6 +34,8 @@ from tests.chaos.topology import (
 )
 from tests.support.gateway import wait_until
 
+_SMALL_MTU = 1_280
+_DEFAULT_GSO_SEGMENTS = 65_535
 _STOP_SECONDS = 90
 """How long systemd waits for a service to exit by default."""
 _FORGOTTEN_SECONDS = 2
@@ -89,6 +92,13 @@ class Nemesis:
             case [*_, "partition"] | ["packet", "loss"]:
                 with self._dropping_packets(step):
                     self._wait_to_heal(step)
+            case ["small", "mtu"]:
+                self._drop_large_packets(step)
+            case ["half", "broken", "host"]:
+                self._break_app(step)
+            case ["stalled", "disk"]:
+                with self._installation.stalled_disk(step.machine):
+                    time.sleep(step.duration)
             case ["full", "disk"]:
                 self._fill_disk(step)
             case ["wipe", "machine"]:
@@ -242,9 +252,36 @@ class Nemesis:
         self._installation[step.machine].power_on()
         self._boot(event)
 
-    @contextlib.contextmanager
-    def _dropping_packets(self, step: Step) -> Iterator[None]:
-        """Drop packets where they arrive, so that the sender gets no error."""
+    def _break_app(self, step: Step) -> None:
+        marker = self._installation[step.machine].disk / HALF_BROKEN
+        marker.touch()
+        time.sleep(step.duration)
+        marker.unlink()
+
+    def _drop_large_packets(self, step: Step) -> None:
+        """Limit the paths from a machine to all gateways and hosts, except for NATS and Valkey."""
+        installation = self._installation
+        ports = Ports()
+        exempt = f"{{ {ports.nats}, {ports.nats_routes}, {ports.redis} }}"
+        large = f"meta length > {_SMALL_MTU} tcp sport != {exempt} tcp dport != {exempt}"
+        others = [name for name in (*GATEWAYS, *HOSTS) if name != step.machine]
+        source = installation[step.machine].public_address
+        sources = ", ".join(installation[name].public_address for name in others)
+        rules = dict.fromkeys(others, f"ip saddr {source} {large}")
+        rules[step.machine] = f"ip saddr {{ {sources} }} {large}"
+        # A virtual link passes many segments on as one packet, which would count as a large one.
+        self._limit_segments_per_packet(1)
+        with self._dropping(rules):
+            time.sleep(step.duration)
+        self._limit_segments_per_packet(_DEFAULT_GSO_SEGMENTS)
+
+    def _limit_segments_per_packet(self, limit: int) -> None:
+        command = ["ip", "link", "set", "eth0", "gso_max_segs", str(limit)]
+        for name in (*GATEWAYS, *HOSTS):
+            with self._installation[name].network.inside():
+                subprocess.run(command, check=True)
+
+    def _dropping_packets(self, step: Step) -> contextlib.AbstractContextManager[None]:
         installation = self._installation
         if step.kind == "packet-loss":
             rules = {step.machine: f"iifname eth0 numgen random mod 100 < {step.amount}"}
@@ -257,6 +294,11 @@ class Nemesis:
         if step.kind == "start-without-nats":
             port = Ports().nats_routes
             rules = {name: f"{rule} tcp dport {port}" for name, rule in rules.items()}
+        return self._dropping(rules)
+
+    @contextlib.contextmanager
+    def _dropping(self, rules: dict[str, str]) -> Iterator[None]:
+        """Drop packets where they arrive, so that the sender gets no error."""
         table = f"table ip fault{next(self._numbers)}"
         for name, rule in rules.items():
             chain = f"chain faulty {{ type filter hook input priority 0; {rule} drop; }}"

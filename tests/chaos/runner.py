@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
@@ -51,6 +52,7 @@ def run(
     one_gateway: bool,
     round_trip: float,
     bug: Bug | None,
+    disk_guard: socket.socket,
 ) -> History:
     """Run a schedule with the packages in `source`. The machines' logs stay in `folder`.
 
@@ -59,7 +61,9 @@ def run(
     """
     zones = ["example.com", "example.org"]
     with run_internet(folder, zones, certificate_seconds=CERTIFICATE_SECONDS) as internet:
-        installation = Installation(internet, source, one_gateway=one_gateway)
+        installation = Installation(
+            internet, source, one_gateway=one_gateway, disk_guard=disk_guard
+        )
         try:
             if round_trip:
                 installation.separate_clusters(round_trip)
@@ -109,8 +113,9 @@ class _Run:
         history.started_at = time.time()
         if self._bug is not None:
             self._clients.extra_writes += product(self._installation.members, self._bug.busy_apps)
+        kinds = {step.kind for episode in schedule for step in episode}
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._clients.run())
+            tasks.create_task(self._clients.run(measures_balance="half-broken-host" in kinds))
             for app, visitors in self._visitors.items():
                 tasks.create_task(self._run_visitors(app, visitors))
             sampler = tasks.create_task(self._sample_forever())

@@ -14,6 +14,14 @@ from tests.chaos.topology import GATEWAYS, HOSTS, MEMBERS, MOVED_APPS, SPARE, WI
 _HOSTS = tuple(HOSTS)
 _MACHINES = (*MEMBERS, *HOSTS)
 
+PARTIAL_FAULTS = {
+    "half-broken-host": ("sidecar-1", "tunnel-1"),
+    "small-mtu": _MACHINES,
+    "stalled-disk": MEMBERS,
+}
+"""Faults that health checks do not notice."""
+_HALF_BROKEN_SECONDS = 80
+"""`status` warns at the first failed trial after 30 seconds, and trials can be 40 seconds apart."""
 FAULTS = {
     "kill-gateway": MEMBERS,
     "kill-worker": (WITH_WORKERS,),
@@ -38,6 +46,7 @@ FAULTS = {
     "clock-step": _MACHINES,
     "impostor": ("sidecar-1", "sdk-1"),
     "clone-host": _HOSTS,
+    **PARTIAL_FAULTS,
 }
 """The machines to which each kind of fault can be applied."""
 DISK_REPLACEMENTS = frozenset(("wipe-machine", "old-disk", "recent-disk"))
@@ -89,6 +98,7 @@ _MOVE_ROTATION: tuple[str | None, ...] = (None, *CONDITIONS)
 _OLD_OWNERS = (*MEMBERS, "gw-3", "gw-3")
 """gw-3 is the hardest case, because it has no sibling that tells its hosts about a move."""
 _BLACKOUT_INTERVAL = 5
+_PARTIAL_POSITION = 3
 _ROUTINE_POSITION = 2
 _ROUTINE_DELAYS = (0, 15, 45)
 """When each step of `ROUTINE` starts, so that the previous one's machine has recovered."""
@@ -137,10 +147,11 @@ def generate(seed: int, episodes: int) -> list[Episode]:
     Of every five episodes, the second has the routine steps instead, and the last is a blackout.
     The first usually moves apps away from a faulty gateway: any six consecutive seeds begin with
     each of the five `CONDITIONS`, and with one ordinary episode.
+    The third begins with one of the `PARTIAL_FAULTS`, which take turns in the same way.
     A longer schedule extends a shorter one.
     """
     random = Random(seed)
-    faults = _shuffled_forever(random, FAULTS)
+    faults = _shuffled_forever(random, [kind for kind in FAULTS if kind not in PARTIAL_FAULTS])
     operations = _shuffled_forever(random, OPERATIONS)
     schedule: list[Episode] = []
     for number in range(1, episodes + 1):
@@ -155,7 +166,11 @@ def generate(seed: int, episodes: int) -> list[Episode]:
             steps = zip(ROUTINE, _ROUTINE_DELAYS, strict=True)
             schedule.append([_step(random, kind, delay, duration=0) for kind, delay in steps])
             continue
-        first = _step(random, next(faults), delay=0, duration=random.randint(30, 36))
+        if number % _BLACKOUT_INTERVAL == _PARTIAL_POSITION:
+            kind = list(PARTIAL_FAULTS)[(seed + number // _BLACKOUT_INTERVAL) % len(PARTIAL_FAULTS)]
+        else:
+            kind = next(faults)
+        first = _step(random, kind, delay=0, duration=random.randint(30, 36))
         while True:
             second = _step(random, next(faults), random.randint(2, 15), random.randint(5, 20))
             if not _conflict(first, second):
@@ -249,6 +264,8 @@ def _step(random: Random, kind: str, delay: int, duration: int, machine: str = "
         amount = random.choice((5, 10, 20))
     elif kind == "clock-step":
         amount = random.choice((-90, -20, 20, 90))
+    elif kind == "half-broken-host":
+        duration = _HALF_BROKEN_SECONDS
     if kind in INSTANT_FAULTS or kind not in FAULTS:
         duration = 0
     return Step(kind, machine, delay, duration, tuple(peers), amount, app=MOVED_APPS.get(kind, ""))
@@ -270,6 +287,8 @@ def _conflict(fault: Step, other: Step) -> bool:
         return False
     if fault.machine in HOSTS or fault.kind == other.kind:
         return True
+    if fault.kind == "stalled-disk":
+        return other.kind in FAULTS  # A process that waits for the disk cannot even be killed.
     # A machine without power has no process to which the other fault could apply.
     without_power = {"power-loss", *DISK_REPLACEMENTS}
     return other.kind in FAULTS and bool({fault.kind, other.kind} & without_power)

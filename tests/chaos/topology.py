@@ -20,8 +20,12 @@ class Host:
 
 
 HOSTS = {
-    "sidecar-1": Host("east", ("shop", "cart", "blog", "limited", "busy", "private", "chat")),
-    "tunnel-1": Host("east", ("shop", "cart", "docs", "limited", "busy", "private", "chat")),
+    "sidecar-1": Host(
+        "east", ("shop", "cart", "blog", "news", "limited", "busy", "private", "chat")
+    ),
+    "tunnel-1": Host(
+        "east", ("shop", "cart", "docs", "news", "limited", "busy", "private", "chat")
+    ),
     "sdk-1": Host("west", ("shop", "cart", "wiki")),
 }
 CLONE = "clone"
@@ -29,6 +33,8 @@ CLONE = "clone"
 APPS = tuple(sorted({app for host in HOSTS.values() for app in host.apps}))
 OPEN_APPS = ("shop", "cart", "blog", "docs", "wiki")
 """The apps that get reads, writes and streams. Only `shop` and `cart` have more than one host."""
+BALANCED_APP = "news"
+"""The app that a half-broken host fails. It never moves, so its owner always has two hosts."""
 MOVED_APPS = {"move": "shop", "force-move": "cart"}
 """The app for each kind of move, so that one fault can test both kinds. They begin in `east`."""
 FEED_APPS = ("blog", "docs", "wiki")

@@ -6,12 +6,18 @@ its journal or the page cache, and the next mount recovers from what had reached
 
 import fcntl
 import os
+import socket
 import struct
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
+from tests.support.disk_guard import thaw
+
+_FIFREEZE = 0xC0045877
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _NOLOGFLUSH = struct.pack("I", 2)
 _MOUNT_OPTIONS = (
@@ -67,16 +73,32 @@ class Disk:
         copy.replace(self._image)
         self._mount()
 
+    @contextmanager
+    def stalled(self, guard: socket.socket) -> Iterator[None]:
+        """Make every write wait until the block ends. `guard` comes from `start_guard`."""
+        with self._open() as descriptor:
+            socket.send_fds(guard, [b"."], [descriptor])
+            fcntl.ioctl(descriptor, _FIFREEZE)
+            try:
+                yield
+            finally:
+                thaw(descriptor)
+
     def _mount(self) -> None:
         _run("mount", "-t", "ext4", "-o", ",".join(_MOUNT_OPTIONS), self._image, self.path)
 
     def _shut_down(self) -> None:
+        with self._open() as descriptor:
+            fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, _NOLOGFLUSH)
+
+    @contextmanager
+    def _open(self) -> Iterator[int]:
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            # Without the mount, the ioctl would stop the file system of the computer itself.
+            # Without the mount, an ioctl would stop the file system of the computer itself.
             if _backing_file(descriptor) != self._image:
                 raise RuntimeError(f"{self._image} is not mounted at {self.path}")
-            fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, _NOLOGFLUSH)
+            yield descriptor
         finally:
             os.close(descriptor)
 

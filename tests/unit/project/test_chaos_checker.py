@@ -252,6 +252,56 @@ def test_a_partition_may_be_reported_by_cluster(cluster: str, expected: list[str
     assert violated(events=events, statuses=[Status(100, "gw-1", [problem])]) == expected
 
 
+def half_broken(reached: Iterable[int], *others: Event, duration: int = 0) -> list[str]:
+    """Check 1,000 reads, ten per second, of which some reach a host that is broken for 30 s."""
+    reached = set(reached)
+    reads = [request("read", n / 10, id=n, app="news", body=str(n)) for n in range(1_000)]
+    for number in reached & set(range(301)):
+        reads[number].status = 500
+    return violated(
+        duration=100,
+        requests=reads,
+        deliveries=[Delivery(number, "tunnel-1", number / 10) for number in reached],
+        events=[fault("half-broken-host", "tunnel-1", start=0, duration=duration), *others],
+    )
+
+
+def test_a_half_broken_host_must_be_avoided_named_and_used_again() -> None:
+    assert half_broken([1, 2, 200, 700]) == []
+    assert half_broken([1, 2, 200, 700], duration=80) == ["status"]
+    assert half_broken([1, 2, 200, 950]) == ["avoidance"]
+    assert half_broken([700]) == ["avoidance"]
+    every_tenth = range(0, 1_000, 10)
+    assert half_broken(every_tenth) == ["avoidance"]
+    assert half_broken(every_tenth, fault("freeze-nats", "gw-1", start=0)) == ["avoidance"]
+    assert half_broken(every_tenth, fault("kill-host", "sidecar-1", start=0)) == []
+
+
+@pytest.mark.parametrize(("app", "host"), [("news", "sidecar-1"), ("shop", "tunnel-1")])
+def test_a_half_broken_host_excuses_only_its_own_errors(app: str, host: str) -> None:
+    assert "availability" in violated(
+        requests=[request("read", app=app, status=500)],
+        deliveries=[Delivery(1, host, 100)],
+        events=[fault("half-broken-host", "tunnel-1")],
+    )
+
+
+@pytest.mark.parametrize("name", ["stalled-disk", "small-mtu"])
+@pytest.mark.parametrize("kind", ["read", "write"])
+def test_no_request_waits_for_a_disk_or_a_large_packet(name: str, kind: str) -> None:
+    events = [fault(name, "gw-1")]
+    slow = [request(kind, 81, end=87)]
+    assert "stalls" not in violated(requests=[request(kind, 81)], events=events)
+    assert "stalls" in violated(requests=slow, events=events)
+    assert "stalls" in violated(requests=[request(kind, 81, status=504)], events=events)
+    assert "stalls" not in violated(requests=slow, events=[*events, fault("freeze-host", "sdk-1")])
+
+
+def test_three_consecutive_seeds_have_every_partial_fault() -> None:
+    kinds = {schedule.generate(seed, 3)[-1][0].kind for seed in range(100, 103)}
+    assert kinds == set(schedule.PARTIAL_FAULTS)
+
+
 def test_steady_growth_is_a_leak_but_peaks_are_not() -> None:
     """Descriptors do not keep growing."""
     assert violated(usage={"a": [Usage(t, 80, t // 4) for t in range(600)]}) == ["resources"]

@@ -7,7 +7,7 @@ from tests.chaos.topology import HOSTS
 def test_no_host_is_replaced_during_a_restore() -> None:
     wiped = {
         fault.machine
-        for *faults, operation in generate(seed=5, episodes=1000)
+        for *faults, operation in generate(seed=7, episodes=3000)
         for fault in faults
         if operation.kind == "restore" and fault.kind == "wipe-machine"
     }
