@@ -259,12 +259,12 @@ class Nemesis:
         marker.unlink()
 
     def _drop_large_packets(self, step: Step) -> None:
-        """Limit the paths from a machine to all gateways and hosts, except for NATS and Valkey."""
+        """Drop large packets on a machine's tunnels and peer connections."""
         installation = self._installation
         ports = Ports()
         exempt = f"{{ {ports.nats}, {ports.nats_routes}, {ports.redis} }}"
         large = f"meta length > {_SMALL_MTU} tcp sport != {exempt} tcp dport != {exempt}"
-        others = [name for name in (*GATEWAYS, *HOSTS) if name != step.machine]
+        others = [name for name in (*GATEWAYS, "tunnel-1") if name != step.machine]
         source = installation[step.machine].public_address
         sources = ", ".join(installation[name].public_address for name in others)
         rules = dict.fromkeys(others, f"ip saddr {source} {large}")

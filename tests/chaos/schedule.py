@@ -16,7 +16,7 @@ _MACHINES = (*MEMBERS, *HOSTS)
 
 PARTIAL_FAULTS = {
     "half-broken-host": ("sidecar-1", "tunnel-1"),
-    "small-mtu": _MACHINES,
+    "small-mtu": (*MEMBERS, "tunnel-1"),
     "stalled-disk": MEMBERS,
 }
 """Faults that health checks do not notice."""
