@@ -6,6 +6,7 @@ from typing import Any
 
 from smartgw.client.output import duration, table, with_label
 
+AVOIDED = "avoided"
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
 """The number of problems that are shown in full. Further ones show only what is wrong."""
@@ -51,11 +52,12 @@ def hosts_table(
         address = (host["address"] or "-").removeprefix("http://")
         if host.get("pending_address"):
             address += f" -> {host['pending_address']}"
+        age = " ".join(duration(host["since_seconds"]).split()[:2])
         rows.append(
             (
                 host["host_id"],
-                host["state"],
-                " ".join(duration(host["since_seconds"]).split()[:2]),
+                shown_state(host),
+                "-" if host.get("avoided") else age,  # the age is that of the state `healthy`
                 address,
                 ", ".join(host["apps"]) or "-",
                 _reason(host),
@@ -66,6 +68,11 @@ def hosts_table(
         yield f"... and {total - len(rows) + 1} more (--json shows all)"
 
 
+def shown_state(host: Mapping[str, Any]) -> str:
+    """Return a host's state, or `avoided` for a healthy host that requests avoid."""
+    return AVOIDED if host.get("avoided") else str(host["state"])
+
+
 def _is_container(host: Mapping[str, Any]) -> bool:
     return "." in host["host_id"]  # AGENT.NAME; the ID of an enrolled host has no dot
 
@@ -73,7 +80,7 @@ def _is_container(host: Mapping[str, Any]) -> bool:
 def _attention_order(host: Mapping[str, Any]) -> tuple[bool, bool, str]:
     """Sort unhealthy hosts first, and stopped containers, which are routine, last."""
     is_stopped = _is_container(host) and host["reason"] == "left"
-    return is_stopped, host["state"] == "healthy", host["host_id"]
+    return is_stopped, shown_state(host) == "healthy", host["host_id"]
 
 
 def _reason(host: Mapping[str, Any]) -> str:
@@ -86,6 +93,8 @@ def _reason(host: Mapping[str, Any]) -> str:
     reason, detail = host["reason"], host.get("detail")
     if detail and detail not in reason:
         reason += f" ({detail})"
+    if avoided := host.get("avoided"):
+        reason = ", ".join(sorted({item["message"] for item in avoided}))
     pending = [f"new address: {host['pending_reason']}"] if host.get("pending_reason") else []
     wrong = len(host.get("label_problems", ()))
     labels = [f"label problems: {wrong}"] if wrong else []

@@ -6,6 +6,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import ApiClient, segment
 from smartgw.client.output import print_error, table, with_label
+from smartgw.client.tables import AVOIDED
 
 MAX_ROWS: Final = 20
 MAX_REQUESTS: Final = 5
@@ -48,11 +49,15 @@ def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
     """Yield the report for the result of `fetch_traffic`."""
     counts = ", ".join(f"{count} {reason}" for reason, count in traffic["errors"].items())
     yield from with_label(f"{'errors':<{name_width}} ", f"{counts or 'none'} in the last minute")
+    for item in traffic["avoided"]:
+        text = f"{item['host']} in {item['cluster']}: {item['message']}"
+        yield from with_label(f"{AVOIDED:<{name_width}} ", text)
+    avoided = {(item["cluster"], item["host"]) for item in traffic["avoided"]}
     rows = [
         (
             host["host_id"],
             host["cluster"],
-            host["state"],
+            AVOIDED if (host["cluster"], host["host_id"]) in avoided else host["state"],
             f"{host['stats']['requests']:,}",
             f"{host['stats']['failed']:,}",
             milliseconds(host["stats"]["p50_ms"]),

@@ -1,6 +1,6 @@
 """Whether an app or a hostname is live. The status feature computes it, and others display it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Literal
@@ -9,6 +9,7 @@ from pydantic import Field
 
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.responses import rfc3339
+from smartgw.routing.host_score import HostFault
 from smartgw.routing.model_catalog import Deployment
 from smartgw.telemetry.status_reasons import AppReason, StatusReason
 
@@ -47,6 +48,17 @@ class StatusView(Model):
     message: str = Field(examples=["The certificate has expired."])
     next_step: str | None = Field(examples=["Allow the CA in the domain's CAA records."])
     since: Time
+
+
+class AvoidedHost(Model):
+    """A host or an upstream URL that an app's requests avoid, because others serve them better."""
+
+    app_id: str = Field(examples=["shop"])
+    cluster: str = Field(examples=["eu-1"])
+    host: str = Field(examples=["shop-1"], description="The host ID or the upstream URL.")
+    reason: HostFault = Field(examples=["truncated"])
+    message: str = Field(examples=["truncated responses"])
+    lasting: bool = Field(description="Whether it is reported as the problem `host_avoided`.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,6 +143,14 @@ class Statuses:
     def has_standby(self, app_id: str, cluster: str) -> bool:
         """Return whether a cluster has a healthy host for an app, or the app needs no hosts."""
         return False
+
+    def avoided_by_app(self, app_id: str) -> Sequence[AvoidedHost]:
+        """Return the hosts and upstream URLs that an app's requests avoid at any gateway."""
+        return ()
+
+    def avoided_at_host(self, cluster: str, host_id: str) -> Sequence[AvoidedHost]:
+        """Return an entry for each app, of any tenant, whose requests avoid a host."""
+        return ()
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""

@@ -324,6 +324,11 @@ class HostScore:
         self._credit = min(max(self._credit - 1, 0.0), 1.0)
         return True
 
+    @property
+    def last_fault_at(self) -> float:
+        """The time of the latest bad result."""
+        return self._last_fault_at
+
     def avoided_for(self, now: float) -> float | None:
         """Return for how long the host has been avoided and has kept failing, or None if it is not.
 

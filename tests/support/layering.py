@@ -62,7 +62,7 @@ DOES_IO = _patterns("""
     smartgw.features.models: balances_api remote_api spending uploader
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins
-    smartgw.features.status: apps hostnames
+    smartgw.features.status: apps avoided_hosts hostnames
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers
     smartgw.features.webhooks: outbox queue sender sources

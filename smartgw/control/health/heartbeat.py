@@ -55,10 +55,12 @@ MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
 MAX_PROBED: Final = 40
 MAX_FAILING_APPS: Final = 32
+MAX_AVOIDED: Final = 32
 MAX_UNUSED_HOSTNAMES: Final = 50
+MAX_NAME_LENGTH: Final = 256
 
 Line = Annotated[str, Field(max_length=1000)]
-Name = Annotated[str, Field(max_length=256)]
+Name = Annotated[str, Field(max_length=MAX_NAME_LENGTH)]
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 UnixTime = Annotated[float, Field(ge=0, lt=253_402_300_800)]
 """Unix seconds, limited to years that `datetime` can represent."""
@@ -106,7 +108,7 @@ class ReportedProblem(ReportModel):
         return cls(
             id=problem.id,
             kind=problem.subject.kind,
-            name=problem.subject.name[:256],
+            name=problem.subject.name[:MAX_NAME_LENGTH],
             severity=problem.severity,
             since=tracked.since,
             times=tracked.times,
@@ -226,6 +228,15 @@ class UpstreamsPage(ReportModel):
     groups: tuple[UpstreamGroup, ...] = ()
 
 
+class ReportedAvoidance(ReportModel):
+    """A host or an upstream URL that a gateway avoids. See `AvoidedHost` for the fields."""
+
+    app_id: Name
+    host: Name
+    reason: Name
+    lasting: bool
+
+
 class GatewayReport(ReportModel):
     """A gateway's periodic report.
 
@@ -239,6 +250,7 @@ class GatewayReport(ReportModel):
         tunneled_apps: The apps whose requests its siblings can forward to `peer_url`.
         upstreams: The first page of the condition of its hosts and upstream URLs.
         outcomes: What its clients got from the apps that fail at any gateway.
+        avoided: The hosts and upstream URLs that its workers avoid.
         idle: Hosts with ephemeral tokens that have had no tunnel for a long time.
         unused_hostnames: Labeled hostnames that no container requests any more.
         bucket, reads: The name of the shared state, and the highest schema version that the
@@ -270,6 +282,7 @@ class GatewayReport(ReportModel):
     tunneled_apps: tuple[TunneledApps, ...] = ()
     upstreams: UpstreamsPage = UpstreamsPage()
     outcomes: Annotated[dict[Name, _Outcomes], Field(max_length=MAX_FAILING_APPS)] = {}
+    avoided: Annotated[tuple[ReportedAvoidance, ...], Field(max_length=MAX_AVOIDED)] = ()
     idle: Annotated[tuple[Name, ...], Field(max_length=MAX_IDLE)] = ()
     unused_hostnames: Annotated[tuple[Name, ...], Field(max_length=MAX_UNUSED_HOSTNAMES)] = ()
     bucket: Name | None = None
@@ -321,6 +334,7 @@ class GatewayReport(ReportModel):
             problems=(),
             upstreams=self.upstreams,
             outcomes=self.outcomes,
+            avoided=self.avoided,
             reads=self.reads,
             state=self.state and self.state.model_copy(update={"generation_offset": 0}),
             rollouts=self.rollouts,
@@ -335,7 +349,9 @@ class GatewayReport(ReportModel):
         if len(data) > MAX_BYTES:
             # The other gateways can fetch this page like any other.
             upstreams = report.upstreams.model_copy(update={"groups": ()})
-            report = report.model_copy(update={"upstreams": upstreams, "outcomes": {}})
+            report = report.model_copy(
+                update={"upstreams": upstreams, "outcomes": {}, "avoided": ()}
+            )
             data = report.model_dump_json().encode()
         return data
 

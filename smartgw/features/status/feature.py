@@ -6,13 +6,14 @@ from collections.abc import Callable, Iterable, Sequence
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
-from smartgw.control.live_status import Status, Statuses, Transition
+from smartgw.control.live_status import AvoidedHost, Status, Statuses, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.findings import APP_DOWN, APP_FAILING
 from smartgw.features.status.apps.tracker import AppStatuses
+from smartgw.features.status.avoided_hosts import HOST_AVOIDED, AvoidedHosts
 from smartgw.features.status.hostname_problems import HOSTNAME_MISCONFIGURED
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.routing.model_catalog import Deployment
@@ -24,7 +25,7 @@ from smartgw.telemetry.problem import Finding
 class StatusFeature(Feature, Statuses):
     """The status of apps and hostnames."""
 
-    problems = (APP_DOWN, APP_FAILING, HOSTNAME_MISCONFIGURED)
+    problems = (APP_DOWN, APP_FAILING, HOST_AVOIDED, HOSTNAME_MISCONFIGURED)
 
     def __init__(
         self,
@@ -37,6 +38,7 @@ class StatusFeature(Feature, Statuses):
         super().__init__(context)
         self._certificates = certificates
         self._listeners: list[Callable[[Transition], None]] = []
+        self._avoided = AvoidedHosts(context, hosts.known)
         self.apps = AppStatuses(
             context,
             hosts,
@@ -61,17 +63,20 @@ class StatusFeature(Feature, Statuses):
 
     async def start(self) -> None:
         self.apps.start()
+        self._avoided.start()
 
     async def stop(self) -> None:
         await self.apps.stop()
+        await self._avoided.stop()
         self.hostnames.stop()
 
     async def check(self, now: float) -> Sequence[Finding]:
         self.hostnames.tick(time.time())
-        return [*self.apps.findings, *self.hostnames.problems.findings()]
+        return [*self.apps.findings, *self._avoided.findings, *self.hostnames.problems.findings()]
 
     def metrics(self) -> Iterable[Family]:
         yield self.apps.metric()
+        yield self._avoided.metric()
         yield from self.hostnames.metrics()
 
     def hostname(self, hostname: str, app_id: str | None) -> Status | None:
@@ -85,6 +90,12 @@ class StatusFeature(Feature, Statuses):
 
     def has_standby(self, app_id: str, cluster: str) -> bool:
         return self.apps.has_standby(app_id, cluster)
+
+    def avoided_by_app(self, app_id: str) -> Sequence[AvoidedHost]:
+        return self._avoided.by_app.get(app_id, ())
+
+    def avoided_at_host(self, cluster: str, host_id: str) -> Sequence[AvoidedHost]:
+        return self._avoided.by_host.get((cluster, host_id), ())
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)

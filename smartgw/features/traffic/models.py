@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from smartgw.control.api.models import DEFAULT_PAGE, Model, NextCursor, PageSize, Time
-from smartgw.control.live_status import StatusView
+from smartgw.control.live_status import AvoidedHost, StatusView
 from smartgw.features.apps.exposure import AccessView
 from smartgw.features.apps.records import AppStateName
 from smartgw.features.hosts.api.models import HostSummary
@@ -208,6 +208,7 @@ class AppTrafficDetail(AppTraffic):
         examples=[{"no_upstream": 3}],
         description="The errors that gateways generated in the last minute, by reason.",
     )
+    avoided: list[AvoidedHost]
 
 
 class TablePage(Model):

@@ -21,6 +21,7 @@ from smartgw.proxy.limits.shared_table import SharedTable
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker import topics
+from smartgw.proxy.worker.avoided_hosts import Avoidance, find_avoided
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.table_updater import TableUpdater
 from smartgw.routing.clusters.forward_tokens import Keyring
@@ -292,6 +293,7 @@ class LocalDataPlane:
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
         self.handlers.handle(topics.FAILING_URLS, self.routes.urls.failing)
         self.handlers.handle(topics.LOST_HOSTS, self._lost_hosts)
+        self.handlers.handle(topics.AVOIDED_HOSTS, self._avoided_hosts)
         self.handlers.handle(topics.BUSY_HOST_CAUSES, self._busy_host_causes)
         self.handlers.handle(topics.MEMORY_HOLDERS, self._memory_holders)
         self.handlers.handle(topics.HOST_REQUESTS, self._host_requests)
@@ -420,6 +422,10 @@ class LocalDataPlane:
 
     async def _lost_hosts(self, _: None) -> tuple[str, list[str]]:
         return self.process.replica_id, self.pools.lost_hosts()
+
+    async def _avoided_hosts(self, _: None) -> list[Avoidance]:
+        pools = self.pools.scored() + self.routes.urls.scored()
+        return await find_avoided(pools, self.routes.snapshot, self.pools.loop.time())
 
     async def _host_requests(self, host_id: str) -> tuple[int, int]:
         return self.pools.requests_at(host_id)

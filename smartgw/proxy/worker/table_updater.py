@@ -24,7 +24,7 @@ from smartgw.routing.table import AppUpdate, HostUpdate, PlatformUpdate, Routing
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.pool import HostPool, Pools
 
 if TYPE_CHECKING:
     from smartgw.transport.upstream.url_checks import UrlChecks
@@ -48,6 +48,10 @@ class UrlUpstreams:
 
             self._pools = UrlPools(self._host_pools)
         return self._pools
+
+    def scored(self) -> list[HostPool]:
+        """Return the pools that have a score for any app."""
+        return [] if self._pools is None else self._pools.scored()
 
     async def failing(self, _: None) -> list[tuple[str, str]]:
         """Answer `topics.FAILING_URLS`."""

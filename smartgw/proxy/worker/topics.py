@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
+from smartgw.proxy.worker.avoided_hosts import Avoidance
 from smartgw.proxy.worker.change_queue import Update
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.routing.clusters.placement import DrainedApp
@@ -217,6 +218,8 @@ FAILING_URLS: Final = Rpc[None, list[tuple[str, str]]]("failing URLs")
 """Returns the tenant and URL of each upstream that is ejected or recently refused to connect."""
 LOST_HOSTS: Final = Rpc[None, tuple[str, list[str]]]("lost hosts")
 """Returns the replica ID, and the tunneled hosts that are silent or failed to reconnect."""
+AVOIDED_HOSTS: Final = Rpc[None, list[Avoidance]]("avoided hosts")
+"""Returns the hosts and upstream URLs that requests avoid because of their scores."""
 BUSY_HOST_CAUSES: Final = Rpc[None, list[str]]("busy host causes")
 """Returns the client addresses that have recently filled a pool. See `RecentCauses`."""
 MEMORY_HOLDERS: Final = Rpc[None, list[str]]("memory holders")

@@ -968,6 +968,15 @@ class Pools:
                     upgraded += pool.upgraded
         return requests, upgraded
 
+    def scored(self) -> list[HostPool]:
+        """Return the pools in service that have a score for any app."""
+        return [
+            pool
+            for pools in self._by_host.values()
+            for pool in pools
+            if pool.scores and not pool.retired
+        ]
+
     def lost_hosts(self) -> list[str]:
         """Return the tunneled hosts that have gone silent, or have not reconnected in time."""
         # A host's newest pool is last, and shows how the host connects now.

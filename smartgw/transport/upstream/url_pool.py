@@ -137,6 +137,10 @@ class UrlPools:
         pool.used = now
         return pool
 
+    def scored(self) -> list[HostPool]:
+        """Return the pools that have a score for any app."""
+        return [pool for pool in self._by_address.values() if pool.scores]
+
     def failing(self) -> list[tuple[str, str]]:
         """Return the tenant and URL of the recently used pools that cannot serve requests."""
         oldest = self._pools.loop.time() - max(_RECENT_SECONDS, 2 * self._pools.url_check_interval)

@@ -8,10 +8,11 @@ from smartgw.control.api.operations import Endpoints, Reply, endpoint
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
+from smartgw.control.live_status import Statuses
 from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.registry.records import HostRecord
+from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.protocol.release import is_outdated
 from smartgw_hosts.tunnel.inventory import MAX_PROBLEMS, split_host_id
 from smartgw_hosts.version import own_release
@@ -74,12 +75,17 @@ class HostRow(NamedTuple):
         """
         return self.verified or self.address is None
 
-    def as_json(self) -> dict[str, Any]:
-        """Return a `HostSummary`."""
+    def as_json(self, statuses: Statuses) -> dict[str, Any]:
+        """Return a `HostSummary`, which says nothing about apps other than `apps`."""
+        is_healthy = self.state == HostState.HEALTHY
+        avoided = statuses.avoided_at_host(self.cluster, self.host_id) if is_healthy else ()
         fields = self._asdict()
         del fields["verified"]
         return fields | {
             "cluster": self.cluster,
+            "avoided": [
+                item.model_dump(mode="json") for item in avoided if item.app_id in self.apps
+            ],
             "outdated": is_outdated(self.release, own_release()),
             "tunnel": self.address is None,
             "since": rfc3339(self.since),
@@ -137,7 +143,7 @@ class HostsApi(Endpoints, tag="hosts"):
             "last_tunnel_end": self._dialed.last_end(host.host_id) or None,
         }
         row = HostRow.of(host, self._gateway.heartbeat.name, self._dialed)
-        return Reply(row.as_json() | details)
+        return Reply(row.as_json(self._gateway.extensions.statuses) | details)
 
 
 def unknown_host(host_id: str) -> ApiError:

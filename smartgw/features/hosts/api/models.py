@@ -12,6 +12,7 @@ from smartgw.control.api.models import (
     Time,
     request_model,
 )
+from smartgw.control.live_status import AvoidedHost
 from smartgw.features.hosts.records import ENROLLMENT_FIELDS
 from smartgw_hosts.protocol.enrollment import Enrollment
 
@@ -81,6 +82,9 @@ class HostSummary(Model):
     pending_reason: str = Field(examples=[""])
     apps: list[str] = Field(examples=[["shop"]])
     refused_apps: list[RefusedApp]
+    avoided: list[AvoidedHost] = Field(
+        description="The apps whose requests avoid this host, although its state is `healthy`."
+    )
     label_problems: list[str] = Field(
         examples=[[]], description="For an agent, the container labels that cannot be applied."
     )

@@ -9,11 +9,12 @@ from smartgw.client.client import ApiClient, action, segment, select_gateway
 from smartgw.client.errors import CommandError
 from smartgw.client.output import abbreviate, duration, print_result, with_label
 from smartgw.client.parser import Command, argument
-from smartgw.client.tables import hosts_table
+from smartgw.client.tables import AVOIDED, hosts_table, shown_state
 from smartgw.client.traffic import failed_requests, failed_requests_table, warn_about_coverage
 from smartgw.features.hosts.cli.drain import HOST_ACTIONS
 from smartgw.features.hosts.registry.records import HostState
 
+_STATES = (*map(str, HostState), AVOIDED)
 EXAMPLES = """\
 Shows the hosts of all clusters, each in the best state that a gateway reports.
 
@@ -32,7 +33,7 @@ def run(args: argparse.Namespace) -> int:
     warn_about_coverage("hosts", pages[-1])
     hosts = [host for page in pages for host in page["hosts"]]
     if args.host is None:
-        hosts = [host for host in hosts if args.state in (None, host["state"])]
+        hosts = [host for host in hosts if args.state in (None, shown_state(host))]
         return print_result(args, {"hosts": hosts}, _list_lines(hosts, args.state))
     hosts = [_with_details(api, host) for host in hosts if host["host_id"] == args.host]
     if not hosts:
@@ -86,6 +87,10 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 for tunnel in value:
                     yield from with_label(f"{'tunnel':<16} ", _format_tunnel(tunnel))
                 continue
+            if name == "state":
+                value = shown_state(host)
+            if name == "avoided":
+                value = [f"{item['app_id']}: {item['message']}" for item in value]
             if name == "refused_apps":
                 value = [f"{app['app_id']}: {app['reason']}" for app in value]
             text = ", ".join(value) if isinstance(value, list) else value
@@ -114,8 +119,8 @@ COMMAND = Command(
             argument(
                 "--state",
                 metavar="STATE",
-                choices=[str(state) for state in HostState],
-                help=f"filter by state: {', '.join(HostState)}",
+                choices=_STATES,
+                help=f"filter by state: {', '.join(_STATES)}",
             ),
         ),
         "show": action(

@@ -231,6 +231,8 @@ class View:
             errors[reason] += tally.requests
         row = self._app_row(app_id, traffic.get(key, _NO_TRAFFIC))
         await self._access.add_to([row], self._state, self._permissions.tenants)
+        avoided = self._context.extensions.statuses.avoided_by_app(app_id)
+        row["avoided"] = [item.model_dump(mode="json") for item in avoided]
         return row | {"coverage": self._coverage(), "errors": dict(errors.most_common())}
 
     def _app_row(self, app_id: str, traffic: Tally) -> Json:
@@ -397,7 +399,8 @@ class View:
         return "\n".join(cells).lower()
 
     def _host_row(self, key: HostKey, traffic: Tally) -> Json:
-        row = self._shown_host(key).as_json() | {"stats": self._stats(traffic)}
+        statuses = self._context.extensions.statuses
+        row = self._shown_host(key).as_json(statuses) | {"stats": self._stats(traffic)}
         return row if self._tenants is None else row | {"gateway": None, "address": None}
 
     # ---- recent requests ----

@@ -156,6 +156,7 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
         "tunnels": [],
         "last_tunnel_end": None,
         "label_problems": [],
+        "avoided": [],
         "release": "",
         "outdated": False,
     }

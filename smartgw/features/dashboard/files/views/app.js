@@ -11,6 +11,7 @@ import {
   emptyState,
   html,
   nothing,
+  notice,
   page,
   rangePicker,
   stats,
@@ -24,7 +25,7 @@ import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
 import { requestTable } from "./shared/request-table.js";
 import { loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
 
-/** @import { App, Host, Problem } from "./shared/types.js" */
+/** @import { App, AvoidedHost, Host, Problem } from "./shared/types.js" */
 
 const MAX_HOSTS = 10;
 const MAX_REQUESTS = 5;
@@ -76,10 +77,10 @@ function relatedProblems({ app, hosts, problems, domains }) {
     domain: domainNames,
     certificate: domainNames,
   };
-  // The app's status already explains `app_down` and `app_failing`.
+  const shownAsNotices = ["app_down", "app_failing", "host_avoided"];
   return problems.active.filter(
     (/** @type {Problem} */ { id, subject }) =>
-      !["app_down", "app_failing"].includes(id) && names[subject.kind]?.includes(subject.name),
+      !shownAsNotices.includes(id) && names[subject.kind]?.includes(subject.name),
   );
 }
 
@@ -144,6 +145,13 @@ function detailsCard(app, record) {
   );
 }
 
+/** @param {AvoidedHost[]} avoided */
+function avoidedNotice(avoided) {
+  if (avoided.length === 0) return nothing;
+  const names = avoided.map(({ host, cluster, message }) => `${host} in ${cluster} (${message})`);
+  return notice("warning", `Requests avoid ${names.join(", ")}.`);
+}
+
 function notFound() {
   return emptyState({
     icon: "box",
@@ -182,7 +190,8 @@ export default {
       routed && !hosts.found ? nothing : hostsCard(app, hosts, Boolean(record?.catalog));
     return page(
       {},
-      html`${statusNotice(app.status)} ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
+      html`${statusNotice(app.status)} ${avoidedNotice(app.avoided)}
+      ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
       ${hosts.found ? nothing : hostList}
       ${stats(trafficStats(app.stats, app.hosts.total ? app.hosts : undefined))}
       ${data.models ? modelsCard(app.app_id, data.models) : nothing}

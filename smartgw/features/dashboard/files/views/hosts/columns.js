@@ -18,7 +18,8 @@ export const HOST_TONES = {
 };
 
 /** @param {Host} host */
-export function hostBadge({ state }) {
+export function hostBadge({ state, avoided }) {
+  if (avoided.length > 0) return badge("warning", "Avoided");
   return badge(HOST_TONES[state] ?? "neutral", humanize(state));
 }
 
@@ -39,6 +40,8 @@ function nameCell(host) {
 
 /** @param {Host} host */
 function stateCell(host) {
+  const causes = [...new Set(host.avoided.map(({ message }) => message))].join(", ");
+  if (causes) return html`${hostBadge(host)}<span class="cell-note">${humanize(causes)}</span>`;
   const note = html`<span class="cell-note">${humanize(host.reason)}, ${time(host.since)}</span>`;
   return html`${hostBadge(host)}${["healthy", "drained"].includes(host.state) ? nothing : note}`;
 }

@@ -84,8 +84,10 @@ function enrollCommand(record) {
 function properties(host, record) {
   /** @type {{app_id: string, reason: string}[]} */
   const rejected = record?.refused_apps ?? [];
+  const avoided = host.avoided.map(({ app_id, message }) => `${app_id} (${message})`).join(", ");
   return details([
-    ["State", html`${hostBadge(host)} since ${time(host.since)}`],
+    ["State", avoided ? hostBadge(host) : html`${hostBadge(host)} since ${time(host.since)}`],
+    ["Avoided for", avoided],
     ["Cluster", host.cluster],
     ["Connection", connection(host)],
     [

@@ -74,6 +74,14 @@
  */
 
 /**
+ * @typedef {object} AvoidedHost
+ * @property {string} app_id
+ * @property {string} cluster
+ * @property {string} host A host ID or an upstream URL.
+ * @property {string} message
+ */
+
+/**
  * @typedef {object} Host
  * @property {string | null} gateway The gateway that reports the state. Null for tenants.
  * @property {string} host_id
@@ -83,6 +91,7 @@
  * @property {string} since
  * @property {string | null} address
  * @property {boolean} tunnel
+ * @property {AvoidedHost[]} avoided
  * @property {string} version
  * @property {string[]} apps
  * @property {Stats} stats
