@@ -152,11 +152,11 @@ class HostsFeature(Feature):
         self.registrar.configure()
         if context.store is not None:
             context.store.prerequisites.append(self.registrar.invited_apps)
-            context.store.checks += (
-                check_newer_grants,
-                lambda state, change: check_resumed_hosts(state, change, time.time()),
-                warn_about_grants,
+            context.store.checks.append(check_newer_grants)
+            context.store.checks.append(
+                lambda state, change: check_resumed_hosts(state, change, time.time())
             )
+            context.store.checks.append(warn_about_grants)
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
         context.data_plane.handlers.subscribe(topics.WRITE_REFUSED, self._on_write_refused)
         self.known.discovery = Discovery(
