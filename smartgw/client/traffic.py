@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import ApiClient, segment
 from smartgw.client.output import print_error, table, with_label
-from smartgw.client.tables import AVOIDED
+from smartgw.client.tables import AVOIDED, shown_state
 
 MAX_ROWS: Final = 20
 MAX_REQUESTS: Final = 5
@@ -52,12 +52,11 @@ def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
     for item in traffic["avoided"]:
         text = f"{item['host']} in {item['cluster']}: {item['message']}"
         yield from with_label(f"{AVOIDED:<{name_width}} ", text)
-    avoided = {(item["cluster"], item["host"]) for item in traffic["avoided"]}
     rows = [
         (
             host["host_id"],
             host["cluster"],
-            AVOIDED if (host["cluster"], host["host_id"]) in avoided else host["state"],
+            shown_state(host),
             f"{host['stats']['requests']:,}",
             f"{host['stats']['failed']:,}",
             milliseconds(host["stats"]["p50_ms"]),

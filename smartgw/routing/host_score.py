@@ -337,4 +337,7 @@ class HostScore:
         score = sum(self.by_client.values()) * self._decay(now)
         if self._avoided_since is None or score < _THRESHOLD:
             return None
+        has_served_recently = now - self._served_at < _HALF_LIFE
+        if has_served_recently and not self.is_suspected(self._served_client, now):
+            return None  # only one client avoids the host, which serves another
         return max(0.0, self._last_fault_at - self._avoided_since)

@@ -124,9 +124,10 @@ class AvoidedHosts(BackgroundService):
     async def _refresh(self) -> None:
         await self._read_own()
         merged: dict[tuple[str, str, str], AvoidedHost] = {}
-        async for cluster, item in slices.sliced(self._reports()):
+        confirmed: set[AvoidedHost] = set()
+        async for cluster, item, is_remote in slices.sliced(self._reports()):
             key = cluster, item.host, item.app_id
-            if key not in merged or item.lasting:
+            if key not in merged or (item.lasting and not merged[key].lasting):
                 merged[key] = AvoidedHost(
                     app_id=item.app_id,
                     cluster=cluster,
@@ -135,13 +136,15 @@ class AvoidedHosts(BackgroundService):
                     message=_MESSAGES[item.reason],
                     lasting=item.lasting,
                 )
+            if item.lasting and not is_remote:
+                confirmed.add(merged[key])
         entries = [merged[key] for key in sorted(merged)]
         self.by_app = {}
         self.by_host = {}
         for entry in entries:
             self.by_app.setdefault(entry.app_id, []).append(entry)
             self.by_host.setdefault((entry.cluster, entry.host), []).append(entry)
-        self.findings = avoided_findings(entries)
+        self.findings = avoided_findings(entries, confirmed)
 
     async def _read_own(self) -> None:
         context = self._context
@@ -162,10 +165,10 @@ class AvoidedHosts(BackgroundService):
         host = self._known.find(item.host)
         return _is_url(item.host) if host is None else host.state is HostState.HEALTHY
 
-    def _reports(self) -> Iterator[tuple[str, ReportedAvoidance]]:
-        """Yield the entries of all running gateways, each with its cluster."""
+    def _reports(self) -> Iterator[tuple[str, ReportedAvoidance, bool]]:
+        """Yield each running gateway's entries, with its cluster and whether it is remote."""
         context = self._context
-        yield from ((context.settings.cluster, item) for item in self._own)
+        yield from ((context.settings.cluster, item, False) for item in self._own)
         for gateway in context.heartbeat.presence():
             report = gateway.report
             for item in () if gateway.silent or report.leaving else report.avoided:
@@ -173,7 +176,7 @@ class AvoidedHosts(BackgroundService):
                 is_name = item.host.isprintable() and " " not in item.host
                 is_its_app = report.receives_tenants([context.apps.tenant_of(item.app_id)])
                 if is_name and is_its_app and item.reason in _MESSAGES:
-                    yield report.cluster, item
+                    yield report.cluster, item, bool(report.tenants)
 
 
 def fit_in_report(
@@ -190,13 +193,18 @@ def fit_in_report(
     return tuple(item for _, item in ranked[:MAX_AVOIDED])
 
 
-def avoided_findings(entries: Iterable[AvoidedHost]) -> list[Finding]:
-    """Return a finding for each host whose avoidance lasts, and for each app with such URLs."""
+def avoided_findings(entries: Iterable[AvoidedHost], confirmed: set[AvoidedHost]) -> list[Finding]:
+    """Return a finding for each host whose avoidance lasts, and for each app with such URLs.
+
+    Args:
+        confirmed: The entries from the platform's own gateways. The others come last and count
+            only against their app, because a tenant's remote gateway could name any host.
+    """
     groups: dict[Subject, list[AvoidedHost]] = {}
-    for entry in entries:
+    for entry in sorted(entries, key=lambda entry: entry not in confirmed):
         if not entry.lasting:
             continue
-        if _is_url(entry.host):
+        if _is_url(entry.host) or entry not in confirmed:
             subject = Subject(SubjectKind.APP, entry.app_id)
         else:
             subject = Subject(SubjectKind.HOST, entry.host)

@@ -356,7 +356,9 @@ class View:
             found = [key async for key in slices.sliced(found) if text in self._host_text(key)]
         if query.sort in ("", "state", "-state"):
             found = await slices.rank(
-                found, lambda key: state_rank(hosts[key]), descending=query.sort == "-state"
+                found,
+                lambda key: (state_rank(hosts[key]), not self._is_avoided(key)),
+                descending=query.sort == "-state",
             )
         page = await self._page(found, query, busiest, lambda key: key)
         rows = [self._host_row(key, tally) async for key, tally in slices.sliced(page)]
@@ -393,9 +395,14 @@ class View:
             apps=tuple(filter(self._can_see, host.apps)),
         )
 
+    def _is_avoided(self, key: HostKey) -> bool:
+        entries = self._context.extensions.statuses.avoided_at_host(*key)
+        return any(self._can_see(entry.app_id) for entry in entries)
+
     def _host_text(self, key: HostKey) -> str:
         host = self._shown_host(key)
-        cells = (*key, host.state, host.reason, host.address or "", host.version, *host.apps)
+        state = "avoided" if self._is_avoided(key) else host.state
+        cells = (*key, state, host.reason, host.address or "", host.version, *host.apps)
         return "\n".join(cells).lower()
 
     def _host_row(self, key: HostKey, traffic: Tally) -> Json:

@@ -117,6 +117,10 @@ def test_an_avoided_host_is_named(site: Site, capsys: pytest.CaptureFixture[str]
         assert f"avoided {host} in c1:" in output(ACME, "apps", "show", app)
     assert f"direct: {WHY}" in output(issuer.token(), "hosts", "show", site.host.host_id)
     assert WHY in output(ACME, "hosts")
+    for query in ("limit=2", "match=avoided"):
+        rows = site.api.call_ok("GET", f"hosts?{query}")["hosts"]
+        assert {row["host_id"] for row in rows} == {site.bad["direct"], site.bad["boxed"]}
+    assert not site.api.call_ok("GET", "hosts?match=avoided", token=OTHER)["hosts"]
     assert f"{site.host.host_id} healthy" in output(OTHER, "hosts")
     assert b'smartgw_hosts_avoided{reason="errors"} 3' in site.busy.internal("/metrics")[1]
 

@@ -1,9 +1,10 @@
 """When an avoided host becomes a warning, and when the warning ends."""
 
 from smartgw.control.health.heartbeat import MAX_AVOIDED, ReportedAvoidance
-from smartgw.features.status.avoided_hosts import AvoidanceHistory, fit_in_report
+from smartgw.control.live_status import AvoidedHost
+from smartgw.features.status.avoided_hosts import AvoidanceHistory, avoided_findings, fit_in_report
 from smartgw.proxy.worker.avoided_hosts import Avoidance
-from smartgw.routing.host_score import HostFault
+from smartgw.routing.host_score import HostFault, HostScore
 
 
 def poll(history: AvoidanceHistory, now: float, *workers: tuple[float, float]) -> list[bool]:
@@ -35,6 +36,30 @@ def test_the_warning_ends_at_once_when_the_host_leaves() -> None:
     assert poll(history, 40, (0, 40)) == [True]
     assert not list(history.report(lambda _: False, 42))
     assert poll(history, 44) == []
+
+
+def test_one_clients_failures_do_not_name_a_host_that_serves_another() -> None:
+    score = HostScore()
+    score.responded(0.01, "192.0.2.1", 0)
+    for client, is_named in (("192.0.2.2", False), ("192.0.2.3", True)):
+        for _ in range(10):
+            score.failed(HostFault.ERRORS, client, 1)
+            score.divert(HostScore(), client, True, 1)
+        assert (score.avoided_for(1) is not None) == is_named
+
+
+def test_a_remote_gateway_cannot_add_to_the_problem_of_a_host() -> None:
+    claimed, real = (
+        AvoidedHost(
+            app_id=app_id, cluster="c1", host="h1", reason=HostFault.SLOW, message="", lasting=True
+        )
+        for app_id in ("evil", "shop")
+    )
+    found = [
+        (item.subject and item.subject.name, item.tenant_apps)
+        for item in avoided_findings([claimed, real], confirmed={real})
+    ]
+    assert found == [("h1", ["shop"]), ("evil", ["evil"])]
 
 
 def test_one_tenant_cannot_fill_the_report() -> None:
