@@ -110,6 +110,8 @@ class Chooser:
         assert pool is not None
         if failure is AttemptFailure.SILENT:
             return self._responsive_pool(exchange, pool)
+        if failure is AttemptFailure.STUCK:
+            return self._pool_after_stuck(exchange, pool)
         if failure is AttemptFailure.UNPROCESSED:
             # A peer's gateway had no host for the app, but the peer's other gateways may have one.
             peer = None if self._peers is None else self._peers.get(pool.cluster_id)
@@ -225,6 +227,18 @@ class Chooser:
         hosts = selector.untried(exchange, exchange.track_attempts().tried_with(silent))
         hosts = [host for host in hosts if self._pools.pool_for(host).last_response > since]
         return selector.choose(exchange, hosts)
+
+    def _pool_after_stuck(self, exchange: Exchange, pool: ConnectionPool) -> ConnectionPool | None:
+        """Return where to retry a request whose connection in `pool` is stuck, or None."""
+        at_peer = exchange.to_peer is not None
+        if at_peer:
+            return pool if pool.has_other_endpoint(since=0.0) else None
+        same_host = pool if self._still_serves(exchange, pool) else None
+        is_sticky = exchange.target is not None and exchange.target.config.sticky is not None
+        if is_sticky and same_host is not None:
+            return same_host
+        # The host's next connection may get stuck in the same way.
+        return self._responsive_pool(exchange, pool) or same_host
 
     def _sibling_pool(self, exchange: Exchange) -> ConnectionPool | None:
         """Return the pool of the untried siblings that reach hosts which this process cannot.

@@ -391,6 +391,9 @@ class Proxy(ExchangeHandler):
     def host_unresponsive(self, exchange: Exchange) -> None:
         self.router.on_unresponsive(exchange)
 
+    def connection_stuck(self, exchange: Exchange, loses_data: bool) -> None:
+        self.router.on_stuck(exchange, loses_data)
+
     def peer_responded(self, cluster_id: str) -> None:
         """Close the circuit breaker of a peer whose gateway is responding again."""
         self.chooser.failover.breaker(cluster_id).record_response()

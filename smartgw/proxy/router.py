@@ -475,12 +475,35 @@ class Router:
         else:
             self._handler.fail(exchange, reason)
 
-    def on_unresponsive(self, exchange: Exchange) -> None:
+    def on_stuck(self, exchange: Exchange, loses_data: bool) -> None:
+        """Move a read from a stuck connection to another one in the same cluster.
+
+        A lossy link also stalls a connection now and then, which is no reason for a failover. The
+        host or peer counts as unresponsive only if the read's next connection loses data too.
+        """
+        if not exchange.may_retry(AttemptFailure.STUCK):
+            return
+        attempts = exchange.track_attempts()
+        if attempts.was_stuck:
+            if loses_data:
+                self.on_unresponsive(exchange, leave_peer=exchange.to_peer is not None)
+            return
+        pool = self._chooser.retry_pool(exchange, AttemptFailure.STUCK)
+        if pool is None:
+            self.on_unresponsive(exchange)
+        elif self.take_retry(exchange, AttemptFailure.STUCK, exchange.app_id):
+            attempts.was_stuck = True
+            self._counters.retries += 1
+            self._resend(exchange, pool)
+
+    def on_unresponsive(self, exchange: Exchange, *, leave_peer: bool = False) -> None:
         """Retry a request whose host stopped responding, if that is safe and another host is left.
 
         The request goes to the first of these that exists: another host or gateway in the same
         cluster, a sibling, the route's next upstream, or another cluster. Otherwise it keeps
         waiting, because the host may recover.
+
+        With `leave_peer`, the peer's gateways are skipped even if they answer handshakes.
         """
         if not exchange.may_retry(AttemptFailure.SILENT):
             return
@@ -490,7 +513,9 @@ class Router:
         assert pool is not None
         scoring.on_failure(exchange, HostFault.TIMEOUTS, now)
         at_local_host = exchange.to_peer is None
-        other_pool = self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
+        other_pool = (
+            None if leave_peer else self._chooser.retry_pool(exchange, AttemptFailure.SILENT)
+        )
         if other_pool is None and self._retry_at_sibling(exchange):
             return
         has_alternative = other_pool is not None or (

@@ -448,6 +448,13 @@ class ExchangeHandler(ABC):
         """Handle a host that no longer responds to any request or check."""
 
     @abstractmethod
+    def connection_stuck(self, exchange: "Exchange", loses_data: bool) -> None:
+        """Handle a connection without progress, whose host or peer responds on other ones.
+
+        `loses_data` is False if only keepalive probes have been lost.
+        """
+
+    @abstractmethod
     def peer_responded(self, cluster_id: str) -> None:
         """Record that a peer's gateway is responding again."""
 
@@ -682,6 +689,7 @@ class Attempts:
         rerouted_at: monotonic time at which the last wait for the owner ended, or 0.
         waits_at_peer: the request has gone back to a peer, to wait for that peer's host.
         resets: how often a host has closed the connection after it got the request.
+        was_stuck: the request has already left a stuck connection.
         tunnel_failures: how often a tunnel has failed the request.
         peer_url: the peer's gateway that the request was last sent to, or empty.
         siblings: the URLs of the sibling gateways that have failed the request.
@@ -703,6 +711,7 @@ class Attempts:
         "waiting_since",
         "waits_at_peer",
         "waits_for_owner",
+        "was_stuck",
     )
 
     def __init__(self) -> None:
@@ -718,6 +727,7 @@ class Attempts:
         self.move_reason: Reason | None = None
         self.rerouted_at = 0.0
         self.resets = 0
+        self.was_stuck = False
         self.tunnel_failures = 0
         self.peer_url = ""
         self.siblings: frozenset[str] = _NO_URLS

@@ -1,10 +1,12 @@
 """Socket functions that asyncio lacks (Linux)."""
 
+import contextlib
 import fcntl
 import select
 import socket
 import struct
 import sys
+from typing import NamedTuple
 
 from smartgw_hosts import system
 from smartgw_hosts.http.writer import BufferedWriter
@@ -61,6 +63,66 @@ def seconds_since_data(transport: BufferedWriter) -> float:
     except (OSError, AttributeError):
         return 0.0
     return int.from_bytes(info[52:], sys.byteorder) / 1000  # `tcpi_last_data_recv`
+
+
+class TcpState(NamedTuple):
+    """What the kernel knows about the progress of a connection.
+
+    Attributes:
+        timeouts: the retransmission timeouts since data was last acknowledged.
+        has_unsent: written data is waiting for its first transmission.
+        has_gap: received data cannot be read, because an earlier segment is missing.
+    """
+
+    timeouts: int = 0
+    seconds_since_ack: float = 0.0
+    bytes_acked: int = 0
+    bytes_received: int = 0
+    has_unsent: bool = False
+    has_gap: bool = False
+
+
+# `tcpi_retransmits`, `_last_ack_recv`, `_bytes_acked`, `_bytes_received` and `_notsent_bytes`.
+_TCP_PROGRESS = struct.Struct("=2xB53xI60xQQ8xI")
+# The first value is the memory of all received data, including segments that are out of order.
+_SO_MEMINFO = 55
+_MAX_KEEPALIVE_PROBES = 127
+
+
+def tcp_state(transport: BufferedWriter) -> TcpState:
+    """Return the state of a connection, or that of a healthy one if it is unknown."""
+    try:
+        sock = transport.get_extra_info("socket")
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_PROGRESS.size)
+        timeouts, ms_since_ack, acked, received, not_sent = _TCP_PROGRESS.unpack(info)
+        holds_data = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO) > 0
+    except (OSError, AttributeError, ValueError, struct.error):
+        return TcpState()
+    return TcpState(
+        timeouts=timeouts,
+        seconds_since_ack=ms_since_ack / 1000,
+        bytes_acked=acked,
+        bytes_received=received,
+        has_unsent=not_sent > 0,
+        has_gap=holds_data and not has_unread(transport),
+    )
+
+
+def probe_connection(transport: BufferedWriter) -> None:
+    """Send a TCP keepalive probe after each quiet second, and at once if one has already passed."""
+    with contextlib.suppress(OSError, AttributeError, ValueError):
+        sock = transport.get_extra_info("socket")
+        # The caller decides when to give up, so allow as many probes as the kernel does.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _MAX_KEEPALIVE_PROBES)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)  # this restarts the timer
+
+
+def stop_probing(transport: BufferedWriter) -> None:
+    """Undo `probe_connection`."""
+    with contextlib.suppress(OSError, AttributeError, ValueError):
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)
 
 
 def accept_queue_length(sock: socket.socket) -> int:

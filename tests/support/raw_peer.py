@@ -161,7 +161,8 @@ class Forwarder:
         """Complete the handshake, and fail the test if the gateway does not authenticate itself."""
         response = self.send_hello()
         assert response.status == 200, response
-        handshake = finish(response.body, self.ring, self.receiver, HELLO_NONCE)
+        assert len(response.body) >= 1_400, "the response must fill a packet"
+        handshake = finish(response.body.strip(), self.ring, self.receiver, HELLO_NONCE)
         assert isinstance(handshake, HelloResult), handshake
         self.handshake = handshake
         self._created_at = time.monotonic()

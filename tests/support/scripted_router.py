@@ -244,6 +244,7 @@ class Script:
         events: dict[str, Callable[[], object]] = {}
         if exchange.upstream is not None:
             events["reset"] = partial(router.failed, exchange, Reason.UPSTREAM_RESET)
+            events["stuck"] = partial(router.on_stuck, exchange, loses_data=True)
             events["silent"] = partial(router.on_unresponsive, exchange)
             events["app_refused"] = partial(self._report, 502, b"upstream_refused", b"none")
             events["app_reset"] = partial(self._report, 502, b"upstream_reset", b"full")

@@ -26,6 +26,10 @@ from smartgw.routing.clusters.recent_moves import (
 from smartgw.telemetry.labels import TokenFault
 
 PATH = b"/.well-known/smartgw/peer"
+PADDED_RESPONSE_BYTES = 1_400
+"""With its head, a body of this size fills a packet. The handshake therefore fails on a path that
+drops large packets, where responses would get stuck without any sign at their receiver.
+"""
 
 _VERSION = 1
 _OFFER = Struct(f">{KEY_ID_BYTES}s{TAG_BYTES}s")

@@ -53,6 +53,8 @@ class AttemptFailure(Enum):
     """A host closed the connection without a response, as a server does when it stops."""
     SILENT = auto()
     """The host or peer received the request and then became unresponsive."""
+    STUCK = auto()
+    """The connection makes no progress, although the host or peer responds on other ones."""
     CLUSTER_FAILED = auto()
     """A cluster may have processed the request, but returned no usable response."""
     MODEL_FAILED = auto()
@@ -87,6 +89,7 @@ RULES: Final = {
     ),
     AttemptFailure.CLOSED: RetryRule((RequestKind.READ,), budgeted=True),
     AttemptFailure.SILENT: RetryRule((RequestKind.READ,), budgeted=True),
+    AttemptFailure.STUCK: RetryRule((RequestKind.READ,), budgeted=True),
     # `RetryPlan.next` charges the budget when it has found another cluster.
     AttemptFailure.CLUSTER_FAILED: RetryRule((RequestKind.READ,)),
     AttemptFailure.MODEL_FAILED: RetryRule((RequestKind.REPEATABLE,), budgeted=True),

@@ -15,6 +15,7 @@ from typing import Final, cast
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
+from smartgw.routing.clusters.peer_hello import PADDED_RESPONSE_BYTES
 from smartgw.transport import scheduling
 from smartgw.transport.downstream.last_resort import (
     PROXY_NETWORK,
@@ -437,6 +438,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         listener = self._listener
         listener.peer_connections.add(self)
         use_bbr_if_distant(self.transport.get_extra_info("socket"))
+        body = body.ljust(PADDED_RESPONSE_BYTES)
         lines = [
             b"Content-Type: text/plain",
             b"Cache-Control: no-store",

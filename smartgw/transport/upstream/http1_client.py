@@ -19,6 +19,7 @@ from smartgw.transport.exchange import (
 )
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
+from smartgw.transport.upstream.progress import ProgressWatch
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
@@ -201,6 +202,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         "state",
         "token_line",
         "transport",
+        "watch",
     )
 
     transport: BufferedWriter
@@ -250,6 +252,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         # Only a host that has proven its key may mark a response as coming from the sidecar.
         self._verified = handshake is not None
         self._served = False
+        self.watch: ProgressWatch | None = None  # set while the response to a read is overdue
         self._upgraded: str | None = None
 
     @property
@@ -560,6 +563,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if head.captured and not self._verified:
                 head.captured.pop(headers.ANSWER, None)
             end += 4
+            if self.watch is not None:
+                self.watch.stop()
+                self.watch = None
             if head.status >= 200:
                 self._process_response(exchange, head, data, end)
                 return

@@ -30,6 +30,7 @@ from smartgw.transport.upstream.client_shares import Place
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnection
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, HostPool, PoolEndpoint, Pools
+from smartgw.transport.upstream.progress import ProgressWatch, Stall
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import (
@@ -111,6 +112,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         reports: the host may mark a response as coming from its sidecar, not the app.
         speaks_grpc: the app may be a gRPC server, so gRPC-Web calls are translated.
         token_line: a header line that the host requires in each request, or empty.
+        watch: follows the connection to a direct host while a response is overdue.
     """
 
     __slots__ = (
@@ -136,6 +138,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "scheme",
         "speaks_grpc",
         "token_line",
+        "watch",
     )
 
     def __init__(
@@ -179,6 +182,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.token_line = b""
         self.flushes = 0
         self.own_streams = 0
+        self.watch: ProgressWatch | None = None
         self.long_lived: set[int] = set()
         self.owner = owner
         self._idle_timeout = connection.idle_timeout
@@ -291,6 +295,12 @@ class Http2Client(Http2ClientSession["ClientStream"]):
                     self.deadline = self.owner.overdue(self, exchange, now)
                 self.checker.schedule_if_near(self)
                 return
+        self._stop_progress_watch()
+
+    def _stop_progress_watch(self) -> None:
+        if self.watch is not None:
+            self.watch.stop()
+            self.watch = None
 
     # ---- received frames ----
 
@@ -313,6 +323,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     def _on_streams_closed(self) -> None:
         if not (self.streams or self._closing):
+            self._stop_progress_watch()
             self.deadline = self.loop.time() + self._idle_timeout
         self.owner.stream_available()
 
@@ -834,6 +845,26 @@ class Http2HostPool(StreamPool):
             self.fail_waiting(Reason.UPSTREAM_REFUSED)
 
     # ---- open connections ----
+
+    def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
+        """Also stop using a connection that is stuck, and retry its reads."""
+        next_check = super().overdue(client, exchange, now)
+        if not self.watches_progress:
+            return next_check
+        pools = self.pools
+        watch = client.watch
+        if watch is None:
+            watch = ProgressWatch(client.transport, pools.probe_after, pools.silence)
+            client.watch = watch
+        watch.sample(now)
+        if watch.stall is Stall.SENDING:
+            self.check_liveness(now)  # even if other responses are still arriving
+        if watch.is_stuck(self.last_response):
+            client.leave()
+            self._endpoint.close_idle_before(watch.stalled_since)
+            loses_data = watch.stall is not Stall.PROBING
+            pools.leave_stuck(list(client.streams.values()), loses_data=loses_data)
+        return min(next_check, watch.next_sample)
 
     def places(self) -> list[Place]:
         return [stream for client in self._clients for stream in client.streams.values()]

@@ -24,7 +24,13 @@ from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
-from smartgw.transport.exchange import ConnectionPool, Exchange, ExchangeHandler, UpstreamStream
+from smartgw.transport.exchange import (
+    SAFE_METHODS,
+    ConnectionPool,
+    Exchange,
+    ExchangeHandler,
+    UpstreamStream,
+)
 from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.client_shares import (
@@ -43,6 +49,7 @@ from smartgw.transport.upstream.http1_client import (
     UpstreamConnection,
 )
 from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, LivenessCheck
+from smartgw.transport.upstream.progress import ProgressWatch, Stall
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.identity import PublicKey
@@ -254,7 +261,27 @@ class PoolEndpoint(ConnectionOwner):
 
     def unanswered(self, connection: UpstreamConnection, now: float) -> float:
         """Handle a request whose response is overdue. Return when to call this again."""
-        return self.pool.unanswered(self, connection, now)
+        pool = self.pool
+        pools = pool.pools
+        next_check = pool.unanswered(self, connection, now)
+        exchange = connection.unanswered
+        is_read = exchange is not None and exchange.request.method in SAFE_METHODS
+        if not is_read or not pool.watches_progress:
+            return next_check
+        watch = connection.watch
+        if watch is None:
+            watch = ProgressWatch(connection.transport, pools.probe_after, pools.silence)
+            connection.watch = watch
+        watch.sample(now)
+        if watch.is_stuck(self.last_response):
+            self.close_idle_before(watch.stalled_since)
+            pools.leave_stuck([connection], loses_data=watch.stall is not Stall.PROBING)
+        return min(next_check, watch.next_sample)
+
+    def close_idle_before(self, stalled_since: float) -> None:
+        """Close the connections unused since another got stuck. A NAT may have forgotten all."""
+        while self.idle and self.idle[0].idle_since <= stalled_since:
+            self.close_oldest()
 
     def check_liveness(self, now: float) -> float:
         """Health-check the endpoint unless it responded recently. Return the next check time."""
@@ -337,6 +364,11 @@ class ExchangePool(ConnectionPool):
     @property
     def exempts_streams(self) -> bool:
         """Whether connections with long-lived streams are exempt from `limit`."""
+        return True
+
+    @property
+    def watches_progress(self) -> bool:
+        """Whether the connections of overdue reads are probed, to find those that are stuck."""
         return True
 
     @abstractmethod
@@ -656,6 +688,10 @@ class HostPool(ExchangePool):
         # The limit for the gateway's own API protects file descriptors, which streams use too.
         is_gateway_api = self.key is None and self.url is None
         return not is_gateway_api
+
+    @property
+    def watches_progress(self) -> bool:
+        return self.key is not None  # neither a URL nor the gateway's own API
 
     @property
     def retired(self) -> bool:
@@ -1091,6 +1127,13 @@ class Pools:
                 # A request that could not be retried is still waiting on its stream.
                 remaining = remaining or stream.unanswered is not None
         return remaining
+
+    def leave_stuck(self, streams: list[UpstreamStream], *, loses_data: bool) -> None:
+        """Retry the reads of a stuck connection. See `ExchangeHandler.connection_stuck`."""
+        for stream in streams:
+            exchange = stream.unanswered
+            if exchange is not None:
+                self.handler.run(exchange, self.handler.connection_stuck, loses_data)
 
     def move_reads(self, host_id: str) -> None:
         """Retry elsewhere the reads that are waiting at a host whose app is frozen.

@@ -15,7 +15,7 @@ from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel, Tunnel
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
-from smartgw.transport.sockets import seconds_since_data
+from smartgw.transport.sockets import seconds_since_data, tcp_state
 from smartgw.transport.upstream.client_shares import Place
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http2_client import (
@@ -58,6 +58,10 @@ _RESET_RETRY_SECONDS: Final = 0.1
 """Seconds between attempts to send deferred stream resets."""
 _BACKLOG_SECONDS: Final = 0.25
 """How long after a large read the host is assumed to have more data waiting."""
+_STALLED_TIMEOUTS: Final = 2
+"""Consecutive retransmission timeouts after which a tunnel is checked even if it delivers data."""
+_STUCK_TIMEOUTS: Final = 4
+"""Consecutive timeouts after which it fails that check. Fewer are common on a lossy link."""
 _REPLICAS_PATH: Final = b"/.well-known/smartgw/replicas"
 
 
@@ -86,7 +90,7 @@ class TunnelHttp2Client(Http2Client):
         on_abandoned: called once if the tunnel counts as lost, but stays open for its requests.
         on_draining: called once if the tunnel stays open only to finish its requests.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
-        failed_check: when the last unanswered liveness check began, or 0 if data has arrived since.
+        failed_check: when the last unanswered liveness check began, or 0 if the tunnel works again.
         heard_at: when data last reached this machine. It may be up to a second behind.
         round_trip: seconds between the last PING and its reply, 0 before the first.
     """
@@ -107,6 +111,7 @@ class TunnelHttp2Client(Http2Client):
         "_pending_replicas",
         "_pinged",
         "_sending_replicas",
+        "_stalled_at_byte",
         "_tunnel_owner",
         "agent",
         "end",
@@ -155,6 +160,7 @@ class TunnelHttp2Client(Http2Client):
         self._meter = SendMeter()
         self._missed = 0
         self._pinged = 0.0
+        self._stalled_at_byte: int | None = None
         self.failed_check = 0.0
         self.heard_at = 0.0
         self._pending_replicas: bytes | None = replicas
@@ -319,12 +325,13 @@ class TunnelHttp2Client(Http2Client):
 
     def data_received(self, data: bytes) -> None:
         self._missed = 0
-        was_silent = self.failed_check > 0
-        self.failed_check = 0.0
+        has_recovered = self.failed_check > 0 and not self._is_sending_stuck()
+        if has_recovered:
+            self.failed_check = 0.0
         super().data_received(data)
         if len(data) >= MIN_SEND_BYTES:
             self._backlog_until = self.last_received + _BACKLOG_SECONDS
-        if was_silent:
+        if has_recovered:
             self._tunnel_owner.stream_available()
         if self.last_received >= self.heard_at + 1:
             # After this process has stalled, the data may be much older than the read.
@@ -384,15 +391,29 @@ class TunnelHttp2Client(Http2Client):
             self.deadline = self._pinged + PING_SECONDS  # saves waking up to look for the reply
 
     def check_liveness(self, now: float, timeout: float) -> None:
-        """Ping a slow host. Any data received within `timeout` seconds counts as a reply."""
+        """Ping a slow host. Any data received within `timeout` seconds counts as a reply.
+
+        The exception is a tunnel that receives data, but cannot deliver any.
+        """
         if not self._check_started and self.ready and not self._closing:
             self._check_started = now
+            state = tcp_state(self.transport)
+            is_stalled = state.timeouts >= _STALLED_TIMEOUTS
+            self._stalled_at_byte = state.bytes_acked if is_stalled else None
             self._ping(now)
             self.loop.call_later(timeout, self._finish_check)
 
+    def _is_sending_stuck(self) -> bool:
+        """Return whether the data that was overdue at the last check is still unacknowledged."""
+        if self._stalled_at_byte is None:
+            return False
+        state = tcp_state(self.transport)
+        return state.bytes_acked == self._stalled_at_byte and state.timeouts >= _STUCK_TIMEOUTS
+
     def _finish_check(self) -> None:
         check_started, self._check_started = self._check_started, 0.0
-        if self.last_received < check_started and not self._closing:
+        is_silent = self.last_received < check_started
+        if not self._closing and (is_silent or self._is_sending_stuck()):
             self.failed_check = check_started
             self._tunnel_owner.on_unresponsive(self)
 
@@ -777,6 +798,13 @@ class TunnelPool(StreamPool):
     def streams(self, endpoint: PoolEndpoint) -> list[UpstreamStream]:
         return [stream for tunnel in self._tunnels for stream in tunnel.streams.values()]
 
+    def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
+        if tcp_state(client.transport).timeouts < _STALLED_TIMEOUTS:
+            return super().overdue(client, exchange, now)
+        # Data from the host does not show that requests still reach it.
+        self.pools.handler.unanswered(exchange, now)
+        return self.check_liveness(now)
+
     def check_liveness(self, now: float) -> float:
         for tunnel in self._tunnels:
             tunnel.check_liveness(now, self.pools.silence)
@@ -789,12 +817,18 @@ class TunnelPool(StreamPool):
         if self.is_cut_off():
             # Do this first, so that no waiting request takes the stream of a retried one.
             self._fail_all_waiting()
-        self.pools.retry_elsewhere(list(tunnel.streams.values()))
+            self.pools.retry_elsewhere(list(tunnel.streams.values()))
+        else:
+            self.pools.leave_stuck(list(tunnel.streams.values()), loses_data=True)
 
     def is_cut_off(self) -> bool:
         # All tunnels are checked together, so the first check to fail speaks for the others.
         failed_check = max((tunnel.failed_check for tunnel in self._tunnels), default=0.0)
-        return self.is_disconnected() or self.last_response < failed_check
+        if self.is_disconnected():
+            return True
+        return failed_check > 0 and not any(
+            tunnel.is_usable and tunnel.last_received >= failed_check for tunnel in self._tunnels
+        )
 
     def _clear_suspect(self) -> None:
         self._set_state(suspect=bool(self.last_error), error=self.last_error)

@@ -28,6 +28,8 @@ RESTART_WRITE = Scenario(b"POST", hosts=1, restart_timeout=10)
     [
         # A read moves on after any failure, until the client has received something.
         (READ, "refuse refuse send 200", "host host peer", 200),
+        (READ, "send stuck send 200", "host host", 200),
+        (WRITE, "send stuck 200", "host", 200),
         (READ, "send silent send 200", "host host", 200),
         (READ, "send reset send 200", "host host", 200),
         (replace(READ, hosts=3), "send reset send reset send 200", "host host peer", 200),
@@ -276,3 +278,13 @@ def test_a_retry_is_not_forwarded_once_the_app_has_another_tenant() -> None:
     script.publish("c2", tenant="next")
     script.play("no_host")
     assert (script.result, len(script.attempts)) == (Reason.NO_UPSTREAM, 1)
+
+
+def test_a_read_that_is_stuck_twice_leaves_a_peer_that_answers_handshakes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    responds = "tests.support.scripted_router.ScriptedPool.has_other_endpoint"
+    monkeypatch.setattr(responds, lambda _, since: True)
+    script = Script(replace(READ, owner="c2"))
+    script.play("send stuck send stuck send 200")
+    assert [attempt.destination for attempt in script.attempts] == ["peer", "peer", "host"]

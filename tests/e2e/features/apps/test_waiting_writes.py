@@ -95,7 +95,7 @@ def epoch_reported_by_c2(federation: Federation, shop: Shop) -> int:
     """Ask the gateway of c2 which apps have moved, as a gateway without a quorum does."""
     with Forwarder(("127.0.0.1", federation.peer_ports["c2"]), "c1", "c2") as peer:
         response = peer.send_hello(hello(peer.ring, "c2", HELLO_NONCE, generation=0))
-        result = finish_hello(response.body, peer.ring, "c2", HELLO_NONCE)
+        result = finish_hello(response.body.strip(), peer.ring, "c2", HELLO_NONCE)
     assert isinstance(result, HelloResult)
     assert result.missed_moves is not None
     return result.missed_moves.epoch_of(shop.id)

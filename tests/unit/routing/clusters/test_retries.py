@@ -33,6 +33,7 @@ def test_a_read_is_sent_again_after_failures_of_tunnels_hosts_and_clusters() -> 
         AttemptFailure.TUNNEL_LOST,
         AttemptFailure.CLOSED,
         AttemptFailure.SILENT,
+        AttemptFailure.STUCK,
         AttemptFailure.CLUSTER_FAILED,
     }
     assert retried(RequestKind.READ, Replay.READY) == NOTHING_PROCESSED | more
@@ -61,5 +62,6 @@ def test_only_a_request_that_may_have_been_processed_uses_the_retry_budget() -> 
         AttemptFailure.TUNNEL_LOST,
         AttemptFailure.CLOSED,
         AttemptFailure.SILENT,
+        AttemptFailure.STUCK,
         AttemptFailure.MODEL_FAILED,
     }
