@@ -5,6 +5,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -64,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
         raise CommandError(
             f"the configuration has {count} problem{'s' * (count != 1)}\n{error}"
         ) from None
-    log_to_stderr(settings.log.level, as_json=args.json)
+    log_to_stderr(settings.log.level, as_json=args.json, background=True)
     raise_open_file_limit()
     try:
         inherited_sockets = activated_sockets(os.environ, os.getpid())
@@ -126,6 +127,7 @@ async def _serve(
 
     try:
         await gateway.start()
+        sys.dont_write_bytecode = True  # a later import must not write to a stalled disk
         spawn(tasks, reload())
         on_shutdown_signal(lambda number: spawn(tasks, _drain(gateway, number)))
         http = ", ".join((*settings.listen.http, *settings.listen.https))

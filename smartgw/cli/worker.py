@@ -3,6 +3,7 @@
 import argparse
 import logging
 import socket
+import sys
 
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
@@ -29,7 +30,7 @@ def run(args: argparse.Namespace) -> int:
         raise CommandError(
             "the parent process has exited; workers must be started by `smartgw serve`"
         )
-    log_to_stderr("info", as_json=args.json)
+    log_to_stderr("info", as_json=args.json, background=True)
     raise_open_file_limit()
     try:
         channel = socket.socket(fileno=args.channel)
@@ -41,6 +42,7 @@ def run(args: argparse.Namespace) -> int:
         rate_limit_loop_errors(logging.getLogger("smartgw"))
         await Worker(listeners).run(channel)
 
+    sys.dont_write_bytecode = True  # a later import must not write to a stalled disk
     uvloop.run(run_worker())
     return 0
 

@@ -3,13 +3,21 @@
 import asyncio
 import json
 import logging
+import os
 import sys
 import time
+from concurrent import futures
+from functools import partial
 from typing import Any, TextIO
 
+from smartgw.base.os import disk
 from smartgw.client.output import width, wrap_line
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.system import on_shutdown_signal
+
+_MAX_QUEUED_RECORDS = 4_096
+_WRITE_SECONDS = 0.01
+"""How long to wait for a log record to be written, so that it survives a crash right afterward."""
 
 
 class _JsonFormatter(logging.Formatter):
@@ -52,10 +60,42 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
             super().handleError(record)
 
 
-def log_to_stderr(level: str, *, as_json: bool) -> None:
-    """Send log records at or above `level` to stderr, as text or JSON."""
+class _BackgroundHandler(logging.Handler):
+    """Writes to stderr in a thread. Drops the records that cannot be written or queued."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._writer = disk.WriterThread("log")
+        self._last_write: futures.Future[None] | None = None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._writer.queued >= _MAX_QUEUED_RECORDS:
+            return
+        try:
+            line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+            self._last_write = self._writer.submit(partial(_write_to_stderr, line))
+            self._writer.wait(_WRITE_SECONDS)
+        except Exception:
+            self.handleError(record)
+
+    def flush(self) -> None:
+        if self._last_write is not None:
+            futures.wait([self._last_write], disk.STALL_SECONDS)
+
+
+def _write_to_stderr(data: bytes) -> None:
+    # A stalled write to `sys.stderr` would hold a lock that the interpreter needs to exit.
+    while data:
+        data = data[os.write(sys.stderr.fileno(), data) :]
+
+
+def log_to_stderr(level: str, *, as_json: bool, background: bool = False) -> None:
+    """Send log records at or above `level` to stderr, as text or JSON.
+
+    With `background`, a stalled disk or a full pipe does not stop the process.
+    """
     time_format = "%H:%M:%S" if sys.stderr.isatty() else None
-    handler = _StderrHandler(sys.stderr)
+    handler = _BackgroundHandler() if background else _StderrHandler(sys.stderr)
     handler.setFormatter(
         _JsonFormatter()
         if as_json

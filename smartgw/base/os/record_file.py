@@ -15,7 +15,9 @@ def connect(path: Path) -> sqlite3.Connection:
     """Open an existing file."""
     # Fail if the file was deleted, instead of silently creating an empty database.
     uri = f"{path.absolute().as_uri()}?mode=rw"
-    database = sqlite3.connect(uri, timeout=_BUSY_TIMEOUT, isolation_level=None, uri=True)
+    database = sqlite3.connect(
+        uri, timeout=_BUSY_TIMEOUT, isolation_level=None, uri=True, check_same_thread=False
+    )
     try:
         database.execute("PRAGMA cache_size = -256")
     except sqlite3.Error:

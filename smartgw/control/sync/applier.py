@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from smartgw.base.encryption import Encryptor, sealed_by
+from smartgw.base.os import disk
 from smartgw.control.health.heartbeat import (
     MAX_REFUSALS,
     ReportedRefusal,
@@ -114,6 +115,11 @@ class TrackedChangeFile:
         except OSError as error:
             self._log(logging.ERROR, "write", f"cannot write {self._path}: {error.strerror}")
 
+    def is_known_to_hold(self, changes: Sequence[TrackedChange]) -> bool:
+        """Return whether `write` would certainly do nothing. This does not use the disk."""
+        may_need_rewrite = self._stale or self.predates_boot or bool(self._retired_keys)
+        return changes == self._written and not may_need_rewrite
+
     def _needs_rewrite(self) -> bool:
         if self._stale or self.predates_boot:
             return True
@@ -127,7 +133,7 @@ class TrackedChangeFile:
         """Wait until the content is on disk. Raises OSError."""
         if not self._synced:
             self._synced = True
-            await asyncio.to_thread(os.fsync, self._descriptor)
+            await disk.run(os.fsync, self._descriptor)
 
     def close(self) -> None:
         """Close the file, leaving its contents unchanged."""
@@ -171,6 +177,8 @@ REPORT_PAUSE_SECONDS: Final = (1.0, 5.0)
 _RECORDS_PER_SECOND: Final = 20_000
 """Computing the state version takes time, so the pause grows by a second per this many records."""
 _RECENT_BATCHES: Final = 64
+_PERSIST_SECONDS: Final = 0.05
+"""How long a change may hold the event loop, so that it is saved before it can cause a crash."""
 
 _Batches = Reversible[tuple[int, Sequence[str]]]
 """The generation and keys of recent changes that wrote several records, oldest first."""
@@ -213,6 +221,9 @@ class ChangeApplier(BackgroundService):
         self._on_change = on_change
         self._refusals = ChangeFilter(self.has_file)
         self._files: tuple[TrackedChangeFile, TrackedChangeFile] | None = None
+        self._writer = disk.WriterThread("changes")
+        self._to_persist: tuple[Sequence[TrackedChange], Sequence[TrackedChange]] = (), ()
+        """The rejected changes and the change on probation, for the writer thread."""
         self._due = asyncio.Event()
         self._expedited = asyncio.Event()
         self._awaited = self._on_disk = self._crashes = 0
@@ -246,7 +257,8 @@ class ChangeApplier(BackgroundService):
         self._persist()
         files, self._files = self._files, None
         for file in files or ():
-            file.close()
+            self._writer.submit(file.close)
+        self._writer.wait()
 
     async def stop(self) -> None:
         """Shut down gracefully."""
@@ -300,7 +312,7 @@ class ChangeApplier(BackgroundService):
         if self.report.refused and now >= self._retried_at + RETRY_SECONDS:
             self._retried_at = now
             self._apply(refusals.retry(now, NackReason.MISSING_PLUGIN))
-        self._persist()
+        self._persist_in_background()
 
     def expedite(self, generation: int) -> None:
         """Report immediately until this generation is processed, because a client is waiting."""
@@ -364,10 +376,23 @@ class ChangeApplier(BackgroundService):
         self._due.set()
 
     def _persist(self) -> None:
-        if self._files is not None:
-            refused, probation = self._files
-            refused.write(*self._refusals.refused)
-            probation.write(*filter(None, (self._refusals.probation,)))
+        """Save the tracked changes now, or as soon as a stalled disk has recovered."""
+        self._persist_in_background()
+        self._writer.wait(_PERSIST_SECONDS)
+
+    def _persist_in_background(self) -> None:
+        probation = self._refusals.probation
+        self._to_persist = tuple(self._refusals.refused), () if probation is None else (probation,)
+        # A write that has not started yet will save the latest changes.
+        if self._files is None or self._writer.queued:
+            return
+        contents = zip(self._files, self._to_persist, strict=True)
+        if self._writer.is_busy or not all(file.is_known_to_hold(new) for file, new in contents):
+            self._writer.submit(partial(self._write_files, self._files))
+
+    def _write_files(self, files: Sequence[TrackedChangeFile]) -> None:
+        for file, changes in zip(files, self._to_persist, strict=True):
+            file.write(*changes)
 
     # ---- the report ----
 
@@ -410,6 +435,9 @@ class ChangeApplier(BackgroundService):
             refused.append(refusal)
         self._applying_since = time.monotonic()
         try:
+            if self._files is not None and self._writer.is_busy:
+                saved = self._writer.submit(partial(self._write_files, self._files))
+                await asyncio.shield(asyncio.wrap_future(saved))
             if self._files is not None:
                 await self._files[0].sync()  # the previous records of rejected changes
             await self._gateway.settle()

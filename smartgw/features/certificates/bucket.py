@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base.os import disk
 from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.records import expiry_of, must_survive, with_certificate_of
 from smartgw.state import jetstream
@@ -226,8 +227,8 @@ class RecordBucket:
     async def _flush(self) -> None:
         """Flush all received changes to disk."""
         try:
-            self.records.set_position(self._identity, self._revision)
-            await asyncio.to_thread(self.records.checkpoint)
+            await self.records.save_position(self._identity, self._revision)
+            await disk.run(self.records.checkpoint)
             self.persist_error = ""
         except sqlite3.Error as error:
             self._dirty = True  # try again, so that the error clears without another change

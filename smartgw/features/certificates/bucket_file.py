@@ -4,14 +4,16 @@ All of a gateway's processes read this file, so unused certificates take no memo
 file consistent if a process is killed. Private keys stay encrypted.
 """
 
+import asyncio
 import contextlib
 import logging
 import os
 import sqlite3
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os import disk
 from smartgw.base.os.record_file import RecordFile, connect
 from smartgw.state.config_state import KeyValueEntry
 from smartgw_hosts.system import sync_path
@@ -26,6 +28,9 @@ CREATE TABLE IF NOT EXISTS bucket
     (one INTEGER PRIMARY KEY, identity TEXT NOT NULL, revision INTEGER NOT NULL);
 INSERT OR IGNORE INTO bucket VALUES (1, '', 0);
 """
+_SET_POSITION: Final = "UPDATE bucket SET identity = ?, revision = ?"
+_MAX_QUEUED: Final = 2
+"""One write and its rollback. Further rollbacks would have no effect."""
 
 _log = logging.getLogger(__name__)
 
@@ -70,10 +75,12 @@ class RecordCache(RecordReader):
     """Read-write access to the file. Outside a transaction, `put` takes effect immediately.
 
     A record in a corrupt part of the file appears to be missing until `check` finds the damage.
+    While the disk is stalled, writes raise sqlite3.OperationalError, but may still take effect.
     """
 
     def __init__(self, path: Path) -> None:
         """Open the file, recreating it if it is corrupt. Raises OSError if it is unusable."""
+        self._writer = disk.WriterThread("certificates")
         try:
             self._open(path)
         except sqlite3.OperationalError as error:
@@ -107,7 +114,22 @@ class RecordCache(RecordReader):
     def close(self) -> None:
         """Close the file."""
         super().close()
-        self._write.close()
+        self._writer.submit(self._write.close)
+        self._writer.wait()
+
+    def _require_idle_writer(self) -> None:
+        if not self._writer.wait():
+            raise sqlite3.OperationalError("the disk is not responding")
+
+    def _modify(self, write: Callable[[], object]) -> None:
+        """Run a write in the writer thread, so that a stalled disk cannot hold the event loop."""
+        self._require_idle_writer()
+        written = self._writer.submit(write)
+        self._require_idle_writer()
+        written.result()
+
+    def _execute(self, statement: str, parameters: tuple[object, ...] = ()) -> None:
+        self._modify(lambda: self._write.execute(statement, parameters))
 
     def get(self, key: str) -> KeyValueEntry | None:
         try:
@@ -131,7 +153,13 @@ class RecordCache(RecordReader):
 
     def set_position(self, identity: str, revision: int) -> None:
         """Store the bucket's identity and the revision up to which the file is complete."""
-        self._write.execute("UPDATE bucket SET identity = ?, revision = ?", (identity, revision))
+        self._execute(_SET_POSITION, (identity, revision))
+
+    async def save_position(self, identity: str, revision: int) -> None:
+        """Like `set_position`, but wait for as long as the disk takes."""
+        position = identity, revision
+        written = self._writer.submit(lambda: self._write.execute(_SET_POSITION, position))
+        await asyncio.shield(asyncio.wrap_future(written))
 
     def urgent_keys(self) -> list[str]:
         """Return the keys of all non-certificate records and of orders in progress."""
@@ -141,29 +169,40 @@ class RecordCache(RecordReader):
     def latest(self, key: str) -> int:
         """Return a record's revision, including uncommitted writes, or 0 if it does not exist."""
         query = "SELECT revision FROM records WHERE key = ?"
+        self._require_idle_writer()
         row = self._write.execute(query, (key,)).fetchone()
         return 0 if row is None else int(row[0])
 
     def put(self, entry: KeyValueEntry) -> None:
         """Write or delete a record."""
         if entry.value is None:
-            self._write.execute("DELETE FROM records WHERE key = ?", (entry.key,))
+            self._execute("DELETE FROM records WHERE key = ?", (entry.key,))
             return
         row = (entry.key, entry.revision, entry.time, entry.value)
-        self._write.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)", row)
+        self._execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)", row)
 
     def begin(self) -> None:
         """Begin a transaction that replaces all records. Readers see the old ones until `end`."""
-        self._write.execute("BEGIN IMMEDIATE")
+        try:
+            self._execute("BEGIN IMMEDIATE")
+        except sqlite3.Error:
+            self.end(keep=False)  # the transaction may still begin when the disk recovers
+            raise
 
     def end(self, *, keep: bool) -> None:
         """Commit the transaction, or roll it back if `keep` is false."""
-        if self._write.in_transaction:
-            self._write.execute("COMMIT" if keep else "ROLLBACK")
+        if keep:
+            self._modify(self._write.commit)
+        elif self._writer.queued < _MAX_QUEUED:
+            self._writer.submit(self._write.rollback)
+            self._writer.wait()
 
     def reset(self) -> None:
         """Reset a corrupt file in place, so that other processes can keep it open."""
         self.end(keep=False)
+        self._modify(self._overwrite_with_empty)
+
+    def _overwrite_with_empty(self) -> None:
         with contextlib.closing(sqlite3.connect(":memory:")) as empty:
             empty.executescript(_SCHEMA)
             empty.backup(self._write)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.encryption import Encryptor
+from smartgw.base.os import disk
 from smartgw.base.os.scratch import ScratchFolder, runtime_directory
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.certificates.acme.accounts import CaAccounts
@@ -214,7 +215,7 @@ class CertificateService:
         if self._scratch is None or folder is None:
             return False
         try:
-            await asyncio.to_thread(lambda: RecordCache(folder / FILE).close())
+            await disk.run(lambda: RecordCache(folder / FILE).close())
         except (OSError, sqlite3.Error):
             return False
         return True

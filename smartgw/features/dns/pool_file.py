@@ -7,6 +7,7 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
+from smartgw.base.os import disk
 from smartgw.features.dns.pool import Member
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -41,7 +42,7 @@ class PoolFile(BackgroundService):
 
     async def _write(self, path: Path, pool: tuple[Member, ...]) -> None:
         try:
-            await asyncio.to_thread(write_atomic, path, _POOL.dump_json(pool))
+            await disk.run(write_atomic, path, _POOL.dump_json(pool))
             self._saved = pool
         except OSError as error:
             self._log(logging.INFO, "write", f"DNS: cannot write {path}: {error.strerror}")

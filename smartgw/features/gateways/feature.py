@@ -8,6 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from smartgw.base.os import disk
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.control.api.operations import BoundOperation
@@ -84,6 +85,7 @@ class GatewaysFeature(Feature):
         # The supervisor sets this variable for the gateway that it runs.
         root = os.environ.get(DIRECTORY_VARIABLE)
         self._directory = MachineDirectory(Path(root)) if root else None
+        self._writer = disk.WriterThread("supervisor")
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)
@@ -114,7 +116,7 @@ class GatewaysFeature(Feature):
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self._rotations.wake()
         if self._directory is not None and changed.changed:
-            self._directory.wake_supervisor()
+            self._wake_supervisor(self._directory)
         # The first decision must precede the first request, whose count would stay in Valkey.
         self._choose_counters(state)
 
@@ -155,6 +157,10 @@ class GatewaysFeature(Feature):
 
     def metrics(self) -> Iterable[Family]:
         return self._gateways.families()
+
+    def _wake_supervisor(self, directory: MachineDirectory) -> None:
+        if not self._writer.queued:
+            self._writer.submit(directory.wake_supervisor)
 
     def _disk_fault(self) -> str:
         """Describe the machine's disk if it is too full for NATS, or else return ""."""
@@ -244,7 +250,7 @@ class GatewaysFeature(Feature):
             return ()
         store = self.context.store
         if store is None or not store.live or self.context.nats.degraded() or self._disk_fault():
-            self._directory.wake_supervisor()
+            self._wake_supervisor(self._directory)
         self._nats_health = NatsHealth.load(self._directory)
         status = read_status(self._directory)
         self._lifecycle.tick(self._membership())

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from pydantic import Field
 
 from smartgw.base.client_ip import client_ip_key
+from smartgw.base.os import disk
 from smartgw.control.api.anonymous import leave_anonymous_allowance
 from smartgw.control.api.models import Id, Model
 from smartgw.control.api.operations import (
@@ -142,6 +143,7 @@ class JoinApi(Endpoints, tag="gateways"):
     def __init__(self, context: Context, directory: MachineDirectory | None) -> None:
         self._context = context
         self._directory = directory
+        self._answering = asyncio.Lock()
         self._guesses = HandshakeLimiter(handshakes=0, failures=MAX_FAILURES)
 
     @endpoint(
@@ -268,7 +270,8 @@ class JoinApi(Endpoints, tag="gateways"):
         """
         if self._directory is None or (membership := self._saved_membership()) is None:
             raise ApiError(404, "no_installation", "no supervisor runs this gateway")
-        return Reply(peer_check.answer(self._directory, membership, body))
+        async with self._answering:  # anyone may call this, so it gets only one thread
+            return Reply(await disk.run(peer_check.answer, self._directory, membership, body))
 
     def _saved_membership(self) -> Membership | None:
         """Return the gateway's membership, or the supervisor's while it has no shared state."""

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base import slices
+from smartgw.base.os import disk
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.context import Context
 from smartgw.features.traffic.recorder import Recorder
@@ -113,7 +114,7 @@ class TrafficRecording:
         dumped = slices.sliced(self.recorder.dump(with_minute=with_minute))
         lines = [line.encode() async for line in dumped]
         try:
-            await asyncio.to_thread(_write_lines, path, lines)
+            await disk.run(_write_lines, path, lines)
         except OSError as error:
             if not self._save_failed:
                 _log.warning("cannot save the traffic history in %s: %s", path, error.strerror)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
+from smartgw.base.os import disk
 from smartgw.settings.keys import SEED
 from smartgw.state import predecessor
 from smartgw.state.disk.bundle import (
@@ -451,7 +452,7 @@ class SnapshotWriter(ABC, Generic[T]):
                 await cancel_and_wait(self._task)
             if self._dirty and self._is_complete():
                 await self._write()
-        await asyncio.to_thread(self._close)
+        await disk.run(self._close)
 
     def _close(self) -> None:
         # Wait for any flush that is still running in another thread.
@@ -486,7 +487,7 @@ class SnapshotWriter(ABC, Generic[T]):
         started, wall = time.monotonic(), self._wall()
         taking_over = predecessor.holds_locks()
         try:
-            await asyncio.to_thread(self._locked_write, self.prepare_write(), wall)
+            await disk.run(self._locked_write, self.prepare_write(), wall)
         except (OSError, KeyFileError) as error:
             self._dirty = True
             if not (taking_over and isinstance(error, BlockingIOError)):

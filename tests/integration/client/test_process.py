@@ -66,3 +66,14 @@ logging.error("kept")
     result = subprocess.run(argv, capture_output=True, text=True, check=True)
     (line,) = result.stdout.splitlines()
     assert line.endswith(" ERROR kept")
+
+
+def test_a_blocked_log_neither_stops_a_gateway_nor_its_exit() -> None:
+    program = (
+        "import logging; from smartgw.client.process import log_to_stderr as log; "
+        "log('info', as_json=True, background=True); "
+        "[logging.info('line %d', number) for number in range(6000)]"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE) as process:
+        assert process.wait(30) == 0
+        assert b"line 0" in process.communicate()[1]

@@ -316,7 +316,9 @@ async def test_restored_hosts_count_once_the_routing_table_has_them(folder: Host
     await writer.stop()
 
 
-async def test_stopping_keeps_a_write_that_is_waiting_for_a_thread(folder: HostsFolder) -> None:
+async def test_stopping_keeps_a_write_that_is_waiting_for_a_thread(
+    folder: HostsFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The last change is saved even if its write had only just been scheduled."""
     scheduled, free_thread = asyncio.Event(), threading.Event()
 
@@ -327,7 +329,7 @@ async def test_stopping_keeps_a_write_that_is_waiting_for_a_thread(folder: Hosts
     executor = ThreadPoolExecutor(1)
     executor.submit(free_thread.wait, 30)
     loop = asyncio.get_running_loop()
-    loop.set_default_executor(executor)
+    monkeypatch.setattr("smartgw.base.os.disk._executor", executor)
     writer = HostSnapshotWriter(folder.path, "c1", None, records, interval=0)
     writer.start(lambda: True)
     await scheduled.wait()

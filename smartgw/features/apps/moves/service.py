@@ -6,9 +6,11 @@ import os
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from smartgw.base.os import disk
 from smartgw.control.context import Context
 from smartgw.features.apps.moves.confirmations import draining_digests, ended_by_digest
 from smartgw.features.apps.queries import MOVING
@@ -52,12 +54,6 @@ def _pid_namespace() -> str:
     return ""
 
 
-def _remove(path: Path | None) -> None:
-    if path is not None:
-        with suppress(OSError):
-            path.unlink()
-
-
 def _has_drained(drained: Mapping[str, DrainedApp], app_id: str, owner_epoch: int) -> bool:
     return app_id in drained and drained[app_id].owner_epoch == owner_epoch
 
@@ -97,7 +93,14 @@ class DrainReporter:
     async def stop(self) -> None:
         """Stop polling."""
         await cancel_and_wait(self._task)
-        _remove(self._own_file)
+        if self._own_file is not None:
+            self._writer.submit(self._own_file.unlink)
+            self._writer.wait()
+
+    @cached_property
+    def _writer(self) -> disk.WriterThread:
+        """Writes the files of a handover. Errors are ignored, because they only delay a move."""
+        return disk.WriterThread("moves")
 
     def hand_over(self) -> None:
         """Report to the next process from now on."""
@@ -125,7 +128,8 @@ class DrainReporter:
         now = time.time()
         for item in [item for item in self._predecessors if not item.may_be_running(now)]:
             self._predecessors.remove(item)
-            _remove(self._file_of(item.pid, item.namespace))  # left behind by a crash
+            # A crash leaves the file behind.
+            self._writer.submit(self._file_of(item.pid, item.namespace).unlink)
         return self._predecessors
 
     def _file_of(self, pid: int, namespace: str) -> Path:
@@ -150,8 +154,8 @@ class DrainReporter:
         if self._own_file is None:
             self._context.heartbeat.report_now()
         else:
-            with suppress(OSError):
-                self._own_file.write_text(json.dumps(self._drained))
+            self._writer.submit(partial(self._own_file.write_text, json.dumps(self._drained)))
+            self._writer.wait()
 
     def _moving(self) -> Mapping[str, int]:
         return dict(self._context.state.index(MOVING).items())

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from smartgw.base.os import disk
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
 from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, ProbeSchedule
@@ -170,7 +171,7 @@ class ProbeMonitor:
         has_changes = self._unsaved.is_set()
         self._unsaved.clear()
         if has_changes and self._file is not None:
-            await asyncio.to_thread(_write, self._file, dict(self.results))
+            await disk.run(_write, self._file, dict(self.results))
 
 
 def _load(path: Path) -> dict[str, Routing]:

@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os import disk
 from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.data.records import (
     CertificateRecord,
@@ -159,7 +160,7 @@ class CertificateReceiver:
             await self._apply_index(response.index)
             self._index_version = response.index_version
         if response.index is not None or response.certificates:
-            await asyncio.to_thread(self._records.checkpoint)
+            await disk.run(self._records.checkpoint)
         return _RETRY_SECONDS if withheld else _POLL_PAUSE
 
     async def _apply_orders(self, response: CertificateResponse) -> None:

@@ -6,6 +6,7 @@ import resource
 import sqlite3
 import subprocess
 import sys
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -305,3 +306,18 @@ async def test_nothing_is_written_after_a_handover(tmp_path: Path) -> None:
             await bucket.stop()
             await nats_client.stop()
             records.close()
+
+
+async def test_a_stalled_write_fails_and_leaves_the_records_readable(tmp_path: Path) -> None:
+    recovered = threading.Event()
+    with contextlib.closing(RecordCache(tmp_path / "records.db")) as records:
+        records.put(KeyValueEntry("key", b"old", 1, 0.0))
+        records._write.set_trace_callback(lambda _: recovered.wait(30))
+        for write in (records.begin, records.begin, records.reset, lambda: records.latest("key")):
+            with pytest.raises(sqlite3.OperationalError, match="not responding"):
+                write()
+        assert records.value("key") == b"old"
+        recovered.set()
+        await until(lambda: not records._writer.is_busy)
+        records.put(KeyValueEntry("key", b"new", 2, 0.0))
+        assert records.value("key") == b"new"
