@@ -31,6 +31,8 @@ INSERT OR IGNORE INTO bucket VALUES (1, '', 0);
 _SET_POSITION: Final = "UPDATE bucket SET identity = ?, revision = ?"
 _MAX_QUEUED: Final = 2
 """One write and its rollback. Further rollbacks would have no effect."""
+_COMMIT_SECONDS_PER_WRITE: Final = 0.0005
+"""A commit rereads its whole transaction, so a large one is slow even on a healthy disk."""
 
 _log = logging.getLogger(__name__)
 
@@ -81,6 +83,7 @@ class RecordCache(RecordReader):
     def __init__(self, path: Path) -> None:
         """Open the file, recreating it if it is corrupt. Raises OSError if it is unusable."""
         self._writer = disk.WriterThread("certificates")
+        self._writes_since_begin = 0
         try:
             self._open(path)
         except sqlite3.OperationalError as error:
@@ -117,15 +120,15 @@ class RecordCache(RecordReader):
         self._writer.submit(self._write.close)
         self._writer.wait()
 
-    def _require_idle_writer(self) -> None:
-        if not self._writer.wait():
+    def _require_idle_writer(self, extra_seconds: float = 0.0) -> None:
+        if not self._writer.wait(disk.STALL_SECONDS + extra_seconds):
             raise sqlite3.OperationalError("the disk is not responding")
 
-    def _modify(self, write: Callable[[], object]) -> None:
+    def _modify(self, write: Callable[[], object], extra_seconds: float = 0.0) -> None:
         """Run a write in the writer thread, so that a stalled disk cannot hold the event loop."""
         self._require_idle_writer()
         written = self._writer.submit(write)
-        self._require_idle_writer()
+        self._require_idle_writer(extra_seconds)
         written.result()
 
     def _execute(self, statement: str, parameters: tuple[object, ...] = ()) -> None:
@@ -175,6 +178,7 @@ class RecordCache(RecordReader):
 
     def put(self, entry: KeyValueEntry) -> None:
         """Write or delete a record."""
+        self._writes_since_begin += 1
         if entry.value is None:
             self._execute("DELETE FROM records WHERE key = ?", (entry.key,))
             return
@@ -183,6 +187,7 @@ class RecordCache(RecordReader):
 
     def begin(self) -> None:
         """Begin a transaction that replaces all records. Readers see the old ones until `end`."""
+        self._writes_since_begin = 0
         try:
             self._execute("BEGIN IMMEDIATE")
         except sqlite3.Error:
@@ -192,7 +197,7 @@ class RecordCache(RecordReader):
     def end(self, *, keep: bool) -> None:
         """Commit the transaction, or roll it back if `keep` is false."""
         if keep:
-            self._modify(self._write.commit)
+            self._modify(self._write.commit, self._writes_since_begin * _COMMIT_SECONDS_PER_WRITE)
         elif self._writer.queued < _MAX_QUEUED:
             self._writer.submit(self._write.rollback)
             self._writer.wait()

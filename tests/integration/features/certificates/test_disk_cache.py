@@ -7,12 +7,14 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import nats
 import pytest
 
+from smartgw.base.os.disk import STALL_SECONDS
 from smartgw.features.certificates import bucket as bucket_module
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import RecordCache, RecordReader
@@ -321,3 +323,18 @@ async def test_a_stalled_write_fails_and_leaves_the_records_readable(tmp_path: P
         await until(lambda: not records._writer.is_busy)
         records.put(KeyValueEntry("key", b"new", 2, 0.0))
         assert records.value("key") == b"new"
+
+
+@pytest.mark.extended
+def test_a_large_commit_is_not_mistaken_for_a_stalled_disk(tmp_path: Path) -> None:
+    """An error would restart the full sync, whose commit would then fail in the same way."""
+    records = RecordCache(tmp_path / "records.db")
+    try:
+        records.begin()
+        for number in range(5_000):
+            records.put(KeyValueEntry(f"key-{number}", b"value", revision=1, time=0.0))
+        records._write.set_trace_callback(lambda _: time.sleep(STALL_SECONDS * 1.2))
+        records.end(keep=True)
+        assert len(records) == 5_000
+    finally:
+        records.close()
