@@ -5,6 +5,7 @@ Python programs can run as forks of this process, which start faster and share i
 
 import contextlib
 import gc
+import logging
 import os
 import runpy
 import signal
@@ -97,4 +98,6 @@ def _run_module(command: Sequence[str], env: Mapping[str, str]) -> int:
     except BaseException:
         traceback.print_exc()
         return 1
+    finally:
+        logging.shutdown()  # `os._exit` would drop the lines that are still queued
     return 0
