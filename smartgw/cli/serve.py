@@ -47,6 +47,7 @@ def run(args: argparse.Namespace) -> int:
     signal.signal(signal.SIGHUP, lambda number, _: early_sighups.append(number))
     import uvloop
 
+    from smartgw.base.os.memory import use_one_arena
     from smartgw.cli.config import load_config
     from smartgw.settings.load import ConfigError
     from smartgw.transport.listeners import activated_sockets
@@ -65,6 +66,7 @@ def run(args: argparse.Namespace) -> int:
         raise CommandError(
             f"the configuration has {count} problem{'s' * (count != 1)}\n{error}"
         ) from None
+    use_one_arena()  # before logging starts the first thread
     log_to_stderr(settings.log.level, as_json=args.json, background=True)
     raise_open_file_limit()
     try:

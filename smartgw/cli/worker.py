@@ -23,6 +23,7 @@ LISTENERS = {
 def run(args: argparse.Namespace) -> int:
     import uvloop
 
+    from smartgw.base.os.memory import use_one_arena
     from smartgw.base.os.parent import exit_with_parent
     from smartgw.proxy.worker.main import Worker, inherit_socket
 
@@ -30,6 +31,7 @@ def run(args: argparse.Namespace) -> int:
         raise CommandError(
             "the parent process has exited; workers must be started by `smartgw serve`"
         )
+    use_one_arena()  # before logging starts the first thread
     log_to_stderr("info", as_json=args.json, background=True)
     raise_open_file_limit()
     try:

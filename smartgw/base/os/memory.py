@@ -34,6 +34,12 @@ _CHECK_SECONDS = 300.0
 _TRIM_SECONDS, _COLLECT_SECONDS = 0.5, 10.0
 
 
+def use_one_arena() -> None:
+    """Make all threads share one heap. Threads that have already started keep their own."""
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+
+
 def tune_for_traffic() -> None:
     """Tune the allocator, descriptor table and garbage collector for serving requests.
 
