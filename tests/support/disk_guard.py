@@ -27,7 +27,7 @@ def start_guard() -> socket.socket:
     ours, theirs = socket.socketpair()
     with theirs:
         subprocess.run(
-            ["setsid", "--fork", sys.executable, "-I", __file__], stdin=theirs, check=True
+            ["setsid", "--fork", sys.executable, "-I", __file__], stdin=theirs.fileno(), check=True
         )
     return ours
 
