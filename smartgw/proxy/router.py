@@ -493,6 +493,8 @@ class Router:
             self.on_unresponsive(exchange)
         elif self.take_retry(exchange, AttemptFailure.STUCK, exchange.app_id):
             attempts.was_stuck = True
+            if loses_data:
+                scoring.on_failure(exchange, HostFault.TIMEOUTS, self._loop.time())
             self._counters.retries += 1
             self._resend(exchange, pool)
 

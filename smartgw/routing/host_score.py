@@ -25,9 +25,9 @@ _GOOD_RESULT: Final = math.log(2)
 _HALF_LIFE: Final = 120.0
 _MAX_HALF_LIVES: Final = 30.0
 _MAX_CLIENTS: Final = 16
-_MIN_RATE: Final = 0.005
+_MIN_RATE: Final = 0.003
 _MAX_SURPRISE: Final = math.log((1 + _MIN_RATE) / (2 * _MIN_RATE))
-_RATE_WEIGHT: Final = 0.02
+_RATE_WEIGHT: Final = 0.005
 _COST_WEIGHT: Final = 0.1
 _MEDIAN_STEP: Final = 1.1
 _MIN_MEDIAN: Final = 0.1
@@ -250,13 +250,17 @@ class HostScore:
     def is_suspected(self, client: str, now: float) -> bool:
         """Return whether the host's bad results are too many to be chance.
 
-        The other client with the largest part is left out, so no client can decide for another.
+        The other client with the largest part is left out if it has had several bad results, so
+        that no client can decide for another.
         """
         if not self.by_client:
             return False
         own_key = client_ip_key(client)
         others = [part for key, part in self.by_client.items() if key != own_key]
-        score = sum(self.by_client.values()) - max(others, default=0.0)
+        score = sum(self.by_client.values())
+        largest = max(others, default=0.0)
+        if largest > _MAX_SURPRISE:
+            score -= largest
         return score * self._decay(now) >= _THRESHOLD
 
     def divert(self, other: "HostScore", client: str, is_read: bool, now: float) -> bool:

@@ -93,7 +93,8 @@ def test_trials_are_reads() -> None:
     ],
 )
 def test_other_traffic_does_not_shift_visitors_between_equal_hosts(others: Visitors) -> None:
-    run = Simulation([GOOD, GOOD], Visitors(10), others, seconds=300)
+    # A rare page needs a long run, in which it also hits one host twice in a row by chance.
+    run = Simulation([GOOD, GOOD], Visitors(10), others, seconds=max(300, 300 / others.rate))
     assert run.share(0, 0) == pytest.approx(0.5, abs=0.1)
     assert mean(visit.met_suspicion for visit in run.between(0)) < 0.01
 
