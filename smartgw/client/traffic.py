@@ -48,7 +48,8 @@ def milliseconds(latency: float | None) -> str:
 def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
     """Yield the report for the result of `fetch_traffic`."""
     counts = ", ".join(f"{count} {reason}" for reason, count in traffic["errors"].items())
-    yield from with_label(f"{'errors':<{name_width}} ", f"{counts or 'none'} in the last minute")
+    errors = f"{counts or 'none from the gateway itself'} in the last minute"
+    yield from with_label(f"{'errors':<{name_width}} ", errors)
     for item in traffic["avoided"]:
         text = f"{item['host']} in {item['cluster']}: {item['message']}"
         yield from with_label(f"{AVOIDED:<{name_width}} ", text)
