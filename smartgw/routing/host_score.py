@@ -28,6 +28,7 @@ _MAX_CLIENTS: Final = 16
 _MIN_RATE: Final = 0.003
 _MAX_SURPRISE: Final = math.log((1 + _MIN_RATE) / (2 * _MIN_RATE))
 _RATE_WEIGHT: Final = 0.005
+_FREQUENCY_WEIGHT: Final = 0.02
 _COST_WEIGHT: Final = 0.1
 _MEDIAN_STEP: Final = 1.1
 _MIN_MEDIAN: Final = 0.1
@@ -37,6 +38,10 @@ _MIN_HANG_SECONDS: Final = 2.0
 _MIN_FAILURE_COST: Final = 5.0
 _COST_FACTOR: Final = 2.0
 """A slow host is avoided only while its requests cost this many times the other host's."""
+_MIN_REPORTED_FAILURES: Final = 0.14
+_MIN_REPORTED_DELAYS: Final = 0.2
+_REPORT_FACTOR: Final = 5.0
+"""A host is named only if bad results are this many times as common as at the other host."""
 _MAX_BACKOFF_FACTOR: Final = 20.0
 _MIN_SHARE: Final = 0.002
 _MAX_FAILING_SHARE: Final = 0.3
@@ -58,6 +63,26 @@ class HostFault(StrEnum):
     SLOW = "slow"
 
 
+class Frequency:
+    """The fraction of a host's requests with one kind of result, `usually` and `lately`."""
+
+    __slots__ = ("lately", "usually")
+
+    def __init__(self) -> None:
+        self.usually = 0.0
+        self.lately = 0.0
+
+    def add(self, has_occurred: bool) -> None:
+        """Include one request."""
+        value = 1.0 if has_occurred else 0.0
+        self.usually += (value - self.usually) * _FREQUENCY_WEIGHT
+        self.lately += (value - self.lately) * _COST_WEIGHT
+
+    def stands_out(self, other: "Frequency", minimum: float) -> bool:
+        """Return whether the result has lately been far more common than at another host."""
+        return self.lately > max(other.usually * _REPORT_FACTOR, minimum)
+
+
 class Baseline:
     """Moving averages of a host's results, by which the app's other hosts are judged.
 
@@ -66,15 +91,23 @@ class Baseline:
         cost: the mean time of the last few requests, in which a failure counts as very slow.
         failure_rate: the fraction of requests that fail.
         slow_rate: the fraction of requests that are slow or abandoned.
+        all_failures, all_delays: the same fractions, including clients that keep causing them.
     """
 
-    __slots__ = ("cost", "failure_rate", "median", "slow_rate")
+    __slots__ = ("all_delays", "all_failures", "cost", "failure_rate", "median", "slow_rate")
 
     def __init__(self) -> None:
         self.median = _MIN_MEDIAN
         self.cost = 0.0
         self.failure_rate = 0.0
         self.slow_rate = 0.0
+        self.all_failures = Frequency()
+        self.all_delays = Frequency()
+
+    def count(self, has_failed: bool, is_slow: bool) -> None:
+        """Include one request in `all_failures` and `all_delays`."""
+        self.all_failures.add(has_failed)
+        self.all_delays.add(is_slow)
 
     def add(self, cost: float, has_failed: bool, is_slow: bool) -> None:
         """Include one request in the averages."""
@@ -121,7 +154,7 @@ class HostScore:
 
     def __init__(self) -> None:
         self.own = Baseline()
-        self.reference = self.own
+        self.reference = Baseline()
         self.by_client: dict[str, float] = {}
         self.fault = HostFault.ERRORS
         self._first_fault_at = 0.0
@@ -152,6 +185,7 @@ class HostScore:
             self._raise(HostFault.SLOW, seconds, client, now)
             return
         self.own.add(seconds, has_failed=False, is_slow=False)
+        self.own.count(has_failed=False, is_slow=False)
         self._served_client = client
         self._served_at = now
         if self.by_client:
@@ -219,6 +253,7 @@ class HostScore:
     def _raise(self, fault: HostFault, seconds: float, client: str, now: float) -> None:
         is_slow = fault is HostFault.SLOW or fault is HostFault.ABANDONED
         is_repeat = self._keeps_failing_for(client, now)
+        self.own.count(not is_slow, is_slow)
         serves_others = self._served_client != client and now - self._served_at < _HALF_LIFE
         if not (is_repeat and serves_others):
             self.own.add(min(seconds, self._failure_cost()), not is_slow, is_slow)
@@ -307,7 +342,9 @@ class HostScore:
         It rises steeply but without a step as the other host slows down, because a step would make
         two busy hosts oscillate.
         """
-        ratio = _COST_FACTOR * other.own.cost / max(self.own.cost, _MIN_MEDIAN)
+        if self.own.cost < _MIN_MEDIAN:
+            return 1.0  # its bad results belong to a few clients, or are over
+        ratio = _COST_FACTOR * other.own.cost / self.own.cost
         share = _MIN_SHARE + ratio**4
         if self._serves_nobody:
             return min(share, _MAX_USELESS_SHARE)
@@ -341,6 +378,12 @@ class HostScore:
         score = sum(self.by_client.values()) * self._decay(now)
         if self._avoided_since is None or score < _THRESHOLD:
             return None
+        fails_more = self.own.all_failures.stands_out(
+            self.reference.all_failures, _MIN_REPORTED_FAILURES
+        )
+        is_slower = self.own.all_delays.stands_out(self.reference.all_delays, _MIN_REPORTED_DELAYS)
+        if not (fails_more or is_slower):
+            return None  # a brief detour is cheap, but a false alarm is not
         has_served_recently = now - self._served_at < _HALF_LIFE
         if has_served_recently and not self.is_suspected(self._served_client, now):
             return None  # only one client avoids the host, which serves another

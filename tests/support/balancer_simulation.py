@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+from smartgw.features.status.avoided_hosts import AvoidanceHistory
 from smartgw.proxy.load_balancer import pick
+from smartgw.proxy.worker.avoided_hosts import Avoidance
 from smartgw.routing.host_score import HostFault, HostScore
 
 APP = "shop"
@@ -46,6 +48,7 @@ class Visitors:
         body_seconds: how long the body takes, because it is a stream or its client is slow.
         is_broken: the page fails on every host.
         session: the host to which the clients stick.
+        shares_addresses: the clients are the same as those of the first stream.
     """
 
     rate: float
@@ -55,6 +58,7 @@ class Visitors:
     body_seconds: float = 0.01
     is_broken: bool = False
     session: int | None = None
+    shares_addresses: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,7 +89,11 @@ class Candidate:
 
 
 class Simulation:
-    """Runs traffic from a minute before time 0 until `seconds`."""
+    """Runs traffic from a minute before time 0 until `seconds`.
+
+    Attributes:
+        warned_about: the hosts that `smartgw status` has named at any time.
+    """
 
     def __init__(
         self,
@@ -97,6 +105,8 @@ class Simulation:
     ) -> None:
         self.visits: list[Visit] = []
         self.workers = [[Candidate(name) for name in range(len(hosts))] for _ in range(workers)]
+        self.warned_about: set[int] = set()
+        self._history = AvoidanceHistory()
         self._hosts = hosts
         self._traffic = traffic
         self._random = Random(seed)
@@ -105,6 +115,7 @@ class Simulation:
         self._order = itertools.count()
         for visitors in traffic:
             self._schedule(-60, partial(self._visit, visitors))
+        self._schedule(-60, self._report)
         while self._events[0][0] < seconds:
             now, _, event = heapq.heappop(self._events)
             event(now)
@@ -127,6 +138,23 @@ class Simulation:
     def _schedule(self, at: float, event: Callable[[float], None]) -> None:
         heapq.heappush(self._events, (at, next(self._order), event))
 
+    def _report(self, now: float) -> None:
+        self._schedule(now + 2, self._report)
+        for host in itertools.chain(*self.workers):
+            score = host.score_for(APP)
+            if (seconds := score.avoided_for(now)) is not None:
+                last = score.last_fault_at
+                item = Avoidance(
+                    app_id=APP,
+                    host=str(host.name),
+                    fault=score.fault,
+                    since=last - seconds,
+                    failed_at=last,
+                )
+                self._history.add(item, now)
+        reported = self._history.report(lambda _: True, now)
+        self.warned_about.update(int(item.host) for item in reported if item.lasting)
+
     def _choose(self, visitors: Visitors, client: str, is_read: bool, now: float) -> Candidate:
         hosts = self._random.choice(self.workers)
         if visitors.session is not None:
@@ -141,7 +169,8 @@ class Simulation:
     def _visit(self, visitors: Visitors, now: float) -> None:
         random = self._random
         self._schedule(now + random.expovariate(visitors.rate), partial(self._visit, visitors))
-        client = f"10.0.{self._traffic.index(visitors)}.{random.randrange(visitors.clients)}"
+        network = 0 if visitors.shares_addresses else self._traffic.index(visitors)
+        client = f"10.0.{network}.{random.randrange(visitors.clients)}"
         is_read = random.random() >= visitors.writes
         chosen = self._choose(visitors, client, is_read, now)
         scores = (host.score_for(APP) for host in self.workers[0])

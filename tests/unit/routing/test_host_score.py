@@ -155,6 +155,20 @@ def test_a_lasting_fault_is_reported_under_light_traffic_and_then_forgotten() ->
     assert bad.avoided_for(900) is None
 
 
+@pytest.mark.parametrize("clients", [1, 3])
+@pytest.mark.parametrize("seed", range(5))
+def test_clients_with_slow_requests_raise_no_warning(clients: int, seed: int) -> None:
+    pages = Visitors(4, clients, seconds=0.003)
+    searches = Visitors(2, clients, seconds=0.7, shares_addresses=clients == 1)
+    polls = replace(searches, rate=0.1, seconds=7)
+    assert not Simulation([GOOD, GOOD], pages, searches, polls, seconds=200, seed=seed).warned_about
+
+
+@each_fault
+def test_only_the_bad_host_raises_a_warning(bad: Host) -> None:
+    assert Simulation([bad, GOOD], Visitors(1, clients=8)).warned_about == {0}
+
+
 def test_one_stall_does_not_keep_traffic_away() -> None:
     score = HostScore()
     for number in range(200):
