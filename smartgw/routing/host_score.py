@@ -33,7 +33,9 @@ _COST_WEIGHT: Final = 0.1
 _MEDIAN_STEP: Final = 1.1
 _MIN_MEDIAN: Final = 0.1
 _SLOW_FACTOR: Final = 5.0
-"""A response is slow if it takes this many times the other host's median."""
+"""A response is slow if it takes this many times the faster host's median."""
+_MIN_ABANDONED_SECONDS: Final = 1.0
+"""People often cancel a request sooner than this, for example by typing on."""
 _MIN_HANG_SECONDS: Final = 2.0
 _MIN_FAILURE_COST: Final = 5.0
 _COST_FACTOR: Final = 2.0
@@ -181,7 +183,7 @@ class HostScore:
     def responded(self, seconds: float, client: str, now: float) -> None:
         """Record a response other than 5xx, whose head took `seconds`."""
         self._unserved = 0
-        if seconds > self.reference.median * _SLOW_FACTOR:
+        if seconds > self._slow_seconds():
             self._raise(HostFault.SLOW, seconds, client, now)
             return
         self.own.add(seconds, has_failed=False, is_slow=False)
@@ -200,12 +202,16 @@ class HostScore:
 
     def abandoned(self, seconds: float, client: str, now: float) -> None:
         """Record that a client left after waiting `seconds` for the response head."""
-        if seconds <= self.reference.median * _SLOW_FACTOR:
+        if seconds <= max(self._slow_seconds(), _MIN_ABANDONED_SECONDS):
             self._end_trial(now)
             return
         if seconds >= _MIN_HANG_SECONDS:
             self._count_unserved(now)
         self._raise(HostFault.ABANDONED, seconds, client, now)
+
+    def _slow_seconds(self) -> float:
+        # Both hosts need the same limit, or a page close to it would count against only one.
+        return min(self.own.median, self.reference.median) * _SLOW_FACTOR
 
     def _count_unserved(self, now: float) -> None:
         if not self._unserved:

@@ -9,7 +9,7 @@ from tests.support.gateway import Gateway, wait_until
 from tests.support.tunnel_hosts import MakeAnyHost
 from tests.support.upstreams import Connection, Request, per_request
 
-PATIENCE = 1.0
+PATIENCE = 1.3
 
 
 def visit(gateway: Gateway, hostname: str) -> bytes:

@@ -45,7 +45,7 @@ def test_a_client_with_a_broken_url_hides_neither_a_fault_nor_its_repair() -> No
 def test_a_few_canceled_requests_do_not_end_a_session() -> None:
     score = HostScore()
     for now in range(0, 30, 3):
-        score.abandoned(1.0, "10.0.0.1", now)
+        score.abandoned(1.5, "10.0.0.1", now)
     assert not score.divert_session(HostScore(), "10.0.0.1", is_read=True, now=30)
 
 
@@ -167,6 +167,15 @@ def test_clients_with_slow_requests_raise_no_warning(clients: int, seed: int) ->
 @each_fault
 def test_only_the_bad_host_raises_a_warning(bad: Host) -> None:
     assert Simulation([bad, GOOD], Visitors(1, clients=8)).warned_about == {0}
+
+
+def test_a_page_that_is_slow_at_one_host_is_slow_at_the_other() -> None:
+    first, second = HostScore(), HostScore()
+    first.reference, second.reference = second.own, first.own
+    for now in range(5):
+        first.responded(0.6, f"10.0.0.{now}", now)
+    second.responded(0.6, "10.0.0.9", 5)
+    assert second.by_client
 
 
 def test_one_stall_does_not_keep_traffic_away() -> None:
