@@ -42,6 +42,7 @@ _COST_FACTOR: Final = 2.0
 """A slow host is avoided only while its requests cost this many times the other host's."""
 _MIN_REPORTED_FAILURES: Final = 0.14
 _MIN_REPORTED_DELAYS: Final = 0.2
+_MIN_REPORTED_SLOW_SECONDS: Final = 35.0
 _REPORT_FACTOR: Final = 5.0
 """A host is named only if bad results are this many times as common as at the other host."""
 _MAX_BACKOFF_FACTOR: Final = 20.0
@@ -388,7 +389,9 @@ class HostScore:
             self.reference.all_failures, _MIN_REPORTED_FAILURES
         )
         is_slower = self.own.all_delays.stands_out(self.reference.all_delays, _MIN_REPORTED_DELAYS)
-        if not (fails_more or is_slower):
+        # A host that is busy with long polls gets few other requests, but answers those promptly.
+        is_never_prompt = self._last_fault_at - self._served_at >= _MIN_REPORTED_SLOW_SECONDS
+        if not (fails_more or (is_slower and is_never_prompt)):
             return None  # a brief detour is cheap, but a false alarm is not
         has_served_recently = now - self._served_at < _HALF_LIFE
         if has_served_recently and not self.is_suspected(self._served_client, now):

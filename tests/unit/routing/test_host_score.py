@@ -178,6 +178,15 @@ def test_a_page_that_is_slow_at_one_host_is_slow_at_the_other() -> None:
     assert second.by_client
 
 
+def test_a_host_that_gets_mostly_long_polls_is_not_named() -> None:
+    score = HostScore()
+    for now in range(0, 200, 20):
+        score.divert(HostScore(), "10.0.0.1", is_read=True, now=now)
+        score.responded(0.01, "10.0.0.1", now)
+        score.responded(20, "10.0.0.1", now + 20)
+        assert score.avoided_for(now + 20) is None
+
+
 def test_one_stall_does_not_keep_traffic_away() -> None:
     score = HostScore()
     for number in range(200):
