@@ -43,6 +43,7 @@ _COST_FACTOR: Final = 2.0
 _MIN_REPORTED_FAILURES: Final = 0.14
 _MIN_REPORTED_DELAYS: Final = 0.2
 _MIN_REPORTED_SLOW_SECONDS: Final = 35.0
+_MAX_WORKING_BAD_RATE: Final = 0.9
 _REPORT_FACTOR: Final = 5.0
 """A host is named only if bad results are this many times as common as at the other host."""
 _MAX_BACKOFF_FACTOR: Final = 20.0
@@ -385,15 +386,20 @@ class HostScore:
         score = sum(self.by_client.values()) * self._decay(now)
         if self._avoided_since is None or score < _THRESHOLD:
             return None
-        fails_more = self.own.all_failures.stands_out(
-            self.reference.all_failures, _MIN_REPORTED_FAILURES
-        )
-        is_slower = self.own.all_delays.stands_out(self.reference.all_delays, _MIN_REPORTED_DELAYS)
-        # A host that is busy with long polls gets few other requests, but answers those promptly.
-        is_never_prompt = self._last_fault_at - self._served_at >= _MIN_REPORTED_SLOW_SECONDS
-        if not (fails_more or (is_slower and is_never_prompt)):
+        if not self._is_clearly_worse():
             return None  # a brief detour is cheap, but a false alarm is not
         has_served_recently = now - self._served_at < _HALF_LIFE
         if has_served_recently and not self.is_suspected(self._served_client, now):
             return None  # only one client avoids the host, which serves another
         return max(0.0, self._last_fault_at - self._avoided_since)
+
+    def _is_clearly_worse(self) -> bool:
+        own, other = self.own, self.reference
+        if own.all_failures.stands_out(other.all_failures, _MIN_REPORTED_FAILURES):
+            return True
+        # A host that is busy with long polls gets few other requests, but answers those promptly.
+        if self._last_fault_at - self._served_at < _MIN_REPORTED_SLOW_SECONDS:
+            return False
+        other_bad_rate = other.all_failures.usually + other.all_delays.usually
+        fails_alone = self._serves_nobody and other_bad_rate < _MAX_WORKING_BAD_RATE
+        return fails_alone or own.all_delays.stands_out(other.all_delays, _MIN_REPORTED_DELAYS)

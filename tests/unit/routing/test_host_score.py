@@ -40,6 +40,7 @@ def test_a_client_with_a_broken_url_hides_neither_a_fault_nor_its_repair() -> No
     run = Simulation([Host(errors=1, end=100), GOOD], Visitors(10), crawler, seconds=180)
     assert run.share(0, 5, 100) < 0.02
     assert run.share(0, 160) > 0.4
+    assert run.warned_about == {0}
 
 
 def test_a_few_canceled_requests_do_not_end_a_session() -> None:
@@ -63,6 +64,7 @@ def test_hosts_that_fail_alike_stay_in_use(bad: Host) -> None:
     run = Simulation([replace(bad, end=120)] * 2, Visitors(10), seconds=150)
     assert run.share(0, 0, 120) == pytest.approx(0.5, abs=0.1)
     assert run.spoiled(120) == 0
+    assert not run.warned_about
 
 
 @each_fault
