@@ -543,7 +543,9 @@ def test_no_request_smuggling_through_upgrade(gateway: Gateway, make_host: MakeH
 @pytest.fixture(scope="module")
 def limited_gateway(cluster: Cluster) -> Iterator[Gateway]:
     """A gateway with low per-address limits."""
-    instance = cluster.gateway({"limits": {"memory_mib": 200, "connections_per_address": 8}})
+    # An address may buffer a quarter of the memory. Together with the idle process's 110 MiB, that
+    # must stay well below 80%, where the last resort would close the connection first.
+    instance = cluster.gateway({"limits": {"memory_mib": 320, "connections_per_address": 8}})
     yield instance
     instance.stop()
 
