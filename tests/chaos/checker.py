@@ -350,6 +350,7 @@ def workload(history: History) -> Verdicts:
 
 def status(history: History) -> Verdicts:
     """`status` names every lasting fault, and reports nothing once all faults have healed."""
+    yield from _avoided_hosts_had_faults(history)
     for event in history.events:
         step = event.step
         if min(step.duration, event.end - event.start) < LASTING_SECONDS:
@@ -367,6 +368,19 @@ def status(history: History) -> Verdicts:
             yield _verdict(named, event.start, f"no gateway reported {step}")
     for gateway, problems in history.final_problems.items():
         yield _verdict(not problems, history.duration, f"{gateway} still reports {problems}")
+
+
+def _avoided_hosts_had_faults(history: History) -> Verdicts:
+    """A host is named as avoided only if it, or a link to it, has recently had a fault."""
+    for report in history.statuses:
+        since = report.time - RETURN_SECONDS - LASTING_SECONDS
+        steps = [event.step for event in history.during(since, report.time)]
+        faulty = {name for step in steps for name in (step.machine, *step.peers) if name in HOSTS}
+        for problem in report.problems:
+            if problem.id == "host_avoided":
+                is_justified = any(name in problem.text for name in faulty)
+                violation = f"{report.gateway} blames a healthy host: {problem.text}"
+                yield _verdict(is_justified, report.time, violation)
 
 
 def liveness(history: History) -> Verdicts:

@@ -277,6 +277,15 @@ def test_a_half_broken_host_must_be_avoided_named_and_used_again() -> None:
     assert half_broken(every_tenth, fault("kill-host", "sidecar-1", start=0)) == []
 
 
+@pytest.mark.parametrize(
+    ("host", "time", "expected"),
+    [("tunnel-1", 120, []), ("tunnel-1", 220, ["status"]), ("sidecar-1", 120, ["status"])],
+)
+def test_no_healthy_host_is_named_as_avoided(host: str, time: int, expected: list[str]) -> None:
+    report = Status(time, "gw-1", [Problem("host_avoided", f"Requests to news avoid {host}")])
+    assert violated(events=[fault("freeze-host", "tunnel-1")], statuses=[report]) == expected
+
+
 @pytest.mark.parametrize(("app", "host"), [("news", "sidecar-1"), ("shop", "tunnel-1")])
 def test_a_half_broken_host_excuses_only_its_own_errors(app: str, host: str) -> None:
     assert "availability" in violated(
