@@ -9,24 +9,12 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from itertools import accumulate
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
-from smartgw.routing.host_score import HostScore
+from smartgw.routing.host_candidate import HostCandidate
 from smartgw.routing.snapshot import HostEntry
 
 _MAX_INSPECTED: Final = 10
-
-
-class HostCandidate(Protocol):
-    """The load and health of a host."""
-
-    outstanding: int
-    weight: int
-    suspect: bool
-
-    def score_for(self, app_id: str) -> HostScore:
-        """Return the host's score for an app."""
-
 
 Host = TypeVar("Host")
 C = TypeVar("C", bound=HostCandidate)

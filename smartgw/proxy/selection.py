@@ -113,6 +113,8 @@ class Selector:
     def _pick(
         self, exchange: Exchange, hosts: Sequence[HostEntry], shares: Sequence[int]
     ) -> HostPool | None:
+        if len(hosts) == 1:
+            return self._pool_for(hosts[0])
         return pick(
             hosts,
             self._pool_for,

@@ -19,6 +19,7 @@ from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import AttemptFailure, Replay, RequestKind, may_retry
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
+from smartgw.routing.host_candidate import HostCandidate
 from smartgw.routing.host_score import HostScore
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
@@ -255,57 +256,26 @@ class UpgradedConnection(ABC):
         """Close both sides."""
 
 
-_MAX_SCORED_APPS = 4_096
-
-
-class ConnectionPool(ABC):
+class ConnectionPool(HostCandidate, ABC):
     """The connections to one host, or to the gateways of one peer.
 
     Attributes:
-        outstanding: requests and upgraded connections in progress. The router increments it.
-        upgraded: the upgraded connections among them.
-        scores: how well the host serves each app that has other hosts too.
-        suspect: a recent connection failed. The host is chosen last until it is verified again.
+        upgraded: the upgraded connections among the `outstanding` requests.
         tunneled: the host opened the connections itself.
         host_id: id of the host, empty for a peer.
         cluster_id: id of the peer, empty for a host.
         is_sibling: the pool leads to other gateways of this cluster.
     """
 
-    __slots__ = (
-        "cluster_id",
-        "host_id",
-        "is_sibling",
-        "outstanding",
-        "scores",
-        "suspect",
-        "tunneled",
-        "upgraded",
-    )
+    __slots__ = ("cluster_id", "host_id", "is_sibling", "tunneled", "upgraded")
 
     def __init__(self, host_id: str = "", cluster_id: str = "") -> None:
+        super().__init__()
         self.host_id = host_id
         self.cluster_id = cluster_id
         self.is_sibling = False
-        self.outstanding = 0
         self.upgraded = 0
         self.tunneled = False
-        self.suspect = False
-        self.scores: dict[str, HostScore] = {}
-
-    def score_for(self, app_id: str) -> HostScore:
-        """Return the host's score for an app, creating it on first use."""
-        score = self.scores.get(app_id)
-        if score is None:
-            if len(self.scores) >= _MAX_SCORED_APPS:
-                del self.scores[next(iter(self.scores))]
-            score = self.scores[app_id] = HostScore()
-        return score
-
-    def is_failing(self, app_id: str, client: str, now: float) -> bool:
-        """Return whether the host's score speaks against sending it a request of this client."""
-        score = self.scores.get(app_id)
-        return score is not None and score.is_suspected(client, now)
 
     def count_response(self) -> None:
         """Count a response of any status. Only the pool of a URL uses this."""

@@ -3,16 +3,16 @@
 import heapq
 import itertools
 import math
-from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 
 from smartgw.features.status.avoided_hosts import AvoidanceHistory
 from smartgw.proxy.load_balancer import pick
 from smartgw.proxy.worker.avoided_hosts import Avoidance
-from smartgw.routing.host_score import HostFault, HostScore
+from smartgw.routing.host_candidate import HostCandidate
+from smartgw.routing.host_score import HostFault
 
 APP = "shop"
 PATIENCE = 8.0
@@ -74,18 +74,17 @@ class Visit:
     met_suspicion: bool
 
 
-@dataclass
-class Candidate:
+class Candidate(HostCandidate):
     """What one worker knows about a host."""
 
-    name: int
-    weight: int = 100
-    outstanding: int = 0
-    suspect: bool = False
-    scores: defaultdict[str, HostScore] = field(default_factory=lambda: defaultdict(HostScore))
-
-    def score_for(self, app_id: str) -> HostScore:
-        return self.scores[app_id]
+    def __init__(
+        self, name: int, weight: int = 100, outstanding: int = 0, suspect: bool = False
+    ) -> None:
+        super().__init__()
+        self.name = name
+        self.weight = weight
+        self.outstanding = outstanding
+        self.suspect = suspect
 
 
 class Simulation:

@@ -124,6 +124,7 @@ MODULES = (
     "smartgw.base.hostnames",
     "smartgw.routing.app_config",
     "smartgw.base.persistent_map",
+    "smartgw.routing.host_candidate",
     "smartgw.routing.host_score",
     "smartgw.routing.snapshot",
     "smartgw.routing.wellknown",

@@ -637,11 +637,9 @@ class HostPool(ExchangePool):
     that do nothing or return a constant here.
 
     Attributes:
-        weight: the host's share of traffic.
         retired: the host gets no new requests. The pool is removed once it is unused.
         entries: the routing table entries under which `Pools.pool_for` has cached this pool.
         key: the host's public key. None for a URL and for the gateway's own API.
-        failures: for each app, the number of consecutive 5xx or missing responses.
         http2: the host's app speaks HTTP/2, so this is an `Http2HostPool`.
         url: the upstream URL, if the pool serves a URL instead of a host.
         last_error: why the last connection to that URL failed, or empty.
@@ -656,7 +654,6 @@ class HostPool(ExchangePool):
         "key",
         "last_error",
         "url",
-        "weight",
     )
 
     def __init__(self, pools: "Pools", host: HostEntry) -> None:
