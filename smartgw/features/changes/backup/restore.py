@@ -74,6 +74,9 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
     if (old or new) and (hook := links_at(key).effects) is not None:
         yield from hook(before, after, key)
     yield from restored_passwords(before, after, key)
+    if isinstance(old, App) and isinstance(new, App) and old.owner != new.owner:
+        owner = new.owner or "its default owner"
+        yield Effect(key, "notice", f"writes to app {new.app_id} go to {owner} again")
     match old, new:
         case App() as app, None:
             yield Effect(key, "removed", f"app {app.app_id} is deleted")
@@ -158,26 +161,34 @@ def with_later_placements(backup: BucketSnapshot, current: Records) -> BucketSna
     A restore does not move an app's data back, and write guards reject an earlier ownership epoch.
     """
     records = dict(backup.records)
+    markers = {app_key(marker.app_id): marker for marker in _markers(current)}
     for key, entry in backup.records.items():
         other = current.get(key)
-        if kind_of(key) != APPS or other is None or other.value == entry.value:
+        if kind_of(key) != APPS or (other is not None and other.value == entry.value):
             continue
+        marker = markers.get(key)
         with suppress(UnreadableRecord):
             old = decode(key, entry.value or b"")
-            new = decode(key, other.value or b"")
             assert isinstance(old, App)
-            assert isinstance(new, App)
-            if new.has_placement and new.owner_epoch >= old.owner_epoch:
-                records[key] = replace(entry, value=encode(old.with_placement_of(new)))
-    for marker in _markers(current):
-        key = app_key(marker.app_id)
-        if key in current or key not in records:
-            continue
-        with suppress(UnreadableRecord):
-            old = decode(key, records[key].value or b"")
-            assert isinstance(old, App)
-            records[key] = replace(records[key], value=encode(marker.place(old)))
+            if other is None:
+                placed = old if marker is None else marker.place(old)
+            else:
+                new = decode(key, other.value or b"")
+                assert isinstance(new, App)
+                is_deleted_since = marker is not None and current[marker.key].time >= entry.time
+                placed = _place_over(old, new, marker if is_deleted_since else None)
+            if placed != old:
+                records[key] = replace(entry, value=encode(placed))
     return replace(backup, records=records)
+
+
+def _place_over(old: App, new: App, deletion: DeletedApp | None) -> App:
+    """Place a backup's app, given the current app with its ID and any deletion between the two."""
+    if deletion is not None and new.effective_tenant != old.effective_tenant:
+        # Another tenant has reused the ID. Its owner has none of this app's data.
+        return marker_for(new).place(deletion.place(old))
+    is_later = new.has_placement and new.owner_epoch >= old.owner_epoch
+    return old.with_placement_of(new) if is_later else old
 
 
 def _markers(records: Records) -> Iterator[DeletedApp]:

@@ -7,7 +7,7 @@ import pytest
 from smartgw.features.apps.deleted import marker_for
 from smartgw.features.apps.records import App
 from smartgw.features.changes.backup.archive import BucketSnapshot, Records
-from smartgw.features.changes.backup.restore import with_lasting_changes
+from smartgw.features.changes.backup.restore import review_restore, with_lasting_changes
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import Record, decode, encode, key_of
 
@@ -15,8 +15,8 @@ EAST = App("shop", owner="east", owner_epoch=1)
 WEST = App("shop", owner="west", owner_epoch=3)
 
 
-def stored(record: Record) -> Records:
-    return {key_of(record): KeyValueEntry(key_of(record), encode(record), 1, 0.0)}
+def stored(record: Record, time: float = 0.0) -> Records:
+    return {key_of(record): KeyValueEntry(key_of(record), encode(record), 1, time)}
 
 
 def restored(backed_up: Record, current: Record) -> Record:
@@ -35,6 +35,17 @@ def test_a_restored_app_gets_its_last_placement(owner: str | None) -> None:
 
 def test_another_tenants_app_leaves_only_its_epoch() -> None:
     assert restored(EAST, marker_for(replace(WEST, tenant="rival"))) == replace(EAST, owner_epoch=3)
+
+
+@pytest.mark.parametrize(("deleted_at", "owner"), [(20, "west"), (5, "north")])
+def test_a_reused_id_gives_no_owner_but_a_handover_does(deleted_at: float, owner: str) -> None:
+    rival = App("shop", tenant="rival", owner="north", owner_epoch=5)
+    current = {**stored(marker_for(WEST), deleted_at), **stored(rival, 30)}
+    backup = BucketSnapshot(revision=1, records=stored(EAST, 10))
+    records = with_lasting_changes(backup, current).records
+    assert records[key_of(EAST)].value == encode(App("shop", owner=owner, owner_epoch=5))
+    effects = review_restore(records, current).by_cause[key_of(EAST)]
+    assert any("go to west again" in effect.message for effect in effects) == (owner == "west")
 
 
 def test_a_restore_keeps_the_later_marker() -> None:
