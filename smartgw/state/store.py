@@ -241,7 +241,7 @@ class JetStreamStore:
                 "why": f"This version cannot read {state.skipped} of the records in the shared "
                 f"state: {names}{ellipsis}.",
                 "effect": "This gateway ignores these records.",
-                "next": "Upgrade this gateway, or write the records again.",
+                "next": "Upgrade this gateway. If it is up to date, write the records again.",
             }
             yield Finding(CHANGE_NOT_APPLIED, details)
         if state.contested:

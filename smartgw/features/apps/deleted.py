@@ -21,7 +21,7 @@ from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES, OrphanedHostname,
 from smartgw.features.apps.policy_history import PolicyHistory, get_history, updated_histories
 from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import MAX_OWNER_EPOCH, App, app_key, app_of_key
-from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
+from smartgw.state.config_state import ConfigState, LinkedKind, Skipped, StateChange
 from smartgw.state.kinds import key_of
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
@@ -82,6 +82,12 @@ def _marker_key(app_id: str) -> str:
 def was_deleted(state: ConfigState, app_id: str) -> bool:
     """Return whether an app has a marker, even an unreadable one."""
     return _marker_key(app_id) in state.records
+
+
+def has_newer_marker(state: ConfigState, app_id: str) -> bool:
+    """Return whether an app's marker is unreadable because a newer version wrote it."""
+    entry = state.records.get(_marker_key(app_id))
+    return isinstance(entry, Skipped) and entry.newer
 
 
 def get_marker(state: ConfigState, app_id: str) -> DeletedApp | None:

@@ -88,6 +88,16 @@ def check_placement(view: ClusterView, state: ConfigState, change: StateChange) 
             )
 
 
+def check_same_owner(deleted: App, current: App) -> None:
+    """Raise ChangeRefused if a deleted app would get a new owner by replacing an unrelated one."""
+    if deleted.owner != current.owner or current.moving_to is not None:
+        raise ChangeRefused(
+            "needs_move",
+            f'Another app is now named "{current.app_id}", and its owner does not have the deleted '
+            "app's data. Delete that app first, or keep it and use another name.",
+        )
+
+
 def check_known(view: ClusterView, cluster: str) -> None:
     """Raise ChangeRefused unless a cluster is known and can own apps."""
     if view.mode is Mode.NONE:

@@ -21,6 +21,7 @@ from smartgw.features.apps.deleted import (
     DeletedApp,
     active_marker,
     get_marker,
+    has_newer_marker,
     was_deleted,
 )
 from smartgw.features.apps.queries import DEPLOYED, app_tenant
@@ -281,6 +282,12 @@ def check_resumed_hosts(state: ConfigState, change: StateChange, now: float) -> 
 def check_newer_grants(state: ConfigState, change: StateChange) -> None:
     """Raise ChangeRefused if a new app may inherit a grant that this version cannot revoke."""
     for app_id, app in _created_apps(state, change).items():
+        if has_newer_marker(state, app_id):
+            raise ChangeRefused(
+                "newer_version",
+                f"the app {app_id} was deleted by a newer version; upgrade this gateway before you "
+                "use the ID again",
+            )
         if not was_deleted(state, app_id) or _is_restored(state, app):
             continue
         quoted = json.dumps(app_id, ensure_ascii=False).encode()

@@ -31,7 +31,13 @@ from smartgw.features.apps.deleted import active_marker, with_former_placement
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.facts import with_facts, with_later_facts
-from smartgw.features.apps.placement import keep_placement, needs_move, same_placement
+from smartgw.features.apps.placement import (
+    check_same_owner,
+    keep_placement,
+    move_command,
+    needs_move,
+    same_placement,
+)
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -339,7 +345,13 @@ class ChangeDocument:
         for key in self.undone:
             app = change.get(key)
             if isinstance(app, App) and (marker := active_marker(desired, app.app_id)):
-                change[key] = marker.place(app)
+                change[key] = placed = marker.place(app)
+                if placed.owner != app.owner:
+                    message = (
+                        f"app {app.app_id} gets the owner that its ID had last; if its data is "
+                        f"elsewhere, run: {move_command(app.app_id, app.owner)}"
+                    )
+                    warn(desired, Effect(key, "notice", message))
         return change
 
     def _keeps_app(self, desired: ConfigState, app_id: str) -> bool:
@@ -393,10 +405,13 @@ class ChangeDocument:
         if isinstance(requested, App):
             if isinstance(undone, App) and not same_placement(requested, undone):
                 raise needs_move(current, requested.owner)
+            was_recreated = key in self.undone and undone is None
+            has_same_tenant = requested.effective_tenant == current.effective_tenant
+            if was_recreated and not has_same_tenant:
+                check_same_owner(requested, current)
             sets_owner = "owner" in self.app_fields.get(key, ())
             requested = keep_placement(requested, current, sets_owner=sets_owner)
-            was_recreated = key in self.undone and undone is None
-            if was_recreated and requested.effective_tenant == current.effective_tenant:
+            if was_recreated and has_same_tenant:
                 # Whatever the new app sets beyond the defaults is a later edit.
                 undone = App(current.app_id)
             if isinstance(undone, App) and with_facts(undone, current) != undone:

@@ -6,10 +6,11 @@ from dataclasses import dataclass
 
 import pytest
 
+from smartgw.features.apps.deleted import DeletedApp
 from smartgw.features.apps.records import app_key
 from smartgw.features.dns.records import head_key
 from smartgw.features.hosts.records import enrollment_key
-from smartgw.state.kinds import MAX_BYTES
+from smartgw.state.kinds import MAX_BYTES, encode
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
 from tests.support.dns.zones import wire
@@ -153,6 +154,15 @@ def test_a_new_app_does_not_inherit_a_newer_enrollment(cluster: Cluster, service
     write_raw_record(cluster, key, b"{}")
     wait_until(lambda: put(service, KINDS["enrollment"], "newer").status == 201)
     assert put(service, app, "reused").status == 201
+
+
+def test_an_id_is_not_reused_while_its_marker_is_newer(cluster: Cluster, service: Service) -> None:
+    marker = DeletedApp("marked", "default")
+    write_raw_record(cluster, marker.key, encode(marker)[:-1] + b',"added":1}')
+    wait_until(lambda: skipped(service.gateway) == 1)
+    assert reason(put(service, KINDS["app"], "marked")) == "newer_version"
+    write_raw_record(cluster, marker.key, encode(marker))
+    wait_until(lambda: put(service, KINDS["app"], "marked").status == 201)
 
 
 def test_zone_with_corrupt_record_can_be_changed(

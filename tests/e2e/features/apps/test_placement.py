@@ -252,6 +252,20 @@ def test_a_deleted_app_keeps_its_owner_and_epoch(federation: Federation, run: Ru
     assert placement(federation, app) == ("east", 2)
 
 
+def test_a_rollback_takes_no_owner_from_another_tenants_app(
+    federation: Federation, run: Run
+) -> None:
+    app = new_app("west")
+    api(federation, "PUT", f"apps/{app}", {"owner": "east"})
+    deletion = api(federation, "POST", "changes", {"delete": [f"apps/{app}"]})[1]
+    api(federation, "PUT", f"apps/{app}", {"tenant": "rival"})
+    rollback = "rollback", str(deletion["generation"]), "--force"
+    assert "Delete that app first" in str(run(*rollback))
+    api(federation, "DELETE", f"apps/{app}")
+    assert run(*rollback)[0] == 0
+    assert placement(federation, app)[0] == "east"
+
+
 def test_hosts_that_another_cluster_enrolled_by_pattern_prevent_a_pin(
     federation: Federation,
 ) -> None:
