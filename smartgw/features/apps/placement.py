@@ -13,9 +13,10 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import Final
 
-from smartgw.features.apps.records import App
+from smartgw.features.apps.records import App, app_key
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -120,6 +121,15 @@ def move_command(app_id: str, owner: str | None) -> str:
     if owner is None:
         return f"smartgw apps move {shlex.quote(app_id)} --unpin"
     return f"smartgw apps move {shlex.quote(app_id)} --to {owner}"
+
+
+def owner_notice(app: App) -> Effect:
+    """Return the warning for an app that returns with an owner that may not have its data."""
+    message = (
+        f"writes to app {app.app_id} go to {app.owner or 'its default owner'}; if its data is in "
+        f"another cluster, run: {move_command(app.app_id, 'CLUSTER')}"
+    )
+    return Effect(app_key(app.app_id), "notice", message)
 
 
 def needs_move(app: App, owner: str | None) -> ChangeRefused:

@@ -27,15 +27,15 @@ from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
-from smartgw.features.apps.deleted import active_marker, with_former_placement
+from smartgw.features.apps.deleted import active_marker, was_deleted, with_former_placement
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.facts import with_facts, with_later_facts
 from smartgw.features.apps.placement import (
     check_same_owner,
     keep_placement,
-    move_command,
     needs_move,
+    owner_notice,
     same_placement,
 )
 from smartgw.features.apps.queries import get_app, get_rules, name_holder
@@ -344,14 +344,14 @@ class ChangeDocument:
                 change[key] = with_former_placement(desired, app, sets_owner="owner" in fields)
         for key in self.undone:
             app = change.get(key)
-            if isinstance(app, App) and (marker := active_marker(desired, app.app_id)):
-                change[key] = placed = marker.place(app)
-                if placed.owner != app.owner:
-                    message = (
-                        f"app {app.app_id} gets the owner that its ID had last; if its data is "
-                        f"elsewhere, run: {move_command(app.app_id, app.owner)}"
-                    )
-                    warn(desired, Effect(key, "notice", message))
+            former = self.contents.get(key)
+            if not (isinstance(app, App) and isinstance(former, App)):
+                continue
+            if marker := active_marker(desired, app.app_id):
+                app = marker.place(app)
+                change[key] = app
+            if app.owner != former.owner and was_deleted(desired, app.app_id):
+                warn(desired, owner_notice(app))
         return change
 
     def _keeps_app(self, desired: ConfigState, app_id: str) -> bool:

@@ -18,6 +18,7 @@ from smartgw.features.apps.deleted import (
     get_marker,
     marker_for,
 )
+from smartgw.features.apps.placement import owner_notice
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.apps.rule_effects import restored_passwords
 from smartgw.features.certificates.records import expiry_of
@@ -74,21 +75,27 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
     if (old or new) and (hook := links_at(key).effects) is not None:
         yield from hook(before, after, key)
     yield from restored_passwords(before, after, key)
-    if isinstance(old, App) and isinstance(new, App) and old.owner != new.owner:
-        owner = new.owner or "its default owner"
-        yield Effect(key, "notice", f"writes to app {new.app_id} go to {owner} again")
+    if isinstance(new, App):
+        yield from _owner_effects(before, new)
     match old, new:
         case App() as app, None:
             yield Effect(key, "removed", f"app {app.app_id} is deleted")
-        case None, App() as app:
-            marker = get_marker(before, app.app_id)
-            if marker is not None and marker.owner not in (None, app.owner):
-                message = f"app {app.app_id} does not return to its last owner, {marker.owner}"
-                yield Effect(key, "notice", message)
         case App(state=AppState.SUSPENDED | AppState.RETIRED) as app, App(state=AppState.ACTIVE):
             yield Effect(key, "exposed", f"app {app.app_id} is no longer {app.state}")
         case Tenant(suspended=True) as tenant, None | Tenant(suspended=False):
             yield Effect(key, "exposed", f"tenant {tenant.tenant} is no longer suspended")
+
+
+def _owner_effects(before: ConfigState, app: App) -> Iterator[Effect]:
+    """Name a restored app's owner unless it is certain to be the app's last one."""
+    current = before.get(app_key(app.app_id), App)
+    last = get_marker(before, app.app_id) if current is None else marker_for(current)
+    if last is None:
+        return
+    # Another tenant's use of the ID may have erased all knowledge of a move.
+    is_uncertain = last.tenant != app.effective_tenant and app.has_placement
+    if is_uncertain or last.owner != app.owner:
+        yield owner_notice(app)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,9 +191,12 @@ def with_later_placements(backup: BucketSnapshot, current: Records) -> BucketSna
 
 def _place_over(old: App, new: App, deletion: DeletedApp | None) -> App:
     """Place a backup's app, given the current app with its ID and any deletion between the two."""
-    if deletion is not None and new.effective_tenant != old.effective_tenant:
-        # Another tenant has reused the ID. Its owner has none of this app's data.
-        return marker_for(new).place(deletion.place(old))
+    if new.effective_tenant != old.effective_tenant:
+        if deletion is not None:
+            # Another tenant has reused the ID. Its owner has none of this app's data.
+            return marker_for(new).place(deletion.place(old))
+        if new.owner_epoch == old.owner_epoch:
+            return old  # it has not moved, even if it was handed over
     is_later = new.has_placement and new.owner_epoch >= old.owner_epoch
     return old.with_placement_of(new) if is_later else old
 

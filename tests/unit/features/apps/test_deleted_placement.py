@@ -45,7 +45,19 @@ def test_a_reused_id_gives_no_owner_but_a_handover_does(deleted_at: float, owner
     records = with_lasting_changes(backup, current).records
     assert records[key_of(EAST)].value == encode(App("shop", owner=owner, owner_epoch=5))
     effects = review_restore(records, current).by_cause[key_of(EAST)]
-    assert any("go to west again" in effect.message for effect in effects) == (owner == "west")
+    assert any(f"go to {owner};" in effect.message for effect in effects)
+
+
+def test_an_app_that_has_not_moved_keeps_its_owner_over_another_tenants() -> None:
+    assert restored(EAST, replace(EAST, tenant="rival", owner="west")) == EAST
+
+
+@pytest.mark.parametrize("tenant", ["rival", None])
+def test_a_restore_warns_if_the_last_owner_is_forgotten(tenant: str | None) -> None:
+    current = stored(marker_for(replace(EAST, tenant=tenant, owner_epoch=3)))
+    backup = with_lasting_changes(BucketSnapshot(revision=1, records=stored(EAST)), current)
+    effects = review_restore(backup.records, current).by_cause[key_of(EAST)]
+    assert any("apps move shop" in effect.message for effect in effects) == (tenant == "rival")
 
 
 def test_a_restore_keeps_the_later_marker() -> None:
