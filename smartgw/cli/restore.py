@@ -201,7 +201,9 @@ async def _restore(
             membership = without_deletions({**source.records, **discarded})
             sources[BucketKind.STATE] = with_membership_of(source, membership)
         revived = revived_credentials(sources[BucketKind.STATE].records, served, time.time())
-        warnings = review_restore(sources[BucketKind.STATE].records, served).warnings()
+        review = review_restore(sources[BucketKind.STATE].records, served)
+        # A limit would drop the notices about owners, which come last.
+        warnings = review.warnings(limit=len(review.effects))
     report((f"warning: {warning['message']}" for warning in warnings), sys.stderr)
     for line in describe_revived(revived):
         print_progress(line)

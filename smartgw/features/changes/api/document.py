@@ -27,7 +27,7 @@ from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
-from smartgw.features.apps.deleted import active_marker, was_deleted, with_former_placement
+from smartgw.features.apps.deleted import active_marker, with_former_placement
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.facts import with_facts, with_later_facts
@@ -343,16 +343,23 @@ class ChangeDocument:
                 warn_about_omissions(desired, app, fields)
                 change[key] = with_former_placement(desired, app, sets_owner="owner" in fields)
         for key in self.undone:
-            app = change.get(key)
-            former = self.contents.get(key)
-            if not (isinstance(app, App) and isinstance(former, App)):
-                continue
-            if marker := active_marker(desired, app.app_id):
-                app = marker.place(app)
-                change[key] = app
-            if app.owner != former.owner and was_deleted(desired, app.app_id):
-                warn(desired, owner_notice(app))
+            if isinstance(app := change.get(key), App):
+                change[key] = self._place_rolled_back(desired, app)
         return change
+
+    def _place_rolled_back(self, desired: ConfigState, app: App) -> App:
+        """Place an app, and name its owner if it returns to an ID that has been moved since."""
+        key = app_key(app.app_id)
+        if marker := active_marker(desired, app.app_id):
+            app = marker.place(app)
+        former = self.contents.get(key)
+        current = get_app(desired, app.app_id)
+        has_same_tenant = current is not None and current.effective_tenant == app.effective_tenant
+        is_plain_edit = has_same_tenant and self.undone[key] is not None
+        if isinstance(former, App) and not is_plain_edit and not same_placement(former, app):
+            # A tenant sees only the warnings about apps that it has in the given state.
+            warn(desired.with_change({key: app})[0], owner_notice(app))
+        return app
 
     def _keeps_app(self, desired: ConfigState, app_id: str) -> bool:
         """Return whether a rollback spares an app, because deleting it would undo later edits."""

@@ -242,7 +242,9 @@ def test_a_deleted_app_keeps_its_owner_and_epoch(federation: Federation, run: Ru
     api(federation, "PUT", f"apps/{app}", {})
     assert pin(federation, app, "east")[1]["pinned"]
     api(federation, "DELETE", f"apps/{app}")
-    assert run("rollback", str(unpinned["generation"]))[0] == 0
+    code, _, warnings = run("rollback", str(unpinned["generation"]))
+    assert code == 0
+    assert f"writes to app {app} go to east" in warnings
     assert placement(federation, app) == ("east", 1)
 
     api(federation, "DELETE", f"apps/{app}")
