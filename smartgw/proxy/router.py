@@ -304,6 +304,7 @@ class Router:
         self.drop(exchange)
         exchange.score = None
         exchange.unscored_wait = None
+        exchange.is_body_timed = False
         pool = exchange.pool
         if pool is not None:
             exchange.pool = None

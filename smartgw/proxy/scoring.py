@@ -1,20 +1,28 @@
 """Reports the end of each attempt at a local host to that host's score.
 
 `Exchange.score` is None if the app has no other host, and after the attempt has counted as failed.
-Only the time for which a complete request has waited for its response head counts, so slow uploads
-and downloads do not. `now` is the event loop's time.
+Only the time for which a complete request has waited for its response head or a small body counts,
+so slow uploads and downloads do not. `now` is the event loop's time.
 """
+
+from typing import Final
 
 from smartgw.routing.host_score import HostFault, HostScore
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
 from smartgw_hosts.http.heads import ResponseHead
 
+_MAX_TIMED_BYTES: Final = 65_536
+"""A body of this length should follow its head at once, but a bad link may lose just the body."""
+
 
 def on_head(exchange: Exchange, score: HostScore, head: ResponseHead, now: float) -> None:
     """Record a final response head."""
     if head.status >= 500:
         on_failure(exchange, HostFault.ERRORS, now)
+    elif 0 < head.length <= _MAX_TIMED_BYTES:
+        exchange.unscored_wait = _wait(exchange, now)
+        exchange.is_body_timed = True
     elif score.needs_whole_response and not _is_endless(head):
         exchange.unscored_wait = _wait(exchange, now)
     else:
@@ -30,15 +38,18 @@ def on_failure(exchange: Exchange, fault: HostFault, now: float) -> None:
 
 
 def on_client_left(exchange: Exchange, now: float) -> None:
-    """Record that the client has given up, unless its response has begun."""
-    if exchange.score is not None and exchange.status == 0:
-        exchange.score.abandoned(_wait(exchange, now), exchange.client, now)
+    """Record that the client has given up, if it was waiting for the host."""
+    score = exchange.score
+    if score is not None and (exchange.status == 0 or exchange.is_body_timed):
+        exchange.score = None
+        score.abandoned(_wait(exchange, now), exchange.client, now)
 
 
 def on_end(exchange: Exchange, now: float) -> None:
     """Record a response whose head was not enough to judge the host."""
     if exchange.score is not None and exchange.unscored_wait is not None:
-        exchange.score.responded(exchange.unscored_wait, exchange.client, now)
+        wait = _wait(exchange, now) if exchange.is_body_timed else exchange.unscored_wait
+        exchange.score.responded(wait, exchange.client, now)
 
 
 def _is_endless(head: ResponseHead) -> bool:

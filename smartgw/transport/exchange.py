@@ -735,6 +735,7 @@ class Exchange:
         score: the score of the current attempt's host, or None. See `proxy/scoring.py`.
         waiting_since: monotonic time since which that host has had a complete request to serve.
         unscored_wait: the seconds until the response head, if they count only once the body ends.
+        is_body_timed: the body's time counts too, because it is small and the client keeps up.
         pending: body bytes buffered for an upstream connection or a retry, at most PENDING_LIMIT.
         next_filter: index of the filter to resume at.
         refusal: a filter's reason to reject the request, while the rate limit is being charged.
@@ -776,6 +777,7 @@ class Exchange:
         "forwarding",
         "hostname",
         "idle_timeout",
+        "is_body_timed",
         "is_probe",
         "limits",
         "next_filter",
@@ -848,6 +850,7 @@ class Exchange:
         self.score: HostScore | None = None
         self.waiting_since = 0.0
         self.unscored_wait: float | None = None
+        self.is_body_timed = False
         self.upstream: UpstreamStream | None = None
         self.upgrade: bytes | None = None
         self.pending: list[bytes] | None = None
@@ -907,6 +910,7 @@ class Exchange:
 
     def pause_response(self) -> None:
         """Stop reading from the upstream until the client has caught up."""
+        self.is_body_timed = False
         if self.upstream is not None:
             self.upstream.pause_reading()
         if self.call is not None:

@@ -27,7 +27,7 @@ def visit(gateway: Gateway, hostname: str) -> bytes:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("fault", ["errors", "truncates", "slow", "hangs"])
+@pytest.mark.parametrize("fault", ["errors", "truncates", "slow", "hangs", "stalls"])
 def test_a_bad_host_is_avoided_until_it_is_repaired(
     gateway: Gateway, make_any_host: MakeAnyHost, fault: str
 ) -> None:
@@ -41,6 +41,10 @@ def test_a_bad_host_is_avoided_until_it_is_repaired(
         elif fault == "truncates":
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 9000\r\n\r\nthe start")
             time.sleep(0.02)
+            raise EOFError
+        elif fault == "stalls":
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 9000\r\n\r\n")
+            connection.wait_closed()
             raise EOFError
         else:
             time.sleep(PATIENCE * 0.7 if fault == "slow" else PATIENCE * 1.1)
