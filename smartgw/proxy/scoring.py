@@ -26,7 +26,7 @@ def on_head(exchange: Exchange, score: HostScore, head: ResponseHead, now: float
     elif score.needs_whole_response and not _is_endless(head):
         exchange.unscored_wait = _wait(exchange, now)
     else:
-        score.responded(_wait(exchange, now), exchange.client, now)
+        _record(exchange, score, None, _wait(exchange, now), now)
 
 
 def on_failure(exchange: Exchange, fault: HostFault, now: float) -> None:
@@ -34,7 +34,7 @@ def on_failure(exchange: Exchange, fault: HostFault, now: float) -> None:
     score = exchange.score
     if score is not None:
         exchange.score = None
-        score.failed(fault, exchange.client, now)
+        _record(exchange, score, fault, _wait(exchange, now), now)
 
 
 def on_client_left(exchange: Exchange, now: float) -> None:
@@ -42,14 +42,22 @@ def on_client_left(exchange: Exchange, now: float) -> None:
     score = exchange.score
     if score is not None and (exchange.status == 0 or exchange.is_body_timed):
         exchange.score = None
-        score.abandoned(_wait(exchange, now), exchange.client, now)
+        _record(exchange, score, HostFault.ABANDONED, _wait(exchange, now), now)
 
 
 def on_end(exchange: Exchange, now: float) -> None:
     """Record a response whose head was not enough to judge the host."""
     if exchange.score is not None and exchange.unscored_wait is not None:
         wait = _wait(exchange, now) if exchange.is_body_timed else exchange.unscored_wait
-        exchange.score.responded(wait, exchange.client, now)
+        _record(exchange, exchange.score, None, wait, now)
+
+
+def _record(
+    exchange: Exchange, score: HostScore, fault: HostFault | None, seconds: float, now: float
+) -> None:
+    should_share = score.record(fault, seconds, exchange.client, now)
+    if should_share and exchange.pool is not None and exchange.target is not None:
+        exchange.pool.share_result(exchange.target.app_id, fault, seconds, exchange.client)
 
 
 def _is_endless(head: ResponseHead) -> bool:

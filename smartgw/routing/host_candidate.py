@@ -1,10 +1,21 @@
 """What the load balancer knows about a host."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
-from smartgw.routing.host_score import HostScore
+from smartgw.routing.host_score import HostFault, HostScore
 
 _MAX_SCORED_APPS: Final = 4_096
+
+
+class HostResult(NamedTuple):
+    """How a request has ended at a host or an upstream URL. See `HostScore.record`."""
+
+    host_id: str
+    address: str
+    app_id: str
+    fault: HostFault | None
+    seconds: float
+    client: str
 
 
 class HostCandidate:

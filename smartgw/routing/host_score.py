@@ -53,6 +53,8 @@ _MAX_USELESS_SHARE: Final = 0.05
 """These bound the fraction of its requests that an avoided host keeps. See `_share_next_to`."""
 _UNSERVED_LIMIT: Final = 5
 _WRITES_BEFORE_TRIAL: Final = 10
+_LIGHT_TRAFFIC_SECONDS: Final = 0.2
+"""Traffic is light if three results take longer. A response that is cut short can yield two."""
 
 
 class HostFault(StrEnum):
@@ -139,10 +141,12 @@ class HostScore:
     __slots__ = (
         "_avoided_since",
         "_credit",
+        "_earlier_result_at",
         "_failing_since",
         "_first_fault_at",
         "_is_on_trial",
         "_last_fault_at",
+        "_last_result_at",
         "_repeat_trial_at",
         "_served_at",
         "_served_client",
@@ -163,6 +167,8 @@ class HostScore:
         self.fault = HostFault.ERRORS
         self._first_fault_at = 0.0
         self._last_fault_at = 0.0
+        self._last_result_at = -math.inf
+        self._earlier_result_at = -math.inf
         self._failing_since = 0.0
         self._unserved = 0
         self._avoided_since: float | None = None
@@ -181,6 +187,28 @@ class HostScore:
     def needs_whole_response(self) -> bool:
         """Whether a response head proves nothing, because the host has been cutting bodies."""
         return bool(self.by_client) and self.fault is HostFault.TRUNCATED
+
+    def record(self, fault: HostFault | None, seconds: float, client: str, now: float) -> bool:
+        """Record any result, and return whether the gateway's other workers should record it too.
+
+        They should if traffic is light and the host is in doubt. That includes its good results,
+        or every worker would add up the occasional failures of all of them.
+
+        Args:
+            fault: None for a response, which may still turn out to be slow.
+            seconds: how long the client has waited.
+        """
+        was_in_doubt = bool(self.by_client)
+        is_light = now - self._earlier_result_at > _LIGHT_TRAFFIC_SECONDS
+        self._earlier_result_at = self._last_result_at
+        self._last_result_at = now
+        if fault is None:
+            self.responded(seconds, client, now)
+        elif fault is HostFault.ABANDONED:
+            self.abandoned(seconds, client, now)
+        else:
+            self.failed(fault, client, now)
+        return is_light and (was_in_doubt or bool(self.by_client))
 
     def responded(self, seconds: float, client: str, now: float) -> None:
         """Record a response other than 5xx, whose head took `seconds`."""

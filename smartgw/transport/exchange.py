@@ -20,7 +20,7 @@ from smartgw.routing.clusters.retries import AttemptFailure, Replay, RequestKind
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.consumer import Consumer, ValidCredential
 from smartgw.routing.host_candidate import HostCandidate
-from smartgw.routing.host_score import HostScore
+from smartgw.routing.host_score import HostFault, HostScore
 from smartgw.routing.rules.routed import DeployedCall, PluginResponse, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.telemetry.app_refusal import AppRefusal
@@ -283,6 +283,12 @@ class ConnectionPool(HostCandidate, ABC):
 
     def count_missing_response(self) -> None:
         """Count a request that got no complete response. Only the pool of a URL uses this."""
+        return
+
+    def share_result(
+        self, app_id: str, fault: HostFault | None, seconds: float, client: str
+    ) -> None:
+        """Pass a result to the other workers' scores of this host. A peer has no score."""
         return
 
     @abstractmethod

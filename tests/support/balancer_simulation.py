@@ -191,15 +191,21 @@ class Simulation:
             Visit(now, visitors, is_read, chosen.name, seconds, has_failed, met_suspicion)
         )
 
+        def record(fault: HostFault | None, at: float) -> None:
+            if score.record(fault, seconds, client, at):
+                for worker in self.workers:
+                    if worker[chosen.name] is not chosen:
+                        worker[chosen.name].score_for(APP).record(fault, seconds, client, at)
+
         def head(at: float) -> None:
             if seconds == PATIENCE:
-                score.abandoned(seconds, client, at)
+                record(HostFault.ABANDONED, at)
             elif is_error:
-                score.failed(HostFault.ERRORS, client, at)
+                record(HostFault.ERRORS, at)
             else:
                 is_deferred = score.needs_whole_response
                 if not is_deferred:
-                    score.responded(seconds, client, at)
+                    record(None, at)
                 self._schedule(at + visitors.body_seconds, partial(end, is_deferred))
                 return
             chosen.outstanding -= 1
@@ -207,8 +213,8 @@ class Simulation:
         def end(is_deferred: bool, at: float) -> None:
             chosen.outstanding -= 1
             if host.truncates:
-                score.failed(HostFault.TRUNCATED, client, at)
+                record(HostFault.TRUNCATED, at)
             elif is_deferred:
-                score.responded(seconds, client, at)
+                record(None, at)
 
         self._schedule(now + seconds, head)

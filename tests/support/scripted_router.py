@@ -322,6 +322,7 @@ class Script:
     def _respond(self, status: int, captured: dict[Any, bytes]) -> None:
         head = ResponseHead()
         head.status = status
+        head.length = 0
         head.lines = []
         head.captured = captured
         if self.router.accept_response(self.exchange, head):

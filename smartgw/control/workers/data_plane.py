@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 from smartgw.control.health.problems import PROCESS_FAILING
@@ -16,6 +17,7 @@ from smartgw.proxy.worker.topics import (
     APPS,
     COMPLETE,
     EXPLAIN,
+    HOST_RESULT,
     HOSTS,
     ChannelEvent,
     DeferredTopic,
@@ -215,6 +217,7 @@ class WorkerPool(DataPlane):
         self._state = PoolState(settings, api, process, listeners, as_json, self.handlers)
         self.slots = [WorkerSlot(n + 1, self._state) for n in range(settings.processes.workers)]
         self._ticks: asyncio.Task[None] | None = None
+        self.handlers.subscribe(HOST_RESULT, partial(self.broadcast, HOST_RESULT))
 
     async def start(self) -> None:
         for slot in self.slots:

@@ -279,6 +279,7 @@ class PluginRunner:
             self._refuse(exchange, outcome)
         elif outcome is FilterAction.WAIT:
             routed.held = response
+            exchange.is_body_timed = False  # the plugin's time is not the host's
             if exchange.upstream is not None:
                 exchange.upstream.pause_reading()
         return outcome is None

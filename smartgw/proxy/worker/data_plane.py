@@ -28,6 +28,7 @@ from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.host_candidate import HostResult
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.routing.tunnels import TUNNEL
 from smartgw.settings.gateway import Settings
@@ -45,11 +46,14 @@ from smartgw.transport.upstream.peer_addresses import GatewayResolver
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
 from smartgw_hosts.http.heads import HeadLimits
+from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.handshake import REPLICA_ID_BYTES
 
 if TYPE_CHECKING:
     from smartgw.proxy.tracer import Tracer
     from smartgw.transport.downstream.certificates import ServerCertificates
+
+_SHARED_RESULTS_PER_SECOND = 50
 
 
 class ClientListeners:
@@ -281,6 +285,10 @@ class LocalDataPlane:
         )
         self._tracer: Tracer | None = None
         self._set_bounds()
+        self._result_budget = TokenBucket(_SHARED_RESULTS_PER_SECOND, _SHARED_RESULTS_PER_SECOND)
+        if settings.processes.workers > 1:
+            self.pools.on_result = self._share_result
+        self.handlers.subscribe(topics.HOST_RESULT, self._record_shared_result)
         self.handlers.subscribe(topics.CLUSTERS, self._set_clusters)
         self.handlers.subscribe(topics.SIBLINGS, self._set_siblings)
         self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.update_keys)
@@ -403,6 +411,20 @@ class LocalDataPlane:
             self._keyring = Keyring(self.settings.cluster, (identity,), keys, self._keyring)
             self.listeners.server.update_keyring(self._keyring)
             self.links.update(view, self._keyring)
+
+    def _share_result(self, result: HostResult) -> None:
+        if not self._result_budget.take(self.pools.loop.time()):
+            self.control.notify(topics.HOST_RESULT, (self.process.replica_id, result))
+
+    def _record_shared_result(self, event: tuple[str, HostResult]) -> None:
+        sender, result = event
+        if sender == self.process.replica_id:
+            return
+        address = result.address
+        pool = self.pools.find(result.host_id, address) or self.routes.urls.find(address)
+        if pool is not None:
+            score = pool.score_for(result.app_id)
+            score.record(result.fault, result.seconds, result.client, self.pools.loop.time())
 
     async def _explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         """Explain how a request would be routed."""

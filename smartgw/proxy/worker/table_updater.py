@@ -49,6 +49,10 @@ class UrlUpstreams:
             self._pools = UrlPools(self._host_pools)
         return self._pools
 
+    def find(self, address: str) -> HostPool | None:
+        """Return the pool for a URL, if it has been used."""
+        return None if self._pools is None else self._pools.find(address)
+
     def scored(self) -> list[HostPool]:
         """Return the pools that have a score for any app."""
         return [] if self._pools is None else self._pools.scored()

@@ -21,6 +21,7 @@ from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.routing.clusters.recent_moves import MissedMoves, RecentMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
+from smartgw.routing.host_candidate import HostResult
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
 
 T = TypeVar("T")
@@ -232,6 +233,8 @@ HOST_COUNT: Final = Rpc[str, int]("host count")
 # ---- to the control plane ----
 
 HOST_UNREACHABLE: Final = ChannelEvent[str]("host unreachable")
+HOST_RESULT: Final = ChannelEvent[tuple[str, HostResult]]("host result")
+"""Carries a worker's replica ID and a result, which the control plane passes on to all workers."""
 API_KEY_USED: Final = ChannelEvent[str]("api key used")
 """Carries a key's ID at its first use in a process, and then about once a minute."""
 WRITE_REFUSED: Final = ChannelEvent[str]("write refused")

@@ -22,6 +22,8 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors
+from smartgw.routing.host_candidate import HostResult
+from smartgw.routing.host_score import HostFault
 from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
 from smartgw.transport.exchange import (
@@ -690,6 +692,13 @@ class HostPool(ExchangePool):
     def watches_progress(self) -> bool:
         return self.key is not None  # neither a URL nor the gateway's own API
 
+    def share_result(
+        self, app_id: str, fault: HostFault | None, seconds: float, client: str
+    ) -> None:
+        on_result = self.pools.on_result
+        if on_result is not None:
+            on_result(HostResult(self.host_id, self.address, app_id, fault, seconds, client))
+
     @property
     def retired(self) -> bool:
         return self._endpoint.retired
@@ -905,6 +914,8 @@ class Pools:
         self.loop = loop
         self.checker = checker
         self.on_suspect = on_suspect
+        self.on_result: Callable[[HostResult], None] | None = None
+        """Receives the results that the gateway's other workers should count, if there are any."""
         self.max_connections = 0
         """The maximum total number of open connections to hosts and peers."""
         self.dialing = 0
@@ -1000,6 +1011,13 @@ class Pools:
                     requests += pool.outstanding
                     upgraded += pool.upgraded
         return requests, upgraded
+
+    def find(self, host_id: str, address: str) -> HostPool | None:
+        """Return a host's pool, if it has one in service."""
+        for pool in self._by_host.get(host_id, ()):
+            if pool.address == address and not pool.retired:
+                return pool
+        return None
 
     def scored(self) -> list[HostPool]:
         """Return the pools in service that have a score for any app."""

@@ -137,6 +137,10 @@ class UrlPools:
         pool.used = now
         return pool
 
+    def find(self, address: str) -> UrlPool | None:
+        """Return the pool for a URL, if it has been used."""
+        return self._by_address.get(address)
+
     def scored(self) -> list[HostPool]:
         """Return the pools that have a score for any app."""
         return [pool for pool in self._by_address.values() if pool.scores]

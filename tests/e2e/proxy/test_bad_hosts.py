@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.support.gateway import Gateway, wait_until
+from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.tunnel_hosts import MakeAnyHost
 from tests.support.upstreams import Connection, Request, per_request
 
@@ -62,3 +62,28 @@ def test_a_bad_host_is_avoided_until_it_is_repaired(
         return 15 <= count <= 25
 
     wait_until(has_its_share, 60)
+
+
+@pytest.mark.extended
+def test_workers_learn_from_each_other_under_light_traffic(cluster: Cluster) -> None:
+    """Each of the four workers would otherwise need two failures, and then its own trials."""
+    gateway = cluster.gateway({"processes": {"workers": 4, "shutdown_delay": 0}})
+    is_broken = threading.Event()
+
+    def respond(connection: Connection, _: Request) -> None:
+        connection.reply(b"", "500 Broken" if is_broken.is_set() else "200 OK")
+
+    cluster.register("shop")
+    bad = cluster.host(per_request(respond), "shop")
+    cluster.host(per_request(lambda connection, _: connection.reply(b"good")), "shop")
+
+    def count_failures(requests: int, pause: float) -> int:
+        failures = 0
+        for _ in range(requests):
+            time.sleep(pause)
+            failures += not visit(gateway, bad.hostname).startswith(b"HTTP/1.1 200")
+        return failures
+
+    wait_until(lambda: count_failures(60, pause=0) == 0)
+    is_broken.set()
+    assert 2 <= count_failures(50, pause=0.12) <= 6

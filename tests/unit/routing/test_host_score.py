@@ -29,6 +29,25 @@ def test_a_bad_host_spoils_few_requests(bad: Host, clients: int, hosts: int, wor
     assert light.spoiled(5) <= 0.08
 
 
+@each_fault
+@pytest.mark.parametrize("workers", [2, 8])
+def test_workers_notice_a_bad_host_together_under_light_traffic(bad: Host, workers: int) -> None:
+    runs = [
+        Simulation([bad, GOOD], Visitors(1, 8), workers=workers, seconds=45, seed=seed)
+        for seed in range(20)
+    ]
+    assert mean(run.spoiled(5) for run in runs) <= 0.08
+
+
+@pytest.mark.parametrize("rate", [2, 50])
+def test_workers_do_not_add_up_their_occasional_failures(rate: float) -> None:
+    flaky = Host(errors=0.02, start=-60)
+    run = Simulation([flaky, flaky], Visitors(rate), workers=16, seconds=3000 / rate)
+    assert run.share(0, 0) == pytest.approx(0.5, abs=0.1)
+    assert mean(visit.met_suspicion for visit in run.between(0)) < 0.05
+    assert not run.warned_about
+
+
 @pytest.mark.parametrize("count", [2, 4])
 def test_bad_hosts_do_not_cover_for_each_other(count: int) -> None:
     fleet = [FAULTS["errors"]] * count + [GOOD] * (5 - count)
