@@ -41,6 +41,9 @@ class HostAccess(Protocol):
     def gateway_invitation(self, secret: str) -> str:
         """Return the text with which a machine joins. Raises ApiError."""
 
+    def internal_ports(self, cluster_id: str, *, for_gateway: bool) -> Sequence[int]:
+        """Return the ports that open when a gateway, or else a direct host, joins a cluster."""
+
     @property
     def issues_credentials(self) -> bool:
         """Whether this gateway can sign NATS credentials."""

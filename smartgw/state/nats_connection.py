@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
 
+from smartgw.base.os.network import has_address
 from smartgw.settings.gateway import Settings
 from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
@@ -35,6 +36,8 @@ def create_nats_client(
         tls=(lambda: ssl.create_default_context(cafile=ca)) if ca else None,
         on_state=on_state,
         before_batch=before,
+        # A machine's own server listens on loopback for as long as no other machine needs it.
+        is_local=has_address,
     )
 
 

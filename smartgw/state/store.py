@@ -368,6 +368,7 @@ class JetStreamStore:
                     # The NATS servers may have restarted too, and need a few seconds to elect
                     # leaders.
                     await self._loaded_event.wait()
+                await self._writer.wait_for_restart()
                 async with (
                     self._tenants.admit(None if call is None else call.permissions.tenants),
                     key_lock,

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import secrets
+import time
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,6 +27,8 @@ from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 
 RESPONSE_TIMEOUT: Final = 2.0
 """The timeout in seconds for the response to a single write."""
+RESTART_SECONDS: Final = 3.0
+"""How long it takes to watch the bucket again after NATS has restarted, as to open its port."""
 _MAX_CONCURRENT_WRITES: Final = 32
 """The limit on concurrent writes, so that response times do not include a long queue."""
 CONFLICT_RETRY_DELAY: Final = 0.02
@@ -201,6 +204,15 @@ class BucketWriter:
             prefix=bucket.write_prefix,
             tolerate=jetstream.WRONG_SEQUENCE,
         )
+
+    async def wait_for_restart(self) -> None:
+        """If the bucket has only just become unavailable, give its server a moment to restart."""
+        follower = self._follower
+        if follower.lost_at is None:
+            return
+        deadline = follower.lost_at + RESTART_SECONDS
+        while follower.fault and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(CONFLICT_RETRY_DELAY)
 
     async def wait_for_pause(self, own_pause: int = 0) -> None:
         """Wait for another writer's current pause request to end, but not for any later request."""

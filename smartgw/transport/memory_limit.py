@@ -7,6 +7,7 @@ share their settings, environment and cgroup.
 import os
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
@@ -86,6 +87,38 @@ class MemoryLimit:
         if by_memory < limits.buffered_body_bytes:
             return by_memory, CapacityLimit.MEMORY
         return limits.buffered_body_bytes, CapacityLimit.HELD_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class SocketMemory:
+    """The socket buffers of a cgroup, which the kernel counts toward that cgroup's memory limit.
+
+    Attributes:
+        statistics: The cgroup's `memory.stat`.
+        allowance: The bytes of that limit that are needed by neither the gateway nor its services.
+    """
+
+    statistics: Path
+    allowance: int
+    workers: int
+
+    def used(self) -> int:
+        """Return the bytes that count toward each worker's limit."""
+        return max(0, memory.socket_buffers(self.statistics) - self.allowance) // self.workers
+
+
+def socket_memory(settings: "Settings", limit: MemoryLimit) -> SocketMemory | None:
+    """Return None unless socket buffers can get the gateway killed.
+
+    Outside a cgroup's limit, the kernel bounds them by itself (`tcp_mem`).
+    """
+    size = resources.memory()
+    statistics = resources.memory_statistics(size)
+    if statistics is None:
+        return None
+    services = _SERVICES_BYTES if os.environ.get(_SUPERVISOR_VARIABLE) else 0
+    allowance = max(0, size - services - limit.total)
+    return SocketMemory(statistics, allowance, settings.processes.workers)
 
 
 def memory_limit(settings: "Settings") -> MemoryLimit:

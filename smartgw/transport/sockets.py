@@ -6,7 +6,7 @@ import select
 import socket
 import struct
 import sys
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from smartgw_hosts import system
 from smartgw_hosts.http.writer import BufferedWriter
@@ -37,6 +37,36 @@ def unsent(transport: BufferedWriter) -> int:
     except OSError:
         return buffered
     return buffered + int.from_bytes(queued, sys.byteorder)
+
+
+# ioctl_tcp(7): SIOCOUTQNSD, the bytes that have not been sent even once.
+_SIOCOUTQNSD = 0x894B
+_TCP_CLOSE = b"\x07"
+
+
+def queued_bytes(sock: Any) -> int:
+    """Return the bytes that wait in a socket for their first transmission, or 0 if it is dead."""
+    try:
+        queued = int.from_bytes(fcntl.ioctl(sock.fileno(), _SIOCOUTQNSD, bytes(4)), sys.byteorder)
+        # A reset discards the data, but leaves that count unchanged.
+        is_alive = queued and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _TCP_CLOSE
+    except (OSError, AttributeError, ValueError):
+        return 0
+    return queued if is_alive else 0
+
+
+def buffer_bytes(sock: Any) -> int:
+    """Return the kernel memory that a socket's data takes, or 0 if it is unknown."""
+    try:
+        info = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _BUFFER_MEMORY.size)
+        return sum(_BUFFER_MEMORY.unpack(info))
+    except (OSError, AttributeError, ValueError, struct.error):
+        return 0
+
+
+def resets_on_close(sock: Any) -> bool:
+    """Return whether `reset_on_close` has been called for a socket."""
+    return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER))
 
 
 def has_unread(transport: BufferedWriter) -> bool:
@@ -86,6 +116,8 @@ class TcpState(NamedTuple):
 _TCP_PROGRESS = struct.Struct("=2xB53xI60xQQ8xI")
 # The first value is the memory of all received data, including segments that are out of order.
 _SO_MEMINFO = 55
+# `SK_MEMINFO_RMEM_ALLOC` and `SK_MEMINFO_WMEM_QUEUED`.
+_BUFFER_MEMORY = struct.Struct("=I16xI")
 _MAX_KEEPALIVE_PROBES = 127
 
 

@@ -1,6 +1,8 @@
 """Follows docs/guides/production.md, on machines with or without systemd."""
 
+import re
 import time
+from collections.abc import Sequence
 
 from tests.support.guide_packages import adapt
 from tests.support.guides import Guide, Operator, follow
@@ -13,7 +15,23 @@ def follow_production_guide(operator: Operator) -> None:
         fail_a_gateway(operator, guide)
 
 
+def load_firewall(
+    operator: Operator, guide: Guide, gateways: Sequence[str], direct_host: str = ""
+) -> None:
+    """Take the guide's next command, which loads its firewall rules, and run it on each gateway."""
+    addresses = ", ".join(operator[name].address for name in gateways)
+    rules = re.sub(r"203\.0\.113\.11[^}]*", f"{addresses} ", guide.file("smartgw.nft"))
+    if direct_host:
+        rules = rules.replace("# For direct hosts: ", "")
+        rules = rules.replace("10.0.0.0/24", operator[direct_host].address)
+    command = guide.next("nft -f")
+    for name in gateways:
+        operator.save(name, "smartgw.nft", rules)
+        operator.type(name, command.line)
+
+
 def set_up(operator: Operator, guide: Guide) -> None:
+    load_firewall(operator, guide, ("gw-1", "gw-2", "gw-3"))
     operator.run(guide.next("./install init"))
     operator.run(guide.next("invite gateway"))
     join = guide.next("smartgw join")

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 
 import nkeys
 from nats.protocol.command import hpub_cmd, pub_cmd
@@ -79,6 +80,8 @@ class NatsClient:
         on_state: called on the event loop with the new state after each connect or disconnect.
         before_batch: called before each batch of messages, so that urgent work can run first.
         pinned: whether to ignore discovered servers and leave the logging of outages to the owner.
+        is_local: returns whether an IP address is this machine's. A server that refuses the
+            connection there is dialed on loopback, and must have the same certificate.
 
     Raises:
         ValueError: if a server URL or the seed is invalid. The message omits the value.
@@ -99,6 +102,7 @@ class NatsClient:
         backoff: tuple[float, float] = (0.2, 5.0),
         pinned: bool = False,
         deferred: bool = False,
+        is_local: Callable[[str], bool] | None = None,
     ) -> None:
         if not servers and not deferred:
             raise ValueError("nats: no server configured; expected at least one nats://host:port")
@@ -111,6 +115,7 @@ class NatsClient:
         self._failed_at: dict[str, float] = {}
         self._address: NatsAddress | None = None
         self._pinned = pinned
+        self._is_local = is_local
         self._nkey_seed = nkey_seed.strip() if nkey_seed is not None else None
         if self._nkey_seed is not None:
             try:
@@ -366,11 +371,18 @@ class NatsClient:
         except Exception as error:
             cause = connection.first_error or connection.last_error or error
             connection.discard()
+            if isinstance(cause, ConnectionRefusedError) and self._may_use_loopback(address, ip):
+                return await self._dial(address, "::1" if ":" in ip else "127.0.0.1")
             self._dial_failed(address, cause)
             self._dial_timeout = self._timeout_after(cause)
             return None
         self._dial_timeout = self._timeout
         return connection
+
+    def _may_use_loopback(self, address: NatsAddress, ip: str) -> bool:
+        if self._is_local is None or not address.url.startswith("tls:"):
+            return False
+        return not ip_address(ip).is_loopback and self._is_local(ip)
 
     async def _serve(self, connection: NatsConnection, address: NatsAddress) -> None:
         """Run a connection until it closes."""

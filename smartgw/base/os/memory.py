@@ -6,14 +6,17 @@ import ctypes
 import functools
 import gc
 import os
+import re
 import resource
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from smartgw.base.os import descriptors
 
-_STATM = "/proc/self/statm"
+_STATM = Path("/proc/self/statm")
+_SOCKET_BYTES = re.compile(rb"^sock (\d+)$", re.MULTILINE)
 
 # mallopt(3) options. By default, glibc trims the heap after each large body and faults the pages
 # back in for the next, which doubles the CPU cost of 64 KiB responses.
@@ -178,6 +181,15 @@ def used(limit: int) -> int:
     return max([resident(), *(limit - left - _free_heap() for left in _mappable_bytes())])
 
 
+def socket_buffers(statistics: Path) -> int:
+    """Return the bytes in a cgroup's socket buffers, given its `memory.stat`, or 0 if unknown."""
+    try:
+        found = _SOCKET_BYTES.search(os.pread(_open(statistics, os.getpid()), 4_096, 0))
+    except OSError:
+        return 0
+    return int(found[1]) if found else 0
+
+
 class _HeapInfo(ctypes.Structure):
     """The result of mallinfo(3)."""
 
@@ -210,10 +222,10 @@ def _pages() -> list[int]:
     """Return the page counts in /proc/self/statm: size, resident, shared, text, lib,
     data, dirty.
     """
-    return [int(word) for word in os.pread(_open_statm(os.getpid()), 256, 0).split()]
+    return [int(word) for word in os.pread(_open(_STATM, os.getpid()), 256, 0).split()]
 
 
 @functools.cache
-def _open_statm(_pid: int) -> int:
-    """Open the file once in each process, so that it can be read while no descriptor is free."""
-    return os.open(_STATM, os.O_RDONLY)
+def _open(path: Path, _pid: int) -> int:
+    """Open a file once in each process, so that it can be read while no descriptor is free."""
+    return os.open(path, os.O_RDONLY)

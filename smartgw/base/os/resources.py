@@ -45,6 +45,17 @@ def memory_limits(root: Path = Path("/")) -> list[int]:
     ]
 
 
+def memory_statistics(limit: int, root: Path = Path("/")) -> Path | None:
+    """Return `memory.stat` of the cgroup with this limit, if that limit includes socket buffers.
+
+    Under cgroup v1, it does not.
+    """
+    for group in _cgroups(root, "memory"):
+        if _numbers(group, "memory.max") == [limit]:
+            return group / "memory.stat"
+    return None
+
+
 def _cgroups(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of the process's cgroup and its ancestors.
 

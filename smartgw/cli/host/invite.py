@@ -57,6 +57,7 @@ examples:
   smartgw invite upgrade
 """
 
+_FIREWALL_GUIDE: Final = "docs/guides/production.md#open-the-firewall"
 _INSTRUCTIONS = {
     None: (
         "Run this on the host, with your app's port or URL at the end. For a systemd service, put "
@@ -107,6 +108,11 @@ def _dns_hint(result: Mapping[str, Any], command: str) -> str:
     return " For a machine without DNS, invite it with --checksum." if needs_dns else ""
 
 
+def _ports(result: Mapping[str, Any]) -> str:
+    numbers = [str(port) for port in result["internal_ports"]]
+    return f"TCP {'port' if len(numbers) == 1 else 'ports'} {', '.join(numbers)}"
+
+
 def _print_line(args: argparse.Namespace, result: Any, line: str, notes: Sequence[str]) -> int:
     """Print a command between blank lines, followed by its notes."""
     if sys.stdout.isatty() and not args.json:
@@ -125,6 +131,8 @@ def _invite_gateway(args: argparse.Namespace) -> int:
         + _dns_hint(result, command),
         "Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "
         f"smartgw tokens revoke {result['token_id']}",
+        f"Joining opens {_ports(result)} on the gateways. In their firewalls, allow these only "
+        f"from each other and from direct hosts (see {_FIREWALL_GUIDE}).",
     ]
     return _print_line(args, result, command, notes)
 
@@ -207,6 +215,11 @@ def _token(args: argparse.Namespace) -> int:
         f"{result['expires']}.{_dns_hint(result, command)}",
         " ".join(line.strip() for line in access),
     ]
+    if result["internal_ports"] and not args.agent:
+        notes.append(
+            f"If the host uses NATS (--listen or the SDK), the gateways open {_ports(result)}. "
+            "In their firewalls, allow it only from such hosts and from other gateways."
+        )
     return _print_line(args, result, command, notes)
 
 

@@ -215,6 +215,13 @@ class CreatedJoinToken(InstallerCommand, JoinTokenResource):
     local_only: bool = Field(
         examples=[False], description="Whether the token works only on a gateway's own machine."
     )
+    internal_ports: list[int] = Field(
+        examples=[[4222]],
+        description=(
+            "The TCP ports that the gateways open if a gateway or a direct host joins with the "
+            "token. A firewall must block them for all other machines."
+        ),
+    )
 
 
 class JoinTokenQuery(Page):
@@ -318,7 +325,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         await store_of(self._context).commit(plan)
         created = _token_json(token) | {"policy": body.policy}
         await self._audit(call, "join_token.create", token, before=None, after=created)
-        return Reply(created | invitation, 201)
+        return Reply(created | invitation | {"internal_ports": self._internal_ports(token)}, 201)
 
     @endpoint("POST", "/api/v3/apps/{app_id}/join-tokens", *_CREATED)
     async def create_app_join_token(self, call: ApiRequest, body: AppJoinTokenWrite) -> Reply:
@@ -424,6 +431,12 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             "command": f"{program} host{app} --join {pasted.encode()}",
             "local_only": all(map(is_local_only, join.urls)),
         }
+
+    def _internal_ports(self, token: EnrollmentToken) -> list[int]:
+        access = self._context.extensions.host_access
+        if access is None or token.role == "app":
+            return []
+        return list(access.internal_ports(token.cluster, for_gateway=token.role == "gateway"))
 
     def _owner_cluster(self, app_id: str) -> str:
         owner = self._context.apps.owner(app_id)

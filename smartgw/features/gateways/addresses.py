@@ -57,3 +57,9 @@ def bind_address(address: str, *, lost: bool = False) -> str:
 def local_address(address: str, *, lost: bool = False) -> str:
     """Return the IP address at which a machine reaches its own servers."""
     return "127.0.0.1" if is_name(address) else bind_address(address, lost=lost)
+
+
+def loopback_address(address: str) -> str:
+    """Return the IP address on which a machine's server listens if no other machine needs it."""
+    is_loopback = not is_name(address) and ip_address(address).is_loopback
+    return address if is_loopback else bind_address(address, lost=True)

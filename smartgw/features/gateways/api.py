@@ -32,6 +32,7 @@ class MembershipRecords(Model):
     rotations: list[dict[str, Any]] = Field(
         examples=[[]], description="The latest rotation of each key."
     )
+    has_direct_hosts: bool = Field(description="Whether any host has credentials for NATS.")
     revision: int = Field(examples=[42], description="The highest revision among the records.")
 
 

@@ -177,8 +177,8 @@ def machine_ports(machine: Machine, cluster: str) -> tuple[int, ...]:
     """Return the ports of a machine that the machines of a cluster must be able to reach."""
     ports = machine.ports
     if machine.load_balancer and cluster != machine.cluster:
-        return ports.peers, ports.nats_routes  # only its own cluster uses its Valkey
-    return ports.peers, ports.nats_routes, ports.redis
+        return ports.peers, ports.nats, ports.nats_routes  # only its own cluster uses its Valkey
+    return ports.peers, ports.nats, ports.nats_routes, ports.redis
 
 
 def serving_clusters(membership: Membership, *, without: str | None = None) -> set[str]:

@@ -1,7 +1,10 @@
 """Tells hosts where an installation's gateways are, and signs their NATS credentials."""
 
+import asyncio
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
 
 from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import state_conflict
@@ -24,6 +27,8 @@ from smartgw_hosts.joining.messages import NatsAccess
 from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
+
+_OPENING_SECONDS: Final = 3.0
 
 
 class InstallationAccess:
@@ -92,6 +97,15 @@ class InstallationAccess:
             token=secret,
         ).encode()
 
+    def internal_ports(self, cluster_id: str, *, for_gateway: bool) -> Sequence[int]:
+        membership = self._membership
+        numbers = set()
+        for machine in membership.machines_in(cluster_id) if membership else ():
+            numbers.add(machine.ports.nats)
+            if for_gateway:
+                numbers |= {machine.ports.nats_routes, machine.ports.redis}
+        return sorted(numbers)
+
     @property
     def issues_credentials(self) -> bool:
         return self._directory is not None and self._directory.machine_key.exists()
@@ -108,6 +122,8 @@ class InstallationAccess:
         user = NatsUser(key=nats_user, cluster=settings.cluster, host_id=host_id, host_key=key.text)
         # `membership` predates the record, so any revocation of the record covers this JWT.
         await self._register(user)
+        if not membership.shares_nats:
+            await _wait_for_nats(machines[0])
         return NatsAccess(
             servers=tuple(
                 f"tls://{format_authority(machine.address, machine.ports.nats)}"
@@ -136,6 +152,18 @@ class InstallationAccess:
             raise HandshakeRefused(
                 HandshakeReason.STATE_UNAVAILABLE, f"{error}; try again"
             ) from None
+
+
+async def _wait_for_nats(machine: Machine) -> None:
+    """Give the supervisor time to open the NATS port, so that the host's first attempt works."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_OPENING_SECONDS):
+            while True:
+                with suppress(OSError):
+                    _, writer = await asyncio.open_connection(machine.address, machine.ports.nats)
+                    writer.close()
+                    return
+                await asyncio.sleep(0.1)
 
 
 def gateway_urls(membership: Membership, cluster_id: str, dns_name: str) -> list[str]:

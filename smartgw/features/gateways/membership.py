@@ -25,6 +25,7 @@ class Membership:
 
     Attributes:
         machines: The machines in the order in which they joined.
+        has_direct_hosts: Whether any host has credentials to announce itself on NATS.
         revision: The highest revision among the records, or 0 before they are first stored.
     """
 
@@ -32,7 +33,13 @@ class Membership:
     clusters: tuple[Cluster, ...]
     machines: tuple[Machine, ...]
     rotations: tuple[Rotation, ...] = ()
+    has_direct_hosts: bool = False
     revision: int = 0
+
+    @property
+    def shares_nats(self) -> bool:
+        """Whether any other machine has a reason to connect to a machine's NATS server."""
+        return len(self.machines) > 1 or self.has_direct_hosts
 
     @property
     def active(self) -> tuple[Machine, ...]:
@@ -74,6 +81,7 @@ class Membership:
             "clusters": [CLUSTER_CODEC.dump(cluster) for cluster in self.clusters],
             "machines": [MACHINE_CODEC.dump(machine) for machine in self.machines],
             "rotations": [ROTATION_CODEC.dump(rotation) for rotation in self.rotations],
+            "has_direct_hosts": self.has_direct_hosts,
             "revision": self.revision,
         }
 
@@ -85,5 +93,6 @@ class Membership:
             clusters=tuple(map(CLUSTER_CODEC.load, document["clusters"])),
             machines=tuple(map(MACHINE_CODEC.load, document["machines"])),
             rotations=tuple(map(ROTATION_CODEC.load, document["rotations"])),
+            has_direct_hosts=bool(document["has_direct_hosts"]),
             revision=int(document["revision"]),
         )

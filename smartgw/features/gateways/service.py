@@ -10,6 +10,7 @@ from smartgw.features.gateways.records import (
     INSTALLATION_KEY,
     KINDS,
     MACHINES,
+    NATS_USERS,
     ROTATIONS,
     Cluster,
     Installation,
@@ -36,6 +37,7 @@ def membership_of(state: ConfigState) -> Membership | None:
         clusters=tuple(sorted(clusters, key=lambda cluster: cluster.id)),
         machines=tuple(sorted(machines, key=lambda machine: (machine.joined_at, machine.id))),
         rotations=tuple(sorted(rotations, key=lambda rotation: rotation.id)),
+        has_direct_hosts=bool(state.listed(NATS_USERS.prefix)),
         revision=max(entry.revision for entry in map(state.stored, keys) if entry),
     )
 

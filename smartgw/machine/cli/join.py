@@ -371,7 +371,7 @@ def _request(
 
 def _check_reachable(other: Machine, own_cluster: str) -> None:
     address = other.address_from(own_cluster)
-    # Its Redis port is closed until its cluster has a second machine, and its route port until the
+    # Its Redis port is closed until its cluster has a second machine, and its NATS ports until the
     # installation has. A refused connection still shows that no firewall drops the packets.
     for port in machine_ports(other, own_cluster):
         try:
@@ -380,9 +380,9 @@ def _check_reachable(other: Machine, own_cluster: str) -> None:
             if port == other.ports.peers or not isinstance(error, ConnectionRefusedError):
                 raise Unreachable(
                     f'cannot reach the machine "{other.id}" at {address}, TCP port {port} '
-                    f"({error.strerror or error}). Open the port in its firewall, or if the "
-                    "machine is gone for good, run on a gateway: smartgw gateways remove "
-                    f"{other.id}"
+                    f"({error.strerror or error}). Open the port to this machine in its "
+                    "firewall, or if it is gone for good, run on a gateway: smartgw gateways "
+                    f"remove {other.id}"
                 ) from None
 
 

@@ -195,3 +195,7 @@ def firewall_lines(machine: Machine) -> Iterator[str]:
         for source, ports in firewall_rules(machine).items()
     ]
     yield from (f"  {line}" for line in table(rows))
+    yield (
+        f"Block {machine.ports.nats} and {machine.ports.nats_routes} for everyone else, because "
+        "strangers could overload NATS once another gateway or a direct host has joined."
+    )

@@ -3,9 +3,11 @@
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from smartgw.base.os import resources
 from smartgw.features.gateways.addresses import is_name
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.nats_auth import account_jwts, operator_jwt
@@ -14,6 +16,20 @@ from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw_hosts import keyfile
 from smartgw_hosts.nats_client.credentials import NKey
 from smartgw_hosts.protocol.addresses import format_authority
+
+_BYTES_PER_HANDSHAKE: Final = 5 << 19
+"""The machine's memory for each handshake a second. Until they time out, unfinished handshakes
+then take at most about a quarter of that memory.
+"""
+
+
+@cache
+def handshakes_per_second() -> int:
+    """Return the server's limit for new client connections, which a reload cannot change.
+
+    It applies to all addresses together, so only a firewall keeps strangers from using it up.
+    """
+    return resources.memory() // _BYTES_PER_HANDSHAKE
 
 
 def render_nats_config(
@@ -45,8 +61,8 @@ def render_nats_config(
     config: dict[str, Any] = {
         "server_name": server_name or record.id,
         "server_tags": [server_name or record.id],  # the target of a replica's move is a tag
-        "listen": format_authority(machine.bind_address, record.ports.nats),
-        "tls": tls,
+        "listen": format_authority(machine.nats_bind_address, record.ports.nats),
+        "tls": {**tls, "connection_rate_limit": handshakes_per_second()},
         "max_control_line": 8192,  # a gateway's JWT lists all of its permissions
         "operator": operator_jwt(operator, installation),
         "system_account": installation.nats_system_account,

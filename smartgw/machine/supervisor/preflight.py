@@ -16,7 +16,7 @@ from dataclasses import asdict
 from typing import Final
 
 from smartgw.client.errors import CommandError
-from smartgw.features.gateways.addresses import bind_address
+from smartgw.features.gateways.addresses import bind_address, loopback_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Machine, Ports
 from smartgw.machine.supervisor import systemd
@@ -147,7 +147,9 @@ def _check_ports(plan: MachinePlan) -> None:
     check_distinct(ports)
     bound = bind_address(plan.address)
     addresses = {
-        "nats": [format_authority(bound, ports.nats)],
+        "nats": [
+            format_authority(ip, ports.nats) for ip in (bound, loopback_address(plan.address))
+        ],
         "nats_routes": [format_authority(bound, ports.nats_routes)],
         "redis": [format_authority(bound, ports.redis)],
         "peers": [peer_listen_address(plan.address, ports.peers)],

@@ -304,7 +304,7 @@ class MachineServices:
         """Probe the gateway, NATS and Valkey, and restart those that never respond."""
         probes = {
             # NATS responds with its greeting. It would log an error for a client that sent nothing.
-            NATS: Probe((machine.local_address, machine.record.ports.nats), b"PING\r\n"),
+            NATS: Probe((machine.nats_local_address, machine.record.ports.nats), b"PING\r\n"),
             VALKEY: Probe(self._directory.valkey_socket, b"PING\r\n"),
         }
         if (api := self.gateway.endpoint()) is not None:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from smartgw.client.client import ApiEndpoint
-from smartgw.features.gateways.addresses import bind_address, local_address
+from smartgw.features.gateways.addresses import bind_address, local_address, loopback_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Machine
@@ -62,6 +62,18 @@ class LocalMachine:
     @property
     def local_address(self) -> str:
         return local_address(self.record.address, lost=self.address_lost)
+
+    @property
+    def nats_bind_address(self) -> str:
+        """The IP address on which NATS listens for clients."""
+        is_shared = self.membership.shares_nats
+        return self.bind_address if is_shared else loopback_address(self.local_address)
+
+    @property
+    def nats_local_address(self) -> str:
+        """The IP address at which this machine reaches its own NATS server."""
+        is_shared = self.membership.shares_nats
+        return self.local_address if is_shared else loopback_address(self.local_address)
 
 
 class Step(Protocol):

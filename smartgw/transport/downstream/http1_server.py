@@ -567,6 +567,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self._handler.counters.capacity_rejected[CapacityLimit.CLIENT_BUFFERS] += 1
             self._relay.abort()
 
+    def own_transport(self) -> BufferedWriter | None:
+        return self.transport
+
     def holders(self) -> list[Holder]:
         """Return this connection. A proxy's belongs to the client whose request it carries."""
         relay, exchange = self._relay, self.exchange

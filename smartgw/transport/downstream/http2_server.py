@@ -340,6 +340,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.handler.counters.capacity_rejected[CapacityLimit.CLIENT_BUFFERS] += 1
         self.transport.abort()
 
+    def own_transport(self) -> BufferedWriter | None:
+        return self.transport
+
     def holders(self) -> list[Holder]:
         """Return this connection, or its streams if they belong to a proxy's clients."""
         streams = [stream.as_holder() for stream in self._streams.values()]
@@ -863,6 +866,9 @@ class Http2Stream(TimedDownstream):
     def exchanges(self) -> list[Exchange]:
         """Return nothing: the connection lists the requests of its streams."""
         return []
+
+    def own_transport(self) -> BufferedWriter | None:
+        return None
 
     def holders(self) -> list[Holder]:
         """Return nothing: the connection lists its streams."""

@@ -20,19 +20,22 @@ from smartgw.base.fair_share import MemoryPressure, can_acquire_share, connectio
 from smartgw.base.os import descriptors, memory
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.settings.cdn_networks import expand_cdns
+from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
+from smartgw.transport.downstream.closed_sockets import ClosedSockets
 from smartgw.transport.downstream.last_resort import PROXY_NETWORK, Activity, Holder, LastResort
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.headers import bounds_for_peers
-from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit
+from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit, socket_memory
 from smartgw.transport.scheduling import FairScheduler
+from smartgw.transport.sockets import buffer_bytes, queued_bytes, reset_on_close
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
 from smartgw.transport.upgrade import UpgradeRelay
 from smartgw.transport.upstream.client_shares import RecentCauses, address_of
 from smartgw_hosts.http.heads import HeadLimits
-from smartgw_hosts.http.writer import BufferedWriter
+from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.ticks import until_tick
 from smartgw_hosts.tunnel.windows import WindowBudget
 
@@ -92,13 +95,45 @@ class ClientConnection(Protocol):
     def holders(self) -> list[Holder]:
         """Return what can be closed under memory pressure."""
 
+    def own_transport(self) -> BufferedWriter | None:
+        """Return the transport, or None for a stream that shares one."""
+
 
 class _NewConnection(ClientConnection, Protocol):
     def run_step(self) -> None:
         """Continue after waiting for a turn."""
 
 
-class Listener(Timing):
+class BaseListener(Timing):
+    """What the TLS handshakes of a process share. The supervisor's listener needs no more.
+
+    Attributes:
+        scheduler: a queue of connections with more input than one event loop iteration should
+            process. It calls their `run_step` round-robin by address, which is called a "turn".
+        peer_prefaces: the unfinished handshakes of other machines, and their IP addresses. They do
+            not count toward the client limits.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        checker: DeadlineChecker,
+        timeouts: Timeouts,
+        counters: Counters,
+        flush_queue: FlushQueue,
+    ) -> None:
+        super().__init__(loop, checker, timeouts)
+        self.counters = counters
+        self.flush_queue = flush_queue
+        self.scheduler = FairScheduler(loop)
+        self.peer_prefaces: dict[asyncio.Transport | BufferedWriter, str] = {}
+
+    def is_memory_scarce(self) -> bool:
+        """Return whether the process has a memory limit, and uses more than half of it."""
+        return False
+
+
+class Listener(BaseListener):
     """The state that all client connections of a process share.
 
     A new connection is in `prefaces` (or `peer_prefaces`) during its PROXY header and TLS
@@ -109,9 +144,7 @@ class Listener(Timing):
         handler: processes requests, and holds the process's counters.
         checker: calls `expire` on each connection that was added to it, when its deadline passes.
         unread: counts the bytes buffered for each client address, and evicts buffers over a limit.
-        scheduler: a queue of connections with more input than one event loop iteration should
-            process. It calls their `run_step` round-robin by address, which is called a "turn".
-        throttled: a second such queue, for postponed connections and those whose last request was
+        throttled: a second `scheduler`, for postponed connections and those whose last request was
             refused because of load. It is separate so that they do not delay the other connections
             of their address.
         bounds: the size limits for request heads. `peer_bounds` applies on peer connections.
@@ -131,9 +164,9 @@ class Listener(Timing):
         checker: DeadlineChecker,
         bounds: HeadLimits,
     ) -> None:
-        super().__init__(loop, checker, Timeouts(settings.timeouts))
+        timeouts = Timeouts(settings.timeouts)
+        super().__init__(loop, checker, timeouts, handler.counters, handler.flush_queue)
         self.handler = handler
-        self.scheduler = FairScheduler(loop)
         self.throttled = FairScheduler(loop)
         self.bounds = bounds
         self.peer_bounds = bounds_for_peers(bounds)
@@ -159,15 +192,13 @@ class Listener(Timing):
         """Connections that have not finished their PROXY header or TLS handshake, and their IP
         addresses.
         """
-        self.peer_prefaces: dict[asyncio.Transport | BufferedWriter, str] = {}
-        """Unfinished handshakes on the peer listener. They do not count toward the client limits.
-        """
         self._count_by_client: dict[str, int] = {}  # admitted connections by `connection_key`
         self._count_by_network: dict[str, int] = {}  # the same, by `address_of`
         self._open: set[ClientConnection] = set()
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
+        self._closed_sockets = ClosedSockets(self, descriptors.auxiliary_file_limit())
         self._acceptor = Acceptor(loop, shared=settings.processes.workers > 1)
         self.configure(settings)
 
@@ -182,6 +213,10 @@ class Listener(Timing):
         self._total_limit = total_limit
         self.pressure = MemoryPressure(self.memory_limit.per_process)
         self.unread.follow(self.memory_limit.per_process)
+        self._socket_memory = socket_memory(settings, self.memory_limit)
+
+    def is_memory_scarce(self) -> bool:
+        return self.pressure.near_limit
 
     async def listen(
         self, sockets: Iterable[socket.socket], protocol_factory: Callable[[], asyncio.Protocol]
@@ -374,6 +409,20 @@ class Listener(Timing):
         # A peer's connection already stopped counting for its address when it was verified.
         if not connection.client_address.verified_peer:
             self.release_address(connection.client_address.peer)
+            if self._socket_memory is not None:
+                self._keep_socket(connection)
+
+    def _keep_socket(self, connection: ClientConnection) -> None:
+        """Keep control of a closed connection's buffers, or free them if that is why it closed."""
+        address = connection.client_address
+        transport = connection.own_transport()
+        if transport is None:
+            return
+        if not self.is_refused(address.peer):
+            network = PROXY_NETWORK if serves_many_clients(address) else address_of(address.peer)
+            self._closed_sockets.add(transport, network)
+        elif queued_bytes(transport.get_extra_info("socket")):
+            reset_on_close(transport)
 
     def release_address(self, address: str) -> None:
         """Stop counting a connection toward its address's limit.
@@ -420,6 +469,8 @@ class Listener(Timing):
             self._check_timer.cancel()
         self.stop_accepting()
         self.abort_all()
+        self._socket_memory = None  # the aborted connections are removed later
+        self._closed_sockets.release_all()
 
     def _check_resources(self) -> None:
         """Check memory pressure and the accept queue, and schedule the next check.
@@ -459,13 +510,13 @@ class Listener(Timing):
         was_high = pressure.high
         now = self.loop.time()
         last_resort = self._last_resort
-        used = memory.used(pressure.limit)
+        used = self._memory_used()
         if last_resort.excess(used, pressure.limit, now):
             # Close nothing for memory that is already free, or that only garbage holds.
             self._reclaimer.step(now)
             memory.trim_heap()
             now = self.loop.time()
-            used = memory.used(pressure.limit)
+            used = self._memory_used()
         last_resort.step(max(used, self._claimed_by_connections()), pressure.limit, now)
         high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
         if high:
@@ -475,6 +526,10 @@ class Listener(Timing):
             _log.warning("Memory usage is near the limit; rejecting new connections with 503")
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
+
+    def _memory_used(self) -> int:
+        in_sockets = 0 if self._socket_memory is None else self._socket_memory.used()
+        return memory.used(self.pressure.limit) + in_sockets
 
     def _claimed_by_connections(self) -> int:
         """Return the part of the memory limit that the number of connections stands for.
@@ -505,8 +560,18 @@ class Listener(Timing):
         for connection in self._open | self.postponed:
             is_peer_connection = connection.client_address.peer_connection is not None
             if not is_peer_connection:
-                holders += connection.holders()
-        return holders
+                holders += self._holders_of(connection)
+        return holders + self._closed_sockets.holders()
+
+    def _holders_of(self, connection: ClientConnection) -> list[Holder]:
+        holders = connection.holders()
+        transport = None if self._socket_memory is None else connection.own_transport()
+        if transport is None or len(holders) != 1:
+            return holders
+        # One download can have megabytes in its socket, so that closing a few is enough.
+        (holder,) = holders
+        in_socket = buffer_bytes(transport.get_extra_info("socket"))
+        return [Holder(holder.network, holder.activity, holder.size + in_socket, holder.close)]
 
     def _abort_preface(self, transport: asyncio.Transport | BufferedWriter) -> None:
         self.count_closed()

@@ -5,6 +5,7 @@ Handshakes are limited and scheduled, so that a flood of them does not delay req
 
 import asyncio
 import ssl
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from itertools import islice
 from typing import Final, cast
@@ -15,13 +16,14 @@ from smartgw.base.os import descriptors
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.certificates import ServerTls
-from smartgw.transport.downstream.listener import Listener
+from smartgw.transport.downstream.listener import BaseListener, Listener
 from smartgw.transport.sockets import has_unread
 from smartgw.transport.timeouts import NEVER
 from smartgw.transport.upstream.client_shares import address_of
 from smartgw_hosts.http.buffer_budget import FULL_READ_BYTES
 from smartgw_hosts.http.reader import SizedReader
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
+from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.key_exchange import has_hello
 
 MAX_HANDSHAKES: Final = 500
@@ -64,27 +66,23 @@ def _leave(groups: dict[str, _Group], connection: "TlsTransport") -> None:
             del groups[connection.client_key]
 
 
-class Handshakes:
-    """The client connections with an unfinished handshake.
+class HandshakeQueue(ABC):
+    """The connections with an unfinished handshake. A subclass limits their number.
 
     A connection has no TLS state until its ClientHello has arrived and it gets one of the
     `MAX_HANDSHAKES` slots, for which addresses take turns. Its steps then run in the fair
     scheduler, because a handshake costs as much as several requests.
-
-    Once too many connections are waiting, new ones stay in the kernel's backlog. The backlog is
-    first come, first served, so one address must not be able to cause that: beyond its share of
-    the places, it only borrows free ones, and loses them when others need them. Apart from that,
-    only a client that keeps us waiting is evicted. Otherwise, clients that retry at once would
-    evict each other, and no handshake would finish.
     """
 
-    def __init__(self, listener: Listener) -> None:
+    def __init__(
+        self, listener: BaseListener, prefaces: dict[asyncio.Transport | BufferedWriter, str]
+    ) -> None:
         self._listener = listener
-        self._counters = listener.handler.counters
+        self._counters = listener.counters
         self.loop = listener.loop
-        self.flush_queue = listener.handler.flush_queue
+        self.flush_queue = listener.flush_queue
         self.read_buffer = memoryview(bytearray(FULL_READ_BYTES))
-        self._prefaces = listener.prefaces
+        self._prefaces = prefaces
         self._unfinished: _Group = {}
         self._by_client: dict[str, _Group] = {}
         self._silent: _Group = {}
@@ -113,46 +111,24 @@ class Handshakes:
         if self._is_full():
             port = connection.transport.get_extra_info("sockname")[1]
             self._paused_ports.add(port)
-            self._listener.pause_port(port, 2 * _CHECK_SECONDS)
+            self._pause(port)
             self._check_soon()
 
     def is_memory_scarce(self) -> bool:
         """Return whether the process uses more than half of its memory limit."""
-        return self._listener.pressure.near_limit
+        return self._listener.is_memory_scarce()
 
-    def _is_full(self) -> bool:
-        return len(self._unfinished) - len(self._borrowers) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
-
+    @abstractmethod
     def _make_room(self, connection: "TlsTransport", address: str) -> bool:
         """Return whether a new connection fits, possibly after evicting another."""
-        listener = self._listener
-        is_refused = listener.is_refused(address)
-        if is_refused or not listener.has_capacity():
-            limit = CapacityLimit.MEMORY if is_refused else listener.exceeded_limit()
-            self._counters.connections_rejected += 1
-            self._counters.capacity_rejected[limit] += 1
-            return False
-        own = self._by_client.get(connection.client_key)
-        held = 0 if own is None or listener.forwarded.trusts(address) else len(own)
-        if listener.has_capacity(held) and self._take_place(connection, held):
-            return True
-        # A client may open all of its connections before it writes to any of them. If its new
-        # connections evicted its silent ones at once, none would finish.
-        if self._evict_oldest(own or self._unfinished, wait_for_silent=own is not None):
-            return self._take_place(connection, held)
-        self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
+
+    def _is_full(self) -> bool:
+        """Return whether new connections should stay in the kernel's backlog."""
         return False
 
-    def _take_place(self, connection: "TlsTransport", held: int) -> bool:
-        """Return whether a connection gets a place, given how many its address holds."""
-        is_free = len(self._unfinished) < MAX_UNFINISHED
-        if can_acquire_share(MAX_UNFINISHED, len(self._unfinished) - len(self._borrowers), held):
-            if not is_free:
-                self.fail(self._borrowers.popitem()[0], HandshakeFault.OVERLOADED)
-            return True
-        if is_free:
-            self._borrowers[connection] = None
-        return is_free
+    def _pause(self, port: int) -> None:
+        """Stop accepting until after the next check. This is called while `_is_full`."""
+        return
 
     def _evict_oldest(self, group: _Group, *, wait_for_silent: bool = False) -> bool:
         """Evict a group's oldest connection if it keeps us waiting. Return whether it did.
@@ -227,7 +203,7 @@ class Handshakes:
         if not self._is_full():
             self._paused_ports.clear()
         for port in self._paused_ports:
-            self._listener.pause_port(port, 2 * _CHECK_SECONDS)
+            self._pause(port)
         if self._waiting or self._paused_ports:
             self.loop.call_later(_CHECK_SECONDS, self._check)
         else:
@@ -283,22 +259,70 @@ class Handshakes:
             self._start_waiting()
 
 
-class PeerHandshakes(Handshakes):
-    """Handshakes on the peer listener, which has its own file descriptor budget.
+class Handshakes(HandshakeQueue):
+    """The handshakes on a port for clients, which count toward the limits for connections.
+
+    Once too many connections are waiting, new ones stay in the kernel's backlog. The backlog is
+    first come, first served, so one address must not be able to cause that: beyond its share of
+    the places, it only borrows free ones, and loses them when others need them. Apart from that,
+    only a client that keeps us waiting is evicted. Otherwise, clients that retry at once would
+    evict each other, and no handshake would finish.
+    """
+
+    def __init__(self, listener: Listener) -> None:
+        super().__init__(listener, listener.prefaces)
+        self._clients = listener
+
+    def _pause(self, port: int) -> None:
+        self._clients.pause_port(port, 2 * _CHECK_SECONDS)
+
+    def _is_full(self) -> bool:
+        return len(self._unfinished) - len(self._borrowers) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
+
+    def _make_room(self, connection: "TlsTransport", address: str) -> bool:
+        listener = self._clients
+        is_refused = listener.is_refused(address)
+        if is_refused or not listener.has_capacity():
+            limit = CapacityLimit.MEMORY if is_refused else listener.exceeded_limit()
+            self._counters.connections_rejected += 1
+            self._counters.capacity_rejected[limit] += 1
+            return False
+        own = self._by_client.get(connection.client_key)
+        held = 0 if own is None or listener.forwarded.trusts(address) else len(own)
+        if listener.has_capacity(held) and self._take_place(connection, held):
+            return True
+        # A client may open all of its connections before it writes to any of them. If its new
+        # connections evicted its silent ones at once, none would finish.
+        if self._evict_oldest(own or self._unfinished, wait_for_silent=own is not None):
+            return self._take_place(connection, held)
+        self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
+        return False
+
+    def _take_place(self, connection: "TlsTransport", held: int) -> bool:
+        """Return whether a connection gets a place, given how many its address holds."""
+        is_free = len(self._unfinished) < MAX_UNFINISHED
+        if can_acquire_share(MAX_UNFINISHED, len(self._unfinished) - len(self._borrowers), held):
+            if not is_free:
+                self.fail(self._borrowers.popitem()[0], HandshakeFault.OVERLOADED)
+            return True
+        if is_free:
+            self._borrowers[connection] = None
+        return is_free
+
+
+class PeerHandshakes(HandshakeQueue):
+    """The handshakes on a port for other machines, which has its own file descriptor budget.
 
     A peer opens hundreds of connections at once, so one address may use the whole budget. Above the
     limit, the address with the most handshakes loses its oldest if that one keeps us waiting, and
     otherwise its newest. A peer then dials again with fewer connections at a time.
+
+    Accepting never pauses, because one address could then keep all peers in the backlog.
     """
 
-    def __init__(self, listener: Listener) -> None:
-        super().__init__(listener)
-        self._prefaces = listener.peer_prefaces
+    def __init__(self, listener: BaseListener) -> None:
+        super().__init__(listener, listener.peer_prefaces)
         self._limit = descriptors.auxiliary_file_limit()
-
-    def _is_full(self) -> bool:
-        # Accepting never pauses, because one address could then keep all peers in the backlog.
-        return False
 
     def _make_room(self, connection: "TlsTransport", address: str) -> bool:
         if len(self._unfinished) < self._limit:
@@ -336,7 +360,7 @@ class TlsTransport(TlsLayer):
 
     def __init__(
         self,
-        handshakes: Handshakes,
+        handshakes: HandshakeQueue,
         accept: _Accept,
         protocol_factory: Callable[[ServerTls], asyncio.Protocol],
         client: str | None,

@@ -22,6 +22,7 @@ from smartgw_hosts.nats_client.credentials import NatsCredentials
 from tests.support.gateway import wait_until
 from tests.support.guides import MARKS, Operator, new_operator
 from tests.support.internet import COMMAND_TIMEOUT, LinuxMachine
+from tests.support.port_floods import exposed_ports
 from tests.support.production_guide import follow_production_guide, retry
 
 pytestmark = MARKS
@@ -37,6 +38,8 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
         operator.internet.add_machine("shop-1", behind_nat=True)
         operator.start_app("shop-1")
         follow_production_guide(operator)
+        for name in GATEWAYS:  # the attacks must fail without a firewall too
+            operator[name].run("nft delete table inet smartgw")
         # A direct host has NATS credentials, which one of the tests steals.
         operator.connect_app("blog", "blog-1", "--listen 0.0.0.0:9000")
         yield operator
@@ -101,13 +104,6 @@ def nats_reply(
 
 def publish(subject: str) -> str:
     return f"PUB {subject} 0\r\n\r\n"
-
-
-def exposed_ports(machine: LinuxMachine) -> set[int]:
-    """Return the TCP ports on which a machine listens at an address other than loopback."""
-    rows = machine.run("ss --no-header --listening --tcp --numeric").splitlines()
-    addresses = (row.split()[3].rpartition(":") for row in rows)
-    return {int(port) for host, _, port in addresses if host not in ("127.0.0.1", "[::1]")}
 
 
 def host_credentials(operator: Operator, folder: Path) -> tuple[str, NatsCredentials]:

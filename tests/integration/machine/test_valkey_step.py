@@ -271,7 +271,7 @@ async def test_closing_the_listener_during_an_accept_leaks_no_socket(site: Site)
     (record,) = site.membership.machines
     for iterations in range(5):
         links = Links(node.directory, node.id)
-        await links.update([record])
+        await links.update([record, replace(record, id="b")])
         with socket.create_connection((record.address, record.ports.redis)) as client:
             client.setblocking(False)
             client.shutdown(socket.SHUT_WR)

@@ -72,3 +72,14 @@ def test_limits(
     assert resources.cores(tmp_path) == cores
     assert resources.memory_limits(tmp_path) == limits
     assert (resources.memory(tmp_path) == MIB) == bool(limits)
+
+
+def test_socket_buffers_are_read_from_the_cgroup_that_has_the_limit(tmp_path: Path) -> None:
+    top = tmp_path / "sys/fs/cgroup"
+    (top / "pod/gateway").mkdir(parents=True)
+    (top / "pod/memory.max").write_text(str(MIB))
+    (top / "pod/gateway/memory.max").write_text("max")
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/pod/gateway\n")
+    assert resources.memory_statistics(MIB, tmp_path) == top / "pod/memory.stat"
+    assert resources.memory_statistics(MIB // 2, tmp_path) is None  # the machine is smaller

@@ -1,6 +1,7 @@
 """Where a gateway's memory limit comes from, and the limits that follow from it."""
 
 from collections.abc import Callable
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +12,7 @@ from smartgw.base.os import descriptors, memory, resources
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.machine.supervisor.workers import default_workers
 from smartgw.settings.sections.limits import LimitsConfig
-from smartgw.transport.memory_limit import MemoryLimit, MemorySource, memory_limit
+from smartgw.transport.memory_limit import MemoryLimit, MemorySource, memory_limit, socket_memory
 
 MIB = 1 << 20
 LimitOn = Callable[..., MemoryLimit]
@@ -113,3 +114,26 @@ def test_the_lowest_limit_on_connections_is_named(limit_on: LimitOn) -> None:
     few = LimitsConfig(connections=100)
     assert limit_on(512).connections(few) == (100, CapacityLimit.CONNECTIONS)
     assert limit_on(512, files=256).connections(few) == (93, CapacityLimit.OPEN_FILES)
+
+
+@pytest.mark.parametrize(
+    ("total", "workers", "supervised", "counted"),
+    [(512, 1, False, 300), (352, 1, True, 236), (352, 2, True, 118), (100, 1, True, 0)],
+)
+def test_socket_buffers_count_once_they_exceed_what_the_cgroup_has_left(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    total: int,
+    workers: int,
+    supervised: bool,
+    counted: int,
+) -> None:
+    statistics = tmp_path / "memory.stat"
+    statistics.write_text(f"anon 1\nsock {300 * MIB}\nsock_throttled 7\n")
+    monkeypatch.setattr(resources, "memory", lambda: 512 * MIB)
+    monkeypatch.setattr(resources, "memory_statistics", lambda _: statistics)
+    monkeypatch.setenv(DIRECTORY_VARIABLE, "/var/lib/smartgw" if supervised else "")
+    limit = MemoryLimit(total * MIB, total * MIB, MemorySource.CONTAINER)
+    sockets = socket_memory(Mock(processes=Mock(workers=workers)), limit)
+    assert sockets is not None
+    assert sockets.used() == counted * MIB

@@ -46,8 +46,10 @@ class NatsAdmin:
         directory = machine.directory
         installation = machine.membership.installation
         self._server = server_name(target)
-        is_local = target.id == machine.record.id
-        address = machine.local_address if is_local else target.address_from(machine.record.cluster)
+        if target.id == machine.record.id:
+            address = machine.nats_local_address
+        else:
+            address = target.address_from(machine.record.cluster)
         self._client = NatsClient(
             [f"tls://{format_authority(address, target.ports.nats)}"],
             name=f"smartgw {machine.record.id} supervisor",

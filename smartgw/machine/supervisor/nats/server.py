@@ -11,7 +11,7 @@ from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw.features.gateways.nats_plan import IDLE, Layout, server_name
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.supervisor.nats.admin import NatsAdmin
-from smartgw.machine.supervisor.nats_config import render_nats_config
+from smartgw.machine.supervisor.nats_config import handshakes_per_second, render_nats_config
 from smartgw.machine.supervisor.steps import LocalMachine
 
 SERVICE: Final = "nats"
@@ -35,8 +35,9 @@ class NatsServer:
         machine = self.machine
         config = machine.directory.nats_config
         # The file says which store is in use, because the server outlives a supervisor's upgrade.
-        # A reload can change neither the store nor the address.
-        header = f"# Store: {store}\n{_address_comment(machine)}"
+        # A reload can change nothing in this header.
+        limit = f"# Handshakes per second: {handshakes_per_second()}\n"
+        header = f"# Store: {store}\n{_address_comment(machine)}{limit}"
         if not config.exists() or not config.read_bytes().startswith(header.encode()):
             await self.stop()
         if routes is None:
@@ -75,7 +76,7 @@ class NatsServer:
     def _endpoint(self, target: Machine) -> tuple[str, str]:
         """Return a server's name and address. A change of either needs a new connection."""
         if target.id == self.machine.record.id:
-            return server_name(target), self.machine.local_address
+            return server_name(target), self.machine.nats_local_address
         return server_name(target), target.address_from(self.machine.record.cluster)
 
 
@@ -85,7 +86,7 @@ def is_address_current(machine: LocalMachine) -> bool:
 
 
 def _address_comment(machine: LocalMachine) -> str:
-    return f"# Address: {machine.record.address}, bound to {machine.bind_address}\n"
+    return f"# Address: {machine.record.address}, bound to {machine.nats_bind_address}\n"
 
 
 def cluster_name(layout: Layout) -> str:

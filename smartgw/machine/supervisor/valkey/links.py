@@ -1,7 +1,8 @@
 """Connections to Valkey servers: local ones on a Unix socket, and remote ones over mutual TLS.
 
 The embedded Valkey has no TLS, so it listens only on a Unix socket, and the supervisors relay the
-connections between machines. Only current machines of the same cluster are accepted.
+connections between machines. Only current machines of the same cluster are accepted, and the port
+is closed while the cluster has no other machine.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ import hashlib
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -22,6 +23,9 @@ from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait
+
+if TYPE_CHECKING:
+    from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
 
 CONNECT_SECONDS: Final = 2.0
 _CHUNK_BYTES: Final = 65_536
@@ -38,7 +42,7 @@ class Links:
         self._machines: dict[str, Machine] = {}
         self._listening_with: object = None
         self._client_context: ssl.SSLContext | None = None
-        self._peer_listener: asyncio.Server | None = None
+        self._peer_listener: TlsListener | None = None
         self._gateway_listener: asyncio.Server | None = None
         self._primary: str | None = None
         self._incoming: dict[asyncio.Task[None], str] = {}
@@ -61,6 +65,9 @@ class Links:
                 )
 
     async def _listen_to_peers(self, machines: Sequence[Machine]) -> None:
+        if len(machines) == 1:
+            await self._close_peer_listener()
+            return
         own = self._machines[self._machine_id]
         roots = "".join(keys.ca for machine in machines for keys in machine.trusted_keys)
         inputs = roots, self._directory.tls_certificate.read_bytes(), own.address, own.ports.redis
@@ -70,16 +77,18 @@ class Links:
         server_context = self._context(ssl.PROTOCOL_TLS_SERVER, roots)
         # A context cannot forget a CA. Replacing the listener keeps the established connections.
         self._listening_with = None
-        if self._peer_listener is not None:
-            await stop_listening(self._peer_listener)
-        self._peer_listener = await asyncio.start_server(
-            self._accept_peer,
-            bind_address(own.address),
-            own.ports.redis,
-            ssl=server_context,
-            ssl_handshake_timeout=CONNECT_SECONDS,
-        )
+        if self._peer_listener is None:
+            # Imported lazily, so that a single machine does not spend memory on it.
+            from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
+
+            self._peer_listener = TlsListener(self._accept_peer, CONNECT_SECONDS)
+        await self._peer_listener.listen(bind_address(own.address), own.ports.redis, server_context)
         self._listening_with = inputs
+
+    async def _close_peer_listener(self) -> None:
+        self._listening_with = None
+        if self._peer_listener is not None:
+            await self._peer_listener.close()
 
     async def route_to(self, machine_id: str) -> None:
         """Send the gateway's connections to a machine's server, and close those to the previous.
@@ -109,9 +118,9 @@ class Links:
 
     async def close(self) -> None:
         self._closed = True
-        for listener in (self._peer_listener, self._gateway_listener):
-            if listener is not None:
-                await stop_listening(listener)
+        await self._close_peer_listener()
+        if self._gateway_listener is not None:
+            await stop_listening(self._gateway_listener)
         await cancel_and_wait(*self._incoming, *self._outgoing)
 
     async def _dial(
