@@ -9,10 +9,10 @@ from ipaddress import ip_network
 
 _RESERVED_FILES = 28
 """File descriptors reserved for logs, NATS, disk files, listening sockets and libraries."""
-_AUXILIARY_COMPONENTS = 7
+_AUXILIARY_COMPONENTS = 8
 """The number of components that each get an `auxiliary_limit`: the internal listener, the API's
-Unix socket, DNS over TCP, resolver queries, hostname lookups, peer handshakes and client
-connections that wait for admission.
+Unix socket, DNS over TCP, resolver queries, hostname lookups, peer handshakes, client
+connections that wait for admission, and closed ones that still have data to send.
 """
 
 

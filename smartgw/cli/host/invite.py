@@ -131,8 +131,8 @@ def _invite_gateway(args: argparse.Namespace) -> int:
         + _dns_hint(result, command),
         "Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "
         f"smartgw tokens revoke {result['token_id']}",
-        f"Joining opens {_ports(result)} on the gateways. In their firewalls, allow these only "
-        f"from each other and from direct hosts (see {_FIREWALL_GUIDE}).",
+        f"Joining opens {_ports(result)} on the gateways. Close them to strangers, and allow "
+        f"them and the peer port between the gateways. For the rules, see {_FIREWALL_GUIDE}.",
     ]
     return _print_line(args, result, command, notes)
 

@@ -122,7 +122,7 @@ class InstallationAccess:
         user = NatsUser(key=nats_user, cluster=settings.cluster, host_id=host_id, host_key=key.text)
         # `membership` predates the record, so any revocation of the record covers this JWT.
         await self._register(user)
-        if not membership.shares_nats:
+        if len(membership.machines) == 1:
             await _wait_for_nats(machines[0])
         return NatsAccess(
             servers=tuple(

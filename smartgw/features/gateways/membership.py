@@ -93,6 +93,6 @@ class Membership:
             clusters=tuple(map(CLUSTER_CODEC.load, document["clusters"])),
             machines=tuple(map(MACHINE_CODEC.load, document["machines"])),
             rotations=tuple(map(ROTATION_CODEC.load, document["rotations"])),
-            has_direct_hosts=bool(document["has_direct_hosts"]),
+            has_direct_hosts=bool(document.get("has_direct_hosts")),
             revision=int(document["revision"]),
         )

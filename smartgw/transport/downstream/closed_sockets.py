@@ -7,6 +7,7 @@ so a client could fill the memory by requesting responses on connections that it
 import contextlib
 import os
 import socket
+from collections.abc import Callable
 from typing import Final
 
 from smartgw.transport import sockets
@@ -47,9 +48,13 @@ class _ClosedSocket:
 
 
 class ClosedSockets:
-    """At most `limit` sockets. Beyond that, the network with the most loses its oldest."""
+    """At most `limit` sockets. Beyond that, the network with the most loses its oldest.
 
-    def __init__(self, timing: Timing, limit: int) -> None:
+    That socket is reset only if memory is scarce, because it may be a proxy's with many visitors.
+    """
+
+    def __init__(self, timing: Timing, limit: int, is_memory_scarce: Callable[[], bool]) -> None:
+        self._is_memory_scarce = is_memory_scarce
         self.timing = timing
         self._limit = limit
         self._count = 0
@@ -76,7 +81,7 @@ class ClosedSockets:
         if self._count > self._limit:
             largest = max(self._by_network.values(), key=len)
             oldest = next(iter(largest))
-            if sockets.queued_bytes(oldest.socket):
+            if self._is_memory_scarce() and sockets.queued_bytes(oldest.socket):
                 oldest.reset()
             else:
                 self.release(oldest)

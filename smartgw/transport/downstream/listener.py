@@ -198,7 +198,9 @@ class Listener(BaseListener):
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
-        self._closed_sockets = ClosedSockets(self, descriptors.auxiliary_file_limit())
+        self._closed_sockets = ClosedSockets(
+            self, descriptors.auxiliary_file_limit(), self.is_memory_scarce
+        )
         self._acceptor = Acceptor(loop, shared=settings.processes.workers > 1)
         self.configure(settings)
 
@@ -416,7 +418,7 @@ class Listener(BaseListener):
         """Keep control of a closed connection's buffers, or free them if that is why it closed."""
         address = connection.client_address
         transport = connection.own_transport()
-        if transport is None:
+        if transport is None or not transport.is_closing():  # a tunnel has taken it over
             return
         if not self.is_refused(address.peer):
             network = PROXY_NETWORK if serves_many_clients(address) else address_of(address.peer)

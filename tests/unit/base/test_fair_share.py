@@ -39,7 +39,7 @@ def test_shares_stay_within_the_limit_and_leave_room(limit: int, holders: int) -
 
 @pytest.mark.parametrize(
     ("files", "requested", "limits"),
-    [(256, 50_000, (93, 93)), (1_048_576, 50_000, (50_000, 991_548)), (10, 50_000, (1, 1))],
+    [(256, 50_000, (90, 90)), (1_048_576, 50_000, (50_000, 990_548)), (10, 50_000, (1, 1))],
 )
 def test_descriptors_are_divided(files: int, requested: int, limits: tuple[int, int]) -> None:
     """Descriptors are split between clients, hosts and a reserve."""
