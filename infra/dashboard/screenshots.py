@@ -72,6 +72,8 @@ VIEWS = (
 )
 EXPECTED_PROBLEMS = {"cluster_unreachable", "hosts_unreachable", "hostname_misconfigured"}
 ERROR_SHARE = 0.002
+OUTAGE_SECONDS = 30
+"""How long it takes until all effects of a lost cluster are reported."""
 DOCS_WIDTH = 1440
 DIALOG_HEIGHT = 800
 SPLIT = {
@@ -110,6 +112,7 @@ def main() -> None:
 async def capture_docs(traffic_seconds: float) -> None:
     """Replace the images in the README and the docs."""
     await capture_first_app()
+    await capture_outage()
     with busy_demo(traffic_seconds) as demo, Chromium() as chromium:
         async with open_url(chromium, sign_in_link(demo)) as dashboard:
             await dashboard.go("?range=15m")
@@ -135,6 +138,16 @@ async def capture_first_app() -> None:
         async with open_url(chromium, json.loads(output)["link"]) as dashboard:
             await dashboard.go("apps/shop")
             await save_for_docs(dashboard, "dashboard-first-app.png", "light", height=DIALOG_HEIGHT)
+
+
+async def capture_outage() -> None:
+    """Show the demo after the README's `kill`."""
+    with busy_demo(0) as demo, Chromium() as chromium:
+        async with open_url(chromium, sign_in_link(demo)) as dashboard:
+            with demo.kill_temporarily(demo.owner["pids"]["machine"]):
+                await dashboard.wait_text("Read-only apps")
+                await asyncio.sleep(OUTAGE_SECONDS)
+                await save_for_docs(dashboard, "dashboard-outage.png", "light", DIALOG_HEIGHT)
 
 
 async def save_for_docs(dashboard: Dashboard, name: str, theme: str, height: int | None) -> None:

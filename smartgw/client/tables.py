@@ -1,10 +1,10 @@
 """Formats the problem lists and host tables that several commands print."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.client.output import duration, table, with_label
+from smartgw.client.output import abbreviate, duration, table, with_label
 
 AVOIDED = "avoided"
 MAX_ROWS = 60
@@ -14,8 +14,17 @@ _INDENT = " " * 10
 
 
 def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
-    """Yield the output lines for the unresolved problems, in the API's order."""
-    ordered = [problem for problem in problems if problem["resolved_at"] is None]
+    """Yield the output lines for the unresolved problems, each cause with its effects below it."""
+    active = [problem for problem in problems if problem["resolved_at"] is None]
+    listed = set(map(_key, active))
+    ordered = []
+    effects = defaultdict[tuple[str, str, str], list[Mapping[str, Any]]](list)
+    for problem in active:
+        root = problem["grouped_under"]
+        if root and _key(root) in listed:
+            effects[_key(root)].append(problem)
+        else:
+            ordered.append(problem)
     counts = Counter(problem["id"] for problem in ordered)
     for position, problem in enumerate(ordered[:MAX_ROWS]):
         message = problem["message"]
@@ -26,6 +35,7 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         yield from with_label(f"{problem['severity']:<9} ", message)
         if position >= MAX_PROBLEMS:
             yield from with_label(_INDENT, problem["effect"])
+            yield from _effect_lines(effects[_key(problem)])
             continue
         since = f"Since {problem['since'][11:16]} UTC, for {duration(problem['duration_seconds'])}."
         suffix = (
@@ -34,10 +44,25 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
             else ""
         )
         yield from with_label(_INDENT, f"{since}{suffix} {problem['effect']}")
+        yield from _effect_lines(effects[_key(problem)])
         yield from with_label(_INDENT, f"Next: {problem['next_step']}")
         yield from with_label(_INDENT, f"More: {problem['runbook']}")
     if len(ordered) > MAX_PROBLEMS:
         yield f"For all {len(ordered):,} problems with their next steps, add --json."
+
+
+def _key(problem: Mapping[str, Any]) -> tuple[str, str, str]:
+    return problem["id"], problem["subject"]["kind"], problem["subject"]["name"]
+
+
+def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+    names = defaultdict[str, list[str]](list)
+    for problem in effects:
+        is_shared = problem["subject"]["kind"] == "apps"
+        names[problem["id"]].append("other apps" if is_shared else problem["subject"]["name"])
+    if names:
+        parts = (f"{kind} ({abbreviate(each, MAX_PROBLEMS)})" for kind, each in names.items())
+        yield from with_label(_INDENT, f"Includes: {', '.join(parts)}")
 
 
 def hosts_table(
@@ -104,4 +129,6 @@ def _reason(host: Mapping[str, Any]) -> str:
 
 def status_cell(status: Mapping[str, Any]) -> str:
     """Return the state of an app or a hostname, followed by its reason if it has one."""
+    if status["state"] == "read_only":
+        return f"read-only from {', '.join(status['reads_served_by'])} ({status['reason']})"
     return f"{status['state']} ({status['reason']})" if status["reason"] else str(status["state"])

@@ -40,8 +40,9 @@ class EventSource:
         final_state: Reported when a subject is no longer observed. If empty, nothing is reported.
         observe: Given the audiences that have a webhook, yields all current subjects. It runs on
             one gateway, at most once a second. It must not block the event loop for long.
-        is_complete: Returns False while a subject may be missing only because it is not known yet.
-        version: Returns a value that changes whenever `observe` or `is_complete` may have a new
+        is_over: Given a subject that is no longer observed, returns False if it may only be unknown
+            at the moment.
+        version: Returns a value that changes whenever `observe` or `is_over` may have a new
             result. By default, the value always changes.
     """
 
@@ -49,7 +50,7 @@ class EventSource:
     states: tuple[str, ...]
     final_state: str
     observe: Callable[[Set[str | None]], AsyncIterator[Observation]]
-    is_complete: Callable[[], bool] = lambda: True
+    is_over: Callable[[str], bool] = lambda subject: True
     version: Callable[[], object] = object
 
     @property

@@ -106,6 +106,8 @@ class Extensions:
     host_access: HostAccess | None = None
     members_of: Callable[[str], Collection[str]] = lambda cluster: ()
     """Returns the IDs of a cluster's machines, running or not. A manual setup has none."""
+    removal_command: Callable[[str], str] = lambda cluster: ""
+    """Returns the command that removes a lost cluster's machines, or "" in a manual setup."""
     has_predecessor: Callable[[], bool] = lambda: False
     """Returns whether a process that this one has replaced may still be finishing requests."""
     is_disk_full: Callable[[], bool] = lambda: False

@@ -1,8 +1,11 @@
 """Whether an app or a hostname is live. The status feature computes it, and others display it."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cached_property
+from itertools import chain
 from typing import Any, Final, Literal
 
 from pydantic import Field
@@ -29,11 +32,16 @@ HOST_REASONS: Final[tuple[AppReason, ...]] = (
 
 
 class LiveState(StrEnum):
-    """`degraded` is live but at risk. `pending` is still being set up, and has never been live."""
+    """Whether requests reach an app.
+
+    `degraded` is live but at risk. `pending` is still being set up, and has never been live. While
+    an app is `read_only`, its writes fail and other clusters serve its reads.
+    """
 
     LIVE = "live"
     DEGRADED = "degraded"
     PENDING = "pending"
+    READ_ONLY = "read_only"
     DOWN = "down"
 
 
@@ -48,6 +56,9 @@ class StatusView(Model):
     message: str = Field(examples=["The certificate has expired."])
     next_step: str | None = Field(examples=["Allow the CA in the domain's CAA records."])
     since: Time
+    reads_served_by: list[str] = Field(
+        examples=[[]], description="The clusters that serve the reads, if `state` is `read_only`."
+    )
 
 
 class AvoidedHost(Model):
@@ -68,7 +79,8 @@ class Status:
     Attributes:
         reason: A stable code for the cause, or None if the state is `LIVE`.
         since: When the state began, in Unix seconds.
-        reads_fail_over: Whether another cluster serves the reads of an app that is down.
+        standbys: The clusters that serve the reads of an app that is read-only.
+        lost_cluster: The unreachable cluster that is the cause, if there is one.
     """
 
     state: LiveState
@@ -76,12 +88,18 @@ class Status:
     message: str
     next_step: str | None = None
     since: float
-    reads_fail_over: bool = False
+    standbys: tuple[str, ...] = ()
+    lost_cluster: str = ""
 
     @property
     def live(self) -> bool:
         """Whether a visitor's reads and writes reach the app."""
         return self.state in (LiveState.LIVE, LiveState.DEGRADED)
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether writes fail although they used to work, or should."""
+        return self.state in (LiveState.DOWN, LiveState.READ_ONLY)
 
     def view(self) -> dict[str, Any]:
         """Return the JSON values of a `StatusView`."""
@@ -92,7 +110,30 @@ class Status:
             "message": self.message,
             "next_step": self.next_step,
             "since": rfc3339(self.since),
+            "reads_served_by": list(self.standbys) if self.state is LiveState.READ_ONLY else [],
         }
+
+
+@dataclass(frozen=True, kw_only=True)
+class LostApps:
+    """The apps that an unreachable cluster has taken down.
+
+    Attributes:
+        read_only: The clusters that serve the reads of each app that has any.
+        down: The other apps.
+    """
+
+    read_only: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    down: Sequence[str] = ()
+
+    @cached_property
+    def target(self) -> str | None:
+        """The cluster that should take over, because it has standbys for the most apps.
+
+        It is the same at every gateway, so that nobody promotes a database in two clusters.
+        """
+        counts = Counter(chain.from_iterable(self.read_only.values()))
+        return min(counts, key=lambda cluster: (-counts[cluster], cluster), default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +184,10 @@ class Statuses:
     def has_standby(self, app_id: str, cluster: str) -> bool:
         """Return whether a cluster has a healthy host for an app, or the app needs no hosts."""
         return False
+
+    def lost_apps(self, cluster: str) -> LostApps:
+        """Return the apps that are down or read-only because a cluster is unreachable."""
+        return LostApps()
 
     def avoided_by_app(self, app_id: str) -> Sequence[AvoidedHost]:
         """Return the hosts and upstream URLs that an app's requests avoid at any gateway."""

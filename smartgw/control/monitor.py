@@ -95,6 +95,7 @@ class HealthMonitor(BackgroundService):
         wall_time = time.time()
         context.applier.tick(sum(slot.restarts.count for slot in context.data_plane.slots))
         self._collect_traffic()
+        context.heartbeat.update_outages(now)
         # Concurrently, so that a slow or failing check does not hold up the other features.
         results = await asyncio.gather(*(feature.check(now) for feature in context.features))
         causes = await self._busy_host_causes(now)
@@ -152,7 +153,13 @@ class HealthMonitor(BackgroundService):
     def _record(self, findings: list[Finding], wall_time: float) -> None:
         """Update the history, and log and report the problems that began or ended."""
         has_quorum = self._context.lost_quorum() is None
-        causes = root_causes(findings, self._subject, self._runtime(), has_quorum=has_quorum)
+        causes = root_causes(
+            findings,
+            self._subject,
+            self._runtime(),
+            has_quorum=has_quorum,
+            active=self.history.active,
+        )
         # An expected problem is dropped only now, so that it still hides its symptoms.
         problems = tuple(problem for problem in causes if not self._is_expected(problem.id))
         started, ended = self.history.update(problems, wall_time)

@@ -68,6 +68,10 @@ class Subject:
         return f"{self.kind} {self.name}"
 
 
+ProblemKey = tuple[str, Subject]
+"""A problem's identity: the ID of its type, and its subject."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantText:
     """How a problem is shown to the tenant of an affected app.
@@ -97,8 +101,9 @@ class ProblemType:
         next: The suggested action for the operator.
         next_supervised: Replaces `next` on a machine that `smartgw init` or `smartgw join` has set
             up, where a supervisor runs the gateway, NATS and Valkey.
-        caused_by: The problem is hidden while any of these is present, whatever its subject.
-        symptom: The problem is hidden while another finding `affects` its subject.
+        caused_by: The problem does not begin while any of these is present, whatever its subject.
+            If it has already begun, it is shown under that cause.
+        symptom: The same applies while another finding `affects` its subject.
         needs_quorum: `next` changes the shared state, so it is withheld while there is no quorum.
         tenant_text: What tenants see of the problem. By default, they do not see it.
     """
@@ -127,6 +132,8 @@ class Finding:
         affects: Other subjects whose problems this finding explains.
         independent: The finding cannot be caused by a gateway-wide problem.
         tenant_apps: The apps whose tenants see the problem, unless the subject is itself an app.
+        cause: The problem under which this one is shown, if both are active.
+        repeats_cause: The problem adds nothing to its `cause`, and so does not begin.
     """
 
     type: ProblemType
@@ -137,6 +144,8 @@ class Finding:
     affects: frozenset[Subject] = frozenset()
     independent: bool = False
     tenant_apps: Sequence[str] = ()
+    cause: ProblemKey | None = None
+    repeats_cause: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,9 +162,10 @@ class Problem:
     next: str
     requests: int = 0
     tenant_apps: Sequence[str] = ()
+    cause: ProblemKey | None = None
 
     @property
-    def key(self) -> tuple[str, Subject]:
+    def key(self) -> ProblemKey:
         """The problem's identity, which stays the same when the numbers in its message change."""
         return self.id, self.subject
 
@@ -184,6 +194,7 @@ def render_finding(finding: Finding, gateway: Subject, runtime: Runtime | None =
         next=_format_text(advice, facts),
         requests=finding.requests,
         tenant_apps=finding.tenant_apps,
+        cause=finding.cause,
     )
 
 

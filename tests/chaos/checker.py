@@ -56,6 +56,7 @@ STALL_SECONDS = 5
 """A read or write that takes this long has waited for a stalled disk or a dropped packet."""
 
 _MIN_READS_FOR_SHARE = 150
+_LEFTOVER_SECONDS = 10
 _HARMLESS = ("burst", "clone-host", "small-mtu", "half-broken-host")
 """Steps that excuse no error, apart from those that a half-broken host itself produces."""
 _RESTARTS = ("restart-gateway", "restart-host")
@@ -383,6 +384,43 @@ def _avoided_hosts_had_faults(history: History) -> Verdicts:
                 yield _verdict(is_justified, report.time, violation)
 
 
+def recoveries(history: History) -> Verdicts:
+    """No problem is reported as resolved while the fault that it describes lasts."""
+    for event in history.events:
+        # A problem that is active after this time cannot be left over from an earlier fault.
+        start = event.start + _LEFTOVER_SECONDS
+        active: dict[str, set[tuple[str, str]]] = {}
+        for report in history.statuses:
+            if not start <= report.time <= event.end:
+                continue
+            resolved = {problem.key for problem in report.resolved}
+            for key in active.get(report.gateway, ()):
+                violation = f"{report.gateway} reports {key} as resolved during {event.step}"
+                yield _verdict(key not in resolved, report.time, violation)
+            active[report.gateway] = {
+                problem.key for problem in report.problems if _lasts_with(problem, event.step)
+            }
+
+
+def _lasts_with(problem: Problem, step: Step) -> bool:
+    """Return whether a problem is true for as long as a fault lasts, whatever else happens."""
+    machine = step.machine
+    if machine in HOSTS:
+        is_gone = step.kind in ("kill-host", "freeze-host", "power-loss")
+        return is_gone and problem.id == "hosts_unreachable" and machine in problem.text
+    if step.kind == "full-disk":
+        return problem.key == ("disk_full", machine)
+    if step.kind not in ("power-loss", "freeze-gateway"):
+        return False
+    cluster = GATEWAYS[machine]
+    keys = [("gateway_not_reporting", f"{cluster}/{machine}")]
+    if step.kind == "power-loss":
+        keys.append(("machine_down", machine))
+    if list(_gateways_of(cluster)) == [machine]:
+        keys.append(("cluster_unreachable", cluster))
+    return problem.key in keys
+
+
 def liveness(history: History) -> Verdicts:
     """An app's status agrees with what its clients get, once it has had time to follow a change.
 
@@ -476,6 +514,7 @@ CHECKS: tuple[Callable[[History], Verdicts], ...] = (
     avoidance,
     stalls,
     status,
+    recoveries,
     liveness,
     operations,
     resources,

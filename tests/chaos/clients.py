@@ -144,14 +144,14 @@ class Clients:
             listing = await self._get_api(gateway, "/api/v3/problems")
         except CLIENT_ERRORS as error:
             return [Problem("no_response", str(error))]
-        problems = [
-            Problem(row["id"], f"{row['subject']['name']}: {row['message']}", row["gateways"])
-            for row in listing["problems"]
-            if row["resolved_at"] is None
-            and row["severity"] != "info"
-            and row["id"] not in _EXPECTED_PROBLEMS
-        ]
-        self._history.statuses.append(Status(self._clock(), gateway, problems))
+        problems: list[Problem] = []
+        resolved: list[Problem] = []
+        for row in listing["problems"]:
+            if row["severity"] != "info" and row["id"] not in _EXPECTED_PROBLEMS:
+                text = f"{row['subject']['name']}: {row['message']}"
+                listed = problems if row["resolved_at"] is None else resolved
+                listed.append(Problem(row["id"], text, row["gateways"]))
+        self._history.statuses.append(Status(self._clock(), gateway, problems, resolved))
         return problems
 
     async def _compare_statuses(self) -> None:

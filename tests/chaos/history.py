@@ -104,20 +104,26 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """An active problem. `text` has its subject and its message."""
+    """A problem. `text` has its subject, a colon and its message."""
 
     id: str
     text: str
     reporters: list[str] = field(default_factory=list)
 
+    @property
+    def key(self) -> tuple[str, str]:
+        """The ID and the name of the subject."""
+        return self.id, self.text.partition(": ")[0]
+
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The warnings and critical problems that one gateway listed."""
+    """The warnings and critical problems that one gateway listed, as active and as resolved."""
 
     time: float
     gateway: str
     problems: list[Problem]
+    resolved: list[Problem] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

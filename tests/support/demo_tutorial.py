@@ -76,15 +76,17 @@ def follow_demo_tutorial(demo: Demo) -> None:
         run("kill -9")
         repeat("/echo", "X-Failover-Cluster: east")
         run("/counter", "HTTP/1.1 502 .*X-Smartgw-Request-Sent: none")
+        repeat("smartgw status", "Read-only apps: chat, shop")
+        _check_transcript(read("tutorials/demo.md").partition("## 9.")[2], outputs[-1])
         run("kill -USR1")
         repeat("/counter", '"count": 3')
 
-    _check_readme_transcript("\n".join(outputs))
+    _check_transcript(read("README.md"), "\n".join(outputs))
 
 
-def _check_readme_transcript(output: str) -> None:
-    """Check that the tutorial's commands printed each line of the README's failover example."""
-    (transcript,) = re.findall(r"^```text\n(.*?)^```", read("README.md"), re.MULTILINE | re.DOTALL)
+def _check_transcript(page: str, output: str) -> None:
+    """Check that the tutorial's commands printed each line of a page's shortened example."""
+    (transcript,) = re.findall(r"^```text\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     for line in transcript.splitlines():
         if not line.startswith("$ "):
-            assert line.removeprefix("{... ").removesuffix(" ...}") in output, line
+            assert line.strip().removeprefix("{... ").removesuffix(" ...}") in output, line

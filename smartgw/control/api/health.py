@@ -26,6 +26,7 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.control.api.services import ApiServices, problem_types
 from smartgw.control.health.heartbeat import (
     SharedProblem,
+    merge_duplicates,
 )
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.telemetry import metrics
@@ -81,6 +82,13 @@ class ProblemSubject(Model):
     name: str = Field(examples=["us-1"])
 
 
+class ProblemReference(Model):
+    """Identifies a problem for as long as it lasts."""
+
+    id: str = Field(examples=["cluster_unreachable"])
+    subject: ProblemSubject
+
+
 class ListedProblem(Model):
     """A problem reported by one or more gateways."""
 
@@ -105,6 +113,12 @@ class ListedProblem(Model):
     gateways: list[str] = Field(
         examples=[["eu-1/gw-1"]],
         description="The gateways that report the problem, as `cluster/id`.",
+    )
+    grouped_under: ProblemReference | None = Field(
+        description=(
+            "The problem that causes this one, or that has the same cause and came first. That "
+            "problem's next step covers both."
+        )
     )
 
 
@@ -309,12 +323,13 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """List current problems.
 
         Returns the problems of all gateways that share the state, each with its cause, impact and
-        suggested fix. Problems caused by another listed problem are omitted. A tenant sees only the
-        problems of its own apps and domains, and no gateway names.
+        suggested fix. The effects of a problem, such as the apps of a lost cluster, name it in
+        `grouped_under`. A tenant sees only the problems of its own apps and domains, and no gateway
+        names.
         """
         call.require_permission()
         gateway = self._gateway
-        problems = gateway.heartbeat.problems()
+        problems = merge_duplicates(gateway.heartbeat.problems())
         if not call.can_access(None):
             types = {item.id: item for item in problem_types(gateway.features)}
             problems = tenant_problems(
@@ -360,6 +375,10 @@ def problem_json(shared: SharedProblem, now: float) -> dict[str, Any]:
     """Return a problem as JSON. `now` is in Unix seconds."""
     problem = shared.problem
     ended = problem.ended
+    root = None
+    if shared.shown_under is not None:
+        root_id, kind, name = shared.shown_under
+        root = {"id": root_id, "subject": {"kind": kind, "name": name}}
     return {
         "id": problem.id,
         "subject": {"kind": problem.kind, "name": problem.name},
@@ -374,4 +393,5 @@ def problem_json(shared: SharedProblem, now: float) -> dict[str, Any]:
         "runbook": f"{RUNBOOK}#{problem.id}",
         "requests": problem.requests,
         "gateways": list(shared.gateways),
+        "grouped_under": root,
     }

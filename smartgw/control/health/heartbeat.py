@@ -3,9 +3,10 @@
 A gateway reports a new problem immediately, and sends a full report every five seconds.
 """
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Final, NamedTuple
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
@@ -82,6 +83,10 @@ class ReportModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="ignore")
 
 
+ReportedKey = tuple[Name, Name, Name]
+"""A problem's identity in a report: its `id`, `kind` and `name`."""
+
+
 class ReportedProblem(ReportModel):
     """A problem in a gateway's report. Times are Unix seconds.
 
@@ -100,11 +105,20 @@ class ReportedProblem(ReportModel):
     next: Line
     requests: int
     tenant_apps: tuple[str, ...] = ()
+    cause: ReportedKey | None = None
+
+    @property
+    def key(self) -> ReportedKey:
+        return self.id, self.kind, self.name
 
     @classmethod
     def of(cls, tracked: TrackedProblem) -> "ReportedProblem":
         """Convert a tracked problem for a report, truncating long texts."""
         problem = tracked.problem
+        cause = None
+        if problem.cause is not None:
+            cause_id, subject = problem.cause
+            cause = cause_id, subject.kind, subject.name[:MAX_NAME_LENGTH]
         return cls(
             id=problem.id,
             kind=problem.subject.kind,
@@ -118,6 +132,7 @@ class ReportedProblem(ReportModel):
             next=problem.next[:1000],
             requests=problem.requests,
             tenant_apps=_first_names(problem.tenant_apps),
+            cause=cause,
         )
 
 
@@ -408,6 +423,7 @@ class _ReceivedReport:
     Attributes:
         expected: The revision that this gateway had applied at `expected_at`.
         outdated: The other gateway still had an older revision ten seconds later.
+        is_overdue: It has been reported as silent, which only its next report can end.
     """
 
     report: GatewayReport
@@ -415,6 +431,7 @@ class _ReceivedReport:
     expected: int
     expected_at: float
     outdated: bool = False
+    is_overdue: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,6 +484,7 @@ class ReportTable:
         else:
             before.report = report
             before.at = now
+            before.is_overdue = False
             # Revisions restart at 0 when the bucket is recreated.
             before.expected = min(before.expected, revision or 0)
             behind = report.revision is not None and report.revision < before.expected
@@ -492,6 +510,17 @@ class ReportTable:
     def last(self, now: float) -> Iterator[tuple[GatewayReport, bool]]:
         """Yield the last report of each gateway, and whether it is up to date."""
         return ((entry.report, now - entry.at < SILENT_SECONDS) for entry in self._reports.values())
+
+    def serving_at(self, cluster: str) -> float:
+        """Return when a serving gateway of a cluster last reported, or minus infinity."""
+        times = (
+            entry.at
+            for entry in self._reports.values()
+            if entry.report.cluster == cluster
+            and not (entry.report.tenants or entry.report.drained)
+            and entry.report.mode != "starting"
+        )
+        return max(times, default=-math.inf)
 
     def presence(self, now: float, listening: float) -> Iterator[Presence]:
         """Yield all other gateways, including any that shut down within the last hour.
@@ -554,8 +583,12 @@ class ReportTable:
             if not (entry.silent or entry.report.drained or entry.report.tenants)
         )
         serving[own_cluster] += 1
-        for missing in (entry for entry in running if entry.silent):
+        for missing in running:
             report = missing.report
+            received = self._reports[report.cluster, report.gateway]
+            received.is_overdue |= missing.silent
+            if not received.is_overdue:
+                continue
             facts = {
                 "gateway": report.gateway,
                 "cluster": report.cluster,
@@ -593,39 +626,68 @@ def gateway_subject(cluster: str, gateway: str) -> Subject:
 
 @dataclass(frozen=True, slots=True)
 class SharedProblem:
-    """A problem, together with the gateways that report it."""
+    """A problem, together with the gateways that report it.
+
+    Attributes:
+        shown_under: The root cause, if that is listed too.
+    """
 
     problem: ReportedProblem
     gateways: tuple[str, ...]
+    shown_under: ReportedKey | None = None
 
 
 def merge_problems(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
     """Merge the problems of all gateways, most urgent first.
 
-    Resolved problems come last. The most urgent report of each problem is used, because an app may
-    be down in only one cluster.
-
-    Reports with the same id and subject are one problem, even if the numbers in their messages
-    differ. Identical messages about different gateways are also merged, because they share a
-    cause, such as a common file.
+    Resolved problems come last. Reports with the same id and subject are one problem, even if the
+    numbers in their messages differ. The most urgent report of each problem is used, because an app
+    may be down in only one cluster.
     """
-    by_subject: dict[tuple[str, str, str], list[tuple[str, ReportedProblem]]] = {}
+    groups: dict[ReportedKey, list[SharedProblem]] = {}
     for report in reports:
         for problem in report.problems:
-            key = problem.id, problem.kind, problem.name
-            by_subject.setdefault(key, []).append((report.name, problem))
-    groups: dict[tuple[str, str, str], list[tuple[str, ReportedProblem]]] = {}
-    for (problem_id, kind, name), group in by_subject.items():
-        label = group[0][1].message if kind == SubjectKind.GATEWAY else name
-        groups.setdefault((problem_id, kind, label), []).extend(group)
-    shared = []
-    for group in groups.values():
-        active = [entry for entry in group if entry[1].ended is None] or group
-        first = min(
-            (entry for _, entry in active), key=lambda entry: (entry.severity.rank, entry.since)
-        )
-        shared.append(SharedProblem(first, tuple(sorted(gateway for gateway, _ in active))))
-    return sorted(shared, key=_order)
+            groups.setdefault(problem.key, []).append(SharedProblem(problem, (report.name,)))
+    merged = list(map(_combine, groups.values()))
+    active = {each.problem.key: each.problem for each in merged if each.problem.ended is None}
+    linked = (replace(each, shown_under=_root_cause(each.problem, active)) for each in merged)
+    return sorted(linked, key=_order)
+
+
+def merge_duplicates(problems: Iterable[SharedProblem]) -> list[SharedProblem]:
+    """Show identical messages about different gateways once, because they share a cause.
+
+    The result is only for display, because its subjects change as the gateways recover.
+    """
+    groups: dict[tuple[str, str, str], list[SharedProblem]] = {}
+    for shared in problems:
+        problem = shared.problem
+        label = problem.message if problem.kind == SubjectKind.GATEWAY else problem.name
+        groups.setdefault((problem.id, problem.kind, label), []).append(shared)
+    return list(map(_combine, groups.values()))
+
+
+def _combine(group: Sequence[SharedProblem]) -> SharedProblem:
+    active = [each for each in group if each.problem.ended is None] or group
+    first = min(active, key=lambda each: (each.problem.severity.rank, each.problem.since))
+    gateways = sorted(gateway for each in active for gateway in each.gateways)
+    return replace(first, gateways=tuple(gateways))
+
+
+def _root_cause(
+    problem: ReportedProblem, active: Mapping[ReportedKey, ReportedProblem]
+) -> ReportedKey | None:
+    """Follow a problem's causes, but never to a less urgent problem, which would hide it."""
+    chain = [problem.key]
+    while problem.ended is None and problem.cause is not None and problem.cause in active:
+        cause = active[problem.cause]
+        if cause.key in chain:
+            return None  # gateways disagree about which is the cause
+        if cause.severity.rank > problem.severity.rank:
+            break
+        chain.append(cause.key)
+        problem = cause
+    return chain[-1] if chain[1:] else None
 
 
 def _order(shared: SharedProblem) -> tuple[bool, tuple[int, int, bool], float]:

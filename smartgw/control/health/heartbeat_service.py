@@ -14,6 +14,7 @@ from smartgw.control.health.heartbeat import (
     GatewayReport,
     Listening,
     Presence,
+    ReportedKey,
     ReportTable,
     SharedProblem,
     decode,
@@ -21,6 +22,7 @@ from smartgw.control.health.heartbeat import (
     sign_message,
     subject_of,
 )
+from smartgw.control.health.outages import Outage, confirm_outage
 from smartgw.control.health.problems import REPORTS_DENIED
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.routing.clusters.view import ClusterView
@@ -55,6 +57,7 @@ class Heartbeat:
         reporters: Callbacks that each supply some fields of this gateway's `GatewayReport`.
         on_report: Callbacks for every report, including this gateway's own.
         unreachable: The clusters where no gateway responds, with the errors by gateway URL.
+        outages: Those of them for which there is enough evidence to tell the operator.
     """
 
     def __init__(
@@ -75,6 +78,8 @@ class Heartbeat:
         self.reporters: list[Callable[[], Mapping[str, Any]]] = []
         self.on_report: list[Callable[[GatewayReport], None]] = []
         self.unreachable: dict[str, Mapping[str, str]] = {}
+        self.outages: dict[str, Outage] = {}
+        self._unreachable_since: dict[str, float] = {}
         self.queries = GatewayQueries(
             cluster=settings.cluster,
             gateway=settings.gateway,
@@ -125,7 +130,44 @@ class Heartbeat:
 
     def problems(self) -> list[SharedProblem]:
         """Return the problems of all gateways, most urgent first."""
-        return merge_problems(report for report, current in self.gateways() if current)
+        others = self.reports.last(time.monotonic())
+        known = (report for report, is_recent in others if is_recent and not self._is_lost(report))
+        # If a lost gateway had a problem, another one's earlier recovery says nothing about it.
+        unconfirmed = self.last_known_problems()
+        return [
+            shared
+            for shared in merge_problems((self._report(), *known))
+            if shared.problem.ended is None or shared.problem.key not in unconfirmed
+        ]
+
+    def last_known_problems(self) -> set[ReportedKey]:
+        """Return the active problems of every last report, even from a gateway that is lost."""
+        return {
+            problem.key
+            for report, _ in self.reports.last(time.monotonic())
+            for problem in report.problems
+            if problem.ended is None
+        }
+
+    def _is_lost(self, report: GatewayReport) -> bool:
+        outage = self.outages.get(report.cluster)
+        return outage is not None and not outage.is_running
+
+    def update_outages(self, now: float) -> None:
+        """Derive `outages` from `unreachable` and the reports. Call this once a second."""
+        starts = {name: self._unreachable_since.get(name, now) for name in self.unreachable}
+        outages = {
+            name: confirm_outage(
+                self.unreachable[name],
+                since=since,
+                reported_at=self.reports.serving_at(name),
+                now=now,
+                was_confirmed=name in self.outages,
+            )
+            for name, since in starts.items()
+        }
+        self._unreachable_since = starts
+        self.outages = {name: outage for name, outage in outages.items() if outage is not None}
 
     def gateways(self) -> list[tuple[GatewayReport, bool]]:
         """Return the last report of each gateway, this one first, and whether it is up to date."""
@@ -162,8 +204,9 @@ class Heartbeat:
         ongoing = self._errors.increase(nats.counters["errors"], now) or not nats.connected
         if ongoing and "permissions violation" in nats.last_error:
             yield Finding(REPORTS_DENIED, {"why": nats.last_error})
+        listening = (nats.reconnected_at or 0.0) if nats.connected else now
+        yield from self.reports.silent(now, listening, self._settings.cluster)
         if nats.connected:
-            yield from self.reports.silent(now, nats.reconnected_at or 0.0, self._settings.cluster)
             yield from self.reports.outdated(now)
 
     # ---- sending ----

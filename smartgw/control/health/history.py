@@ -1,7 +1,7 @@
 """Identifies root causes among findings, and tracks those problems over time."""
 
 import heapq
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -10,6 +10,7 @@ from smartgw.telemetry.problem import (
     MAX_PROBLEMS,
     Finding,
     Problem,
+    ProblemKey,
     ProblemType,
     Subject,
     render_finding,
@@ -40,13 +41,18 @@ class ProblemHistory:
     """Tracks the active and recently resolved problems."""
 
     def __init__(self) -> None:
-        self._tracked: dict[tuple[str, Subject], TrackedProblem] = {}
-        self._new: dict[tuple[str, Subject], float] = {}
+        self._tracked: dict[ProblemKey, TrackedProblem] = {}
+        self._new: dict[ProblemKey, float] = {}
 
     @property
     def tracked(self) -> Sequence[TrackedProblem]:
         """All tracked problems in order of urgency, with resolved problems last."""
         return tuple(sorted(self._tracked.values(), key=lambda item: item.ended is not None))
+
+    @property
+    def active(self) -> set[ProblemKey]:
+        """The problems that have begun and are not resolved."""
+        return {key for key, entry in self._tracked.items() if entry.ended is None}
 
     def update(
         self, problems: Sequence[Problem], now: float
@@ -87,12 +93,14 @@ def root_causes(
     runtime: Runtime | None = None,
     *,
     has_quorum: bool = True,
+    active: Container[ProblemKey] = (),
 ) -> tuple[Problem, ...]:
     """Return the most urgent problems in order, rendered as by `render_finding`.
 
-    Findings caused by another finding are omitted, because the root cause already reports the
-    impact. If the gateway itself has one problem for several reasons, the message lists them all,
-    and the most severe one decides the effect and the next step.
+    A symptom of another finding is omitted, because the root cause already reports the impact.
+    An `active` one stays, because it would otherwise appear to be resolved. If the gateway itself
+    has one problem for several reasons, the message lists them all, and the most severe one decides
+    the effect and the next step.
     """
     unique: dict[tuple[ProblemType, Subject], Finding] = {}
     others: dict[tuple[ProblemType, Subject], list[Finding]] = {}
@@ -101,20 +109,32 @@ def root_causes(
         if (first := unique.setdefault(key, finding)) != finding and key[1] == gateway:
             unique[key], other = sorted((first, finding), key=_severity_rank)
             others.setdefault(key, []).append(other)
-    present = {kind for kind, _ in unique}
-    affected = {item for finding in unique.values() for item in finding.affects}
-    causes = (
-        (subject, finding)
-        for (kind, subject), finding in unique.items()
-        if (finding.independent or present.isdisjoint(kind.caused_by))
-        and not (kind.symptom and subject in affected)
-    )
+    causes = _without_new_symptoms(unique, active)
     # Select before rendering, because rendering thousands of findings would stall requests.
     most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
     return tuple(
         _render(finding, others.get((finding.type, subject), ()), gateway, runtime, has_quorum)
         for subject, finding in most_urgent
     )
+
+
+def _without_new_symptoms(
+    findings: Mapping[tuple[ProblemType, Subject], Finding], active: Container[ProblemKey]
+) -> Iterator[tuple[Subject, Finding]]:
+    by_type = {kind: (kind.id, subject) for kind, subject in findings}
+    by_affected = {
+        affected: (kind.id, subject)
+        for (kind, subject), finding in findings.items()
+        for affected in finding.affects
+    }
+    for (kind, subject), finding in findings.items():
+        causes = [] if finding.independent else list(filter(None, map(by_type.get, kind.caused_by)))
+        if kind.symptom and subject in by_affected:
+            causes.append(by_affected[subject])
+        if not (causes or finding.repeats_cause):
+            yield subject, finding
+        elif (kind.id, subject) in active:
+            yield subject, replace(finding, cause=finding.cause or causes[0])
 
 
 def _render(

@@ -9,7 +9,20 @@ from smartgw.state.problems import (
     NATS_DEGRADED,
     NATS_DOWN,
 )
-from smartgw.telemetry.problem import ProblemType, Severity, TenantText
+from smartgw.telemetry.problem import (
+    ProblemKey,
+    ProblemType,
+    Severity,
+    Subject,
+    SubjectKind,
+    TenantText,
+)
+
+
+def outage_key(cluster: str) -> ProblemKey:
+    """Return the problem of an unreachable cluster, under which features show its effects."""
+    return "cluster_unreachable", Subject(SubjectKind.CLUSTER, cluster)
+
 
 GATEWAY_OVERLOADED = ProblemType(
     id="gateway_overloaded",

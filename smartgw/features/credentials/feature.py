@@ -1,7 +1,9 @@
 """Connects the credentials feature to the gateway."""
 
+import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from smartgw.base.jwks import MAX_NAME
 from smartgw.control.api.operations import BoundOperation
@@ -13,6 +15,7 @@ from smartgw.features.credentials.keys.budget_groups import GROUPS, check_budget
 from smartgw.features.credentials.keys.budget_groups_api import BudgetGroupsApi
 from smartgw.features.credentials.keys.records import KEYS, KINDS
 from smartgw.features.credentials.settings import OidcConfig
+from smartgw.features.credentials.tokens import expiry
 from smartgw.features.credentials.tokens.api import EndAppSessions, TokensApi
 from smartgw.features.credentials.tokens.kinds import (
     TOKENS_KIND,
@@ -20,7 +23,13 @@ from smartgw.features.credentials.tokens.kinds import (
     check_author_token,
 )
 from smartgw.features.credentials.tokens.oidc import OidcProvider
-from smartgw.features.credentials.tokens.records import API_TOKENS, ApiToken, verify_api_token
+from smartgw.features.credentials.tokens.records import (
+    API_TOKENS,
+    ApiToken,
+    TokenRole,
+    tokens_in,
+    verify_api_token,
+)
 from smartgw.features.credentials.tokens.sessions import grant_ids
 from smartgw.features.credentials.tokens.sessions_api import SessionsApi
 from smartgw.features.distribution.feature import DistributionFeature
@@ -30,12 +39,18 @@ from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGESTS, BUDGET_GROUPS
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
+from smartgw.telemetry.problem import Finding
+from smartgw_hosts.tasks import cancel_and_wait
+
+_USE_CHECK_SECONDS: Final = 60.0
+"""How often to read whether the tokens that expire soon have been used at other gateways."""
 
 
 class CredentialsFeature(Feature):
     """API keys, API tokens, dashboard sessions and join tokens."""
 
     kinds = (*KINDS, GROUPS, TOKENS_KIND)
+    problems = (expiry.TOKEN_EXPIRING,)
     api_tags = (
         Tag("keys", "API keys that control access to non-public apps."),
         Tag("tokens", "API tokens for people and pipelines, and dashboard sessions."),
@@ -70,6 +85,9 @@ class CredentialsFeature(Feature):
         self._published: dict[str, tuple[str, ...]] = {}
         """The digests that the data planes have, by record key."""
         self._end_app_sessions = end_app_sessions
+        self._service_tokens: list[ApiToken] = []
+        self._use_check: asyncio.Task[bool] | None = None
+        self._next_use_check = 0.0
 
     def routes(self) -> Iterable[BoundOperation]:
         sessions = SessionsApi(self.context, lambda: self.provider)
@@ -92,12 +110,28 @@ class CredentialsFeature(Feature):
             self.context.store.checks[:0] = (check_author_token, check_app_limit)
             self.context.store.checks.append(check_budget_groups)
 
+    async def stop(self) -> None:
+        await cancel_and_wait(self._use_check)
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        uses = self.context.credential_use
+        wall_time = time.time()
+        tokens = expiry.expiring(self._service_tokens, wall_time)
+        store = self.context.store
+        if tokens and store is not None and store.live and now >= self._next_use_check:
+            self._next_use_check = now + _USE_CHECK_SECONDS
+            refresh = uses.refresh([token.id for token in tokens])
+            self._use_check = asyncio.create_task(refresh, name="token uses")
+        return expiry.findings(tokens, uses.last_used, wall_time)
+
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if group_keys := changed.of(GROUPS.prefix):
             groups = {key.partition(".")[2]: state.get(key, BudgetGroup) for key in group_keys}
             self.context.data_plane.publish(BUDGET_GROUPS, groups)
         if keys := {key.partition(".")[2]: state.get(key, ApiKey) for key in changed.of(KEYS)}:
             self.context.data_plane.publish(API_KEYS, keys)
+        if changed.of(API_TOKENS):
+            self._service_tokens = list(tokens_in(state, TokenRole.SERVICE))
         removed: list[str] = []
         added: dict[str, str] = {}
         for key in changed.of(API_TOKENS):

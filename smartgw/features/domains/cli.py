@@ -268,7 +268,9 @@ COMMAND = Command(
             argument("--app", metavar="APP", dest="app_id", help="filter by app"),
             argument("--label", metavar="KEY[=VALUE]", help="filter by label"),
             argument(
-                "--status", choices=("live", "degraded", "pending", "down"), help="filter by status"
+                "--status",
+                choices=("live", "degraded", "pending", "read_only", "down"),
+                help="filter by status",
             ),
             # A deleted domain keeps its record for a while, so that it can be added again.
             include=lambda claim: claim["state"] != "released",

@@ -97,6 +97,7 @@ class GatewaysFeature(Feature):
     def extend(self, extensions: Extensions) -> None:
         extensions.host_access = InstallationAccess(self.context, self._directory)
         extensions.members_of = self._members_of
+        extensions.removal_command = self._removal_command
         extensions.lost_quorum = self._lost_quorum
         extensions.is_expected_problem = self._is_expected_problem
         extensions.is_disk_full = lambda: bool(self._disk_fault())
@@ -135,10 +136,7 @@ class GatewaysFeature(Feature):
             )
         if (membership := self._membership()) is not None:
             yield from redundancy.findings(
-                membership,
-                self._nats_health,
-                self.context.settings.gateway,
-                running_machines(self.context),
+                membership, self._nats_health, running_machines(self.context), self._targets()
             )
             yield from stalled_rotations(membership, time.time())
         else:
@@ -183,10 +181,20 @@ class GatewaysFeature(Feature):
     def _lost_quorum(self) -> LostQuorum | None:
         if self._nats_health.quorum or (membership := self._membership()) is None:
             return None
-        context = self.context
-        return redundancy.lost_quorum(
-            membership, self._nats_health, context.settings.gateway, running_machines(context)
-        )
+        running = running_machines(self.context)
+        return redundancy.lost_quorum(membership, self._nats_health, running, self._targets())
+
+    def _targets(self) -> redundancy.Targets:
+        statuses = self.context.extensions.statuses
+        outages = self.context.heartbeat.outages
+        lost = (cluster for cluster, outage in outages.items() if not outage.is_running)
+        return {cluster: statuses.lost_apps(cluster).target for cluster in lost}
+
+    def _removal_command(self, cluster: str) -> str:
+        membership, machines = self._membership(), self._members_of(cluster)
+        if membership is None or not machines:
+            return ""
+        return redundancy.remove_command(membership, machines, self._targets().get(cluster))
 
     def _is_expected_problem(self, problem_id: str) -> bool:
         if self._directory is None or problem_id not in _TRANSITION_PROBLEMS:

@@ -16,7 +16,7 @@ from smartgw.features.gateways.records import Cluster
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState
-from smartgw.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw.telemetry.problem import Finding, Subject
 
 MAX_HOSTS: Final = 500
 """The number of host IDs that always fit in a cluster's record."""
@@ -48,7 +48,8 @@ def findings(state: ConfigState, cluster: Cluster) -> Iterator[Finding]:
             "hosts": summarize_names(sorted(hosts)),
             "command": command,
         }
-        yield Finding(HOSTS_NEED_INVITATION, facts, Subject(SubjectKind.HOST, min(hosts)))
+        subject = Subject("invitation", command.removeprefix("smartgw invite host "))
+        yield Finding(HOSTS_NEED_INVITATION, facts, subject)
 
 
 def _tokens(state: ConfigState, cluster: Cluster) -> Iterator[EnrollmentToken]:

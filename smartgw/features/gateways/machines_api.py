@@ -201,7 +201,10 @@ class MachinesApi(Endpoints, tag="gateways"):
         def takeover_in(state: ConfigState) -> TakeoverPlan:
             membership = current_membership(state)
             self._check_removable(membership, names, must_be_down=set() if body.force else dead)
-            return TakeoverPlan.of(membership, dead=dead, rejoining=names - dead, to=body.to)
+            plan = TakeoverPlan.of(membership, dead=dead, rejoining=names - dead, to=body.to)
+            lost_apps = map(self._context.extensions.statuses.lost_apps, sorted(plan.lost))
+            advised = (apps.target for apps in lost_apps if apps.target in plan.after)
+            return replace(plan, advised=next(advised, None))
 
         if body.dry_run:
             return Reply(await self._effects(store.state, takeover_in(store.state), names))

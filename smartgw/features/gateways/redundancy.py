@@ -1,9 +1,11 @@
 """Says which failures an installation survives, and which machines are down."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
+from types import MappingProxyType
 
 from smartgw.control.health.heartbeat import gateway_subject
+from smartgw.control.health.problems import outage_key
 from smartgw.features.gateways.addresses import local_address
 from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.membership import Membership
@@ -12,10 +14,13 @@ from smartgw.features.gateways.problems import MACHINE_DOWN, MACHINE_EXCLUDED
 from smartgw.features.gateways.records import Machine
 from smartgw.state.problems import CHANGES_BLOCKED
 from smartgw.state.quorum import LostQuorum
-from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
+from smartgw.telemetry.problem import Finding, ProblemKey, Severity, Subject, SubjectKind
 from smartgw_hosts.protocol.addresses import format_authority
 
 QUORUM = Subject(SubjectKind.NATS, "quorum")
+Targets = Mapping[str, str | None]
+"""The lost clusters, and for each the cluster that has standbys for most of its apps, if any."""
+_NO_TARGETS: Targets = MappingProxyType({})
 _MACHINES = {1: "one machine", 2: "two machines"}
 
 
@@ -62,17 +67,20 @@ def _machine_losses(membership: Membership, health: NatsHealth, changes: int) ->
 
 
 def lost_quorum(
-    membership: Membership, health: NatsHealth, local_id: str, running: Collection[str]
+    membership: Membership,
+    health: NatsHealth,
+    running: Collection[str],
+    targets: Targets = _NO_TARGETS,
 ) -> LostQuorum | None:
     """Return why there is no quorum and what the operator can do, or None if there is one.
 
     Args:
-        local_id: This machine, which would be the one to take over.
         running: The machines whose gateways have reported in the last few seconds.
     """
     if health.quorum or health.moving:
         return None
     down = ", ".join(health.down)
+    successor = _successor(membership, health, targets)
     cause = f"no response from {down}" if down else "their routes are blocked"
     if not down or health.tolerance() >= 0:
         step = (
@@ -84,7 +92,7 @@ def lost_quorum(
         # Only a bucket has lost its majority, and `gateways remove` would wait for an election.
         step = (
             f"Either wait for {down} to return, or take over. To take over, stop every machine "
-            f"except {local_id}, and check again for the command."
+            f"except {successor.id}, and check again for the command."
         )
     elif any(machine_id in running for machine_id in health.down):
         # `gateways remove` refuses such a machine, which may only be restarting.
@@ -96,23 +104,44 @@ def lost_quorum(
         step = (
             f"Either wait for {down} to return, or take over. Take over only from machines that "
             "are really down, and read docs/guides/region-down.md first. To take over, run on "
-            f"{local_id}: {remove_command(membership, health.down, local_id)}"
+            f"{successor.id}: {remove_command(membership, health.down, successor.cluster)}"
         )
     return LostQuorum(why=f"too few machines are connected ({cause})", next=step)
 
 
-def remove_command(membership: Membership, lost: Collection[str], local_id: str) -> str:
-    """Return the command with which the machine `local_id` removes the `lost` machines."""
+def _successor(membership: Membership, health: NatsHealth, targets: Targets) -> Machine:
+    """Return the machine that should continue alone. All survivors must name the same one."""
+    target = next(filter(None, (targets[cluster] for cluster in sorted(targets))), None)
+
+    def rank(machine: Machine) -> tuple[bool, bool, bool, bool, str]:
+        lacks_replica = any(machine.id not in holders for holders in health.replicas)
+        is_down = machine.id in health.down
+        return (
+            is_down,
+            machine.state != "active",
+            lacks_replica,
+            machine.cluster != target,
+            machine.id,
+        )
+
+    return min(membership.trusted, key=rank)
+
+
+def remove_command(membership: Membership, lost: Collection[str], target: str | None) -> str:
+    """Return the command that removes the `lost` machines, and gives their apps to `target`."""
     command = f"smartgw gateways remove {' '.join(lost)}"
     clusters = {machine.cluster for machine in membership.active}
     remaining = {machine.cluster for machine in membership.active if machine.id not in lost}
-    if 1 < len(remaining) < len(clusters) and (local := membership.machine(local_id)):
-        return f"{command} --to {local.cluster}"
+    if 1 < len(remaining) < len(clusters):
+        return f"{command} --to {target if target in remaining else min(remaining)}"
     return command
 
 
 def findings(
-    membership: Membership, health: NatsHealth, local_id: str, running: Collection[str] = ()
+    membership: Membership,
+    health: NatsHealth,
+    running: Collection[str] = (),
+    targets: Targets = _NO_TARGETS,
 ) -> Iterator[Finding]:
     """Yield the machines that are down, or the reason that they cannot store changes.
 
@@ -144,16 +173,24 @@ def findings(
             affects=survivors | {Subject(SubjectKind.NATS, server) for server in servers},
             independent=True,
         )
-    elif lost := lost_quorum(membership, health, local_id, running):
-        explained = survivors.union(*map(_subjects, down))
-        yield Finding(CHANGES_BLOCKED, lost.facts(), QUORUM, affects=explained, independent=True)
-    else:
+    elif lost := lost_quorum(membership, health, running, targets):
+        machines = (Subject("machine", machine.id) for machine in down)
+        explained = survivors.union(machines, *map(_subjects, down))
+        cause = next(filter(None, (_outage_of(machine, targets) for machine in down)), None)
+        yield Finding(
+            CHANGES_BLOCKED, lost.facts(), QUORUM, affects=explained, independent=True, cause=cause
+        )
+    if not (health.excluded or health.moving):
         for machine in down:
-            yield _machine_down(membership, health, machine, local_id)
+            yield _machine_down(membership, health, machine, targets)
+
+
+def _outage_of(machine: Machine, targets: Targets) -> ProblemKey | None:
+    return outage_key(machine.cluster) if machine.cluster in targets else None
 
 
 def _machine_down(
-    membership: Membership, health: NatsHealth, machine: Machine, local_id: str
+    membership: Membership, health: NatsHealth, machine: Machine, targets: Targets
 ) -> Finding:
     cluster = [each.id for each in membership.trusted if each.cluster == machine.cluster]
     # A cluster's apps move only when its last machine is removed.
@@ -162,9 +199,11 @@ def _machine_down(
         "machine": machine.id,
         "redundancy": summary(membership, health),
         "lost": f"all of cluster {machine.cluster}" if len(lost) > 1 else "it",
-        "command": remove_command(membership, lost, local_id),
+        "command": remove_command(membership, lost, targets.get(machine.cluster)),
     }
-    return Finding(MACHINE_DOWN, facts, Subject("machine", machine.id), affects=_subjects(machine))
+    subject = Subject("machine", machine.id)
+    cause = _outage_of(machine, targets)
+    return Finding(MACHINE_DOWN, facts, subject, affects=_subjects(machine), cause=cause)
 
 
 def _subjects(machine: Machine) -> frozenset[Subject]:

@@ -20,12 +20,14 @@ class TakeoverPlan:
         lost: The clusters whose apps get another owner. A cluster whose machines are about to join
             again leaves the directory too, but keeps its apps.
         to: The cluster that takes over, or None if there is a choice that has not been made.
+        advised: The cluster that has standbys for the most apps, as `smartgw status` names it.
     """
 
     before: Set[str]
     after: Set[str]
     lost: Set[str]
     to: str | None
+    advised: str | None = None
 
     @classmethod
     def of(
@@ -66,10 +68,11 @@ class TakeoverPlan:
             return app.moving_to
         if self.to is None:
             options = " or ".join(f"--to {cluster}" for cluster in sorted(self.after))
+            advice = f" The most standbys are in {self.advised}." if self.advised else ""
             raise ChangeRefused(
                 "cluster_owns_apps",
                 f'Cluster "{current}" owns apps, such as "{app.app_id}". Choose the cluster that '
-                f"takes them over with {options}.",
+                f"takes them over with {options}.{advice}",
             )
         return self.to
 

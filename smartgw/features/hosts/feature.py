@@ -11,7 +11,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
-from smartgw.control.live_status import HOST_FAULTS, LiveState
+from smartgw.control.live_status import HOST_FAULTS
 from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.exposure import direct_access
 from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps
@@ -325,7 +325,7 @@ class HostsFeature(Feature):
         """Return whether `app_down` covers an app's unavailable hosts in this cluster."""
         status = self.context.extensions.statuses.app(app_id)
         is_ours = self.context.apps.owner(app_id) not in self.context.view.peers
-        return is_ours and status.state is LiveState.DOWN and status.reason in HOST_FAULTS
+        return is_ours and status.is_outage and status.reason in HOST_FAULTS
 
     def _is_app_closed(self, app_id: str) -> bool:
         store = self.context.store

@@ -5,6 +5,7 @@ The monitor is updated incrementally, so healthy hosts add no cost to a check.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from smartgw.control.health.events import EventKind, EventLog, summarize_names
@@ -148,7 +149,8 @@ class HostMonitor:
             facts = {"hosts": _names(skewed), "why": skewed[0].detail}
             yield Finding(HOST_CLOCK_SKEW, facts, self._subject)
         untrusted: defaultdict[str, list[HostRecord]] = defaultdict(list)
-        lost = []
+        lost: list[HostRecord] = []
+        covered: list[HostRecord] = []
         skewed_ids = {record.host_id for record in skewed}
         for record in self._unhealthy.values():
             # A revocation is deliberate, so it leaves nothing for an operator to fix.
@@ -156,12 +158,16 @@ class HostMonitor:
                 continue
             if record.reason in _UNTRUSTED:
                 untrusted[record.reason].append(record)
-            elif _is_lost(record) and not (record.apps and all(map(is_down, record.apps))):
-                lost.append(record)
+            elif _is_lost(record):
+                is_covered = record.apps and all(map(is_down, record.apps))
+                (covered if is_covered else lost).append(record)
         for reason, records in sorted(untrusted.items()):
             yield _untrusted_finding(reason, records, self._cluster)
         if lost:
             yield self._unreachable_finding(lost)
+        elif covered:
+            cause = "app_down", Subject(SubjectKind.APP, min(covered[0].apps))
+            yield replace(self._unreachable_finding(covered), cause=cause, repeats_cause=True)
 
     def forget_apps(self, expected: Callable[[str], bool]) -> Iterator[None]:
         """Forget the expired hosts of apps that are not `expected` to return, step by step."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
-from smartgw.control.live_status import AvoidedHost, Status, Statuses, Transition
+from smartgw.control.live_status import AvoidedHost, LostApps, Status, Statuses, Transition
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.domains.feature import DomainsFeature
@@ -90,6 +90,9 @@ class StatusFeature(Feature, Statuses):
 
     def has_standby(self, app_id: str, cluster: str) -> bool:
         return self.apps.has_standby(app_id, cluster)
+
+    def lost_apps(self, cluster: str) -> LostApps:
+        return self.apps.lost.get(cluster) or LostApps()
 
     def avoided_by_app(self, app_id: str) -> Sequence[AvoidedHost]:
         return self._avoided.by_app.get(app_id, ())

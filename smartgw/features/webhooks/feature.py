@@ -12,7 +12,7 @@ from smartgw.features.webhooks.api import WebhooksApi
 from smartgw.features.webhooks.problems import WEBHOOK_FAILING
 from smartgw.features.webhooks.records import WEBHOOKS
 from smartgw.features.webhooks.service import Dispatcher
-from smartgw.features.webhooks.sources import DomainEvents, problem_source
+from smartgw.features.webhooks.sources import DomainEvents, ProblemEvents
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -33,7 +33,7 @@ class WebhooksFeature(Feature):
     def __init__(self, context: Context, *other_sources: EventSource) -> None:
         super().__init__(context)
         self._domains = DomainEvents(context)
-        self._sources = (*other_sources, self._domains.source, problem_source(context))
+        self._sources = (*other_sources, self._domains.source, ProblemEvents(context).source)
         self._dispatcher: Dispatcher | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False

@@ -75,11 +75,9 @@ class Outbox:
         for start in range(0, len(changed), _CONCURRENT_WRITES):
             batch = changed[start : start + _CONCURRENT_WRITES]
             await asyncio.gather(*(self._report(source, seen, now) for seen in batch))
-        if not source.is_complete():
-            return
         for key in [k for k in self._entries if k[0] == source.name and k[1] not in observed]:
             entry = self._entries[key]
-            if not entry.is_final and now >= entry.remember_until:
+            if not entry.is_final and now >= entry.remember_until and source.is_over(entry.subject):
                 final = Observation(
                     subject=entry.subject,
                     state=source.final_state,

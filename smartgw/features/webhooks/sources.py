@@ -12,7 +12,7 @@ from smartgw.control.api.health import problem_json
 from smartgw.control.api.services import problem_types
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
-from smartgw.control.health.heartbeat import REPORT_SECONDS
+from smartgw.control.health.heartbeat import REPORT_SECONDS, SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
 from smartgw.features.apps.domain_keys import DOMAINS
@@ -23,6 +23,8 @@ from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE
 HOST_OUTAGE_SECONDS: Final = 30.0
 """How long an app must be without hosts before its domains report that. Otherwise, each restart of
 a host or gateway would cause two events for each of thousands of domains."""
+REDETECTION_SECONDS: Final = 30.0
+"""How long a problem may be missing without having been resolved, as while its gateway restarts."""
 
 
 class DomainEvents:
@@ -94,48 +96,70 @@ def _status_json(status: Status) -> dict[str, Any]:
     return {"status": status.view()}
 
 
-def problem_source(context: Context) -> EventSource:
-    def has_all_reports() -> bool:
-        period = context.heartbeat.listening(time.monotonic())
-        return period is not None and period.until - period.since >= REPORT_SECONDS
+class ProblemEvents:
+    """The source of problem events. A problem that is merely unknown is not resolved."""
 
-    return EventSource(
-        name="problem",
-        states=("opened",),
-        final_state="resolved",
-        observe=partial(_observe_problems, context),
-        is_complete=has_all_reports,
+    def __init__(self, context: Context, clock: Callable[[], float] = time.monotonic) -> None:
+        self._context = context
+        self._clock = clock
+        self._resolved: set[str] = set()
+        self._unconfirmed: set[str] = set()
+        self._missing_since: dict[str, float] = {}
+        self.source = EventSource(
+            name="problem",
+            states=("opened",),
+            final_state="resolved",
+            observe=self._observe,
+            is_over=self._is_over,
+        )
+
+    def _is_over(self, subject: str) -> bool:
+        now = self._clock()
+        period = self._context.heartbeat.listening(now)
+        has_all_reports = period is not None and period.until - period.since >= REPORT_SECONDS
+        if not has_all_reports or subject in self._unconfirmed:
+            self._missing_since.pop(subject, None)
+            return False
+        missing_since = self._missing_since.setdefault(subject, now)
+        return subject in self._resolved or now - missing_since >= REDETECTION_SECONDS
+
+    async def _observe(self, audiences: Set[str | None]) -> AsyncIterator[Observation]:
+        """Yield the active problems that each audience may see."""
+        context = self._context
+        problems = context.heartbeat.problems()
+        active = [shared for shared in problems if shared.problem.ended is None]
+        ended = [shared for shared in problems if shared.problem.ended is not None]
+        self._resolved = {" ".join(shared.problem.key) for shared in ended}
+        self._unconfirmed = set(map(" ".join, context.heartbeat.last_known_problems()))
+        # The outboxes have long acted on older entries.
+        oldest = self._clock() - 4 * REDETECTION_SECONDS
+        self._missing_since = {key: at for key, at in self._missing_since.items() if at > oldest}
+        types = {item.id: item for item in problem_types(context.features)}
+
+        def owns(tenant: str, app_id: str) -> bool:
+            return context.apps.tenant(app_id) == tenant
+
+        for tenant in audiences:
+            await asyncio.sleep(0)
+            visible = active
+            if tenant is not None:
+                findings = context.monitor.tenant_findings
+                visible = tenant_problems(active, types, partial(owns, tenant), findings)
+            for shared in visible:
+                observation = _problem_observation(shared, tenant)
+                self._missing_since.pop(observation.subject, None)
+                yield observation
+
+
+def _problem_observation(shared: SharedProblem, tenant: str | None) -> Observation:
+    problem = shared.problem
+    # One problem can cover many apps, and the next app that it takes down is news.
+    apps = zlib.crc32(" ".join(sorted(problem.tenant_apps)).encode())
+    return Observation(
+        subject=" ".join(problem.key),
+        state="opened",
+        reason=f"{problem.severity.value} {apps:08x}",
+        audience=(tenant,),
+        identity={"id": problem.id, "subject": {"kind": problem.kind, "name": problem.name}},
+        details=partial(problem_json, shared, time.time()),
     )
-
-
-async def _observe_problems(
-    context: Context, audiences: Set[str | None]
-) -> AsyncIterator[Observation]:
-    """Yield the active problems that the API lists for each audience."""
-    active = [shared for shared in context.heartbeat.problems() if shared.problem.ended is None]
-    types = {item.id: item for item in problem_types(context.features)}
-
-    def owns(tenant: str, app_id: str) -> bool:
-        return context.apps.tenant(app_id) == tenant
-
-    for tenant in audiences:
-        await asyncio.sleep(0)
-        visible = active
-        if tenant is not None:
-            findings = context.monitor.tenant_findings
-            visible = tenant_problems(active, types, partial(owns, tenant), findings)
-        for shared in visible:
-            problem = shared.problem
-            # One problem can cover many apps, and the next app that it takes down is news.
-            apps = zlib.crc32(" ".join(sorted(problem.tenant_apps)).encode())
-            yield Observation(
-                subject=f"{problem.id} {problem.kind} {problem.name}",
-                state="opened",
-                reason=f"{problem.severity.value} {apps:08x}",
-                audience=(tenant,),
-                identity={
-                    "id": problem.id,
-                    "subject": {"kind": problem.kind, "name": problem.name},
-                },
-                details=partial(problem_json, shared, time.time()),
-            )

@@ -23,6 +23,7 @@ from smartgw.control.health.heartbeat import (
     SharedProblem,
 )
 from smartgw.control.health.history import TrackedProblem
+from smartgw.control.health.outages import Outage
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.settings import SettingsResolver
@@ -154,6 +155,7 @@ class FakeHeartbeat:
     others: list[Presence] = field(default_factory=list)
     queries: GatewayQueries | None = None
     unreachable: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    outages: Mapping[str, Outage] = field(default_factory=dict)
     reporters: list[object] = field(default_factory=list)
     on_report: list[object] = field(default_factory=list)
     reports: ReportTable = field(default_factory=ReportTable)

@@ -171,6 +171,7 @@ def new_token(
         ),
         tenants=_tenants(state, request),
         apps=tuple(sorted(set(request.apps or ()))),
+        created=now,
         expires=min(expires, creator.ends),
         creator=creator.creator,
     )

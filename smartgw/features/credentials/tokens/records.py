@@ -55,6 +55,7 @@ class ApiToken:
         permissions: The values of its `Permission`s. Unknown values grant nothing.
         tenants: The sorted tenants that it can access, or empty for a platform token.
         apps: The sorted apps that it is limited to, or empty if it has no such limit.
+        created: When the token was issued, which tells a short-lived token from an old one.
         expires: None for a remote gateway, which could not renew its token.
         creator: For a session, the person who signed in.
         person: The `sub` claim of a session's person, which never changes.
@@ -72,6 +73,7 @@ class ApiToken:
     permissions: tuple[str, ...] = ()
     tenants: Annotated[tuple[Id, ...], Field(max_length=MAX_TENANTS)] = ()
     apps: Annotated[tuple[str, ...], OPTIONAL] = ()
+    created: Annotated[UnixSeconds, OPTIONAL] = 0.0
     expires: UnixSeconds | None = None
     creator: StoredCreator = OPERATOR
     person: Annotated[str, OPTIONAL] = ""

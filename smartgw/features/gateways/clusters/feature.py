@@ -8,12 +8,15 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
 from smartgw.control.handover import HandoverFailed, Takeover
+from smartgw.control.health.outages import Outage
 from smartgw.features.gateways.clusters.api import ClustersApi
 from smartgw.features.gateways.clusters.directory import DirectoryFollower
 from smartgw.features.gateways.clusters.problems import (
     CLUSTER_UNREACHABLE,
     DIRECTORY_ERROR,
-    unreachable_findings,
+    OutageFacts,
+    is_drained,
+    outage_finding,
 )
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.view import ClusterView, Mode
@@ -99,9 +102,29 @@ class ClustersFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         heartbeat = self.context.heartbeat
-        # The probes take several seconds to forget a cluster that has been removed.
-        listed = {name: why for name, why in heartbeat.unreachable.items() if self.view.lists(name)}
-        return list(unreachable_findings(listed, heartbeat.reports, now))
+        return [
+            outage_finding(self._outage_facts(cluster, outage))
+            for cluster, outage in heartbeat.outages.items()
+            # The probes take several seconds to forget a cluster that has been removed. If a
+            # cluster is drained, `app_down` reports any app that it owns.
+            if self.view.lists(cluster) and not is_drained(cluster, outage, heartbeat.reports, now)
+        ]
+
+    def _outage_facts(self, cluster: str, outage: Outage) -> OutageFacts:
+        context = self.context
+        extensions = context.extensions
+        reported = (
+            each.name.partition("/")[2] for each in context.heartbeat.reports.gateways(cluster)
+        )
+        return OutageFacts(
+            cluster=cluster,
+            outage=outage,
+            reporter=f"{context.settings.gateway} in cluster {context.settings.cluster}",
+            machines={*reported, *extensions.members_of(cluster)},
+            apps=extensions.statuses.lost_apps(cluster),
+            lost_quorum=context.lost_quorum(),
+            removal=extensions.removal_command(cluster),
+        )
 
     async def status(self) -> Mapping[str, Any]:
         return {"peers": self.directory.status()}

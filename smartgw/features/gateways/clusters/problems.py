@@ -1,20 +1,27 @@
 """Problem types for peer clusters and the cluster directory."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from itertools import chain
 
 from smartgw.control.health.events import summarize_names
-from smartgw.control.health.heartbeat import ReportTable
+from smartgw.control.health.heartbeat import ReportTable, gateway_subject
+from smartgw.control.health.outages import Outage
+from smartgw.control.health.problems import outage_key
+from smartgw.control.live_status import LostApps
+from smartgw.features.apps.placement import move_command
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject, SubjectKind
+from smartgw.state.quorum import LostQuorum
+from smartgw.telemetry.problem import Finding, ProblemType, Severity
 from smartgw_hosts.ownership.clusters import ClusterState
 from smartgw_hosts.protocol.identity import PublicKey
 
 CLUSTER_UNREACHABLE = ProblemType(
     id="cluster_unreachable",
     severity=Severity.CRITICAL,
-    message="Cluster {cluster} is unreachable: requests to {gateways} are failing ({why}).",
-    effect="Writes to its apps get 502 or 504. Reads go to other clusters' hosts.",
-    next="Check that its machines ({addresses}) are running, and the network path to them.",
+    message="Cluster {cluster} {why}.",
+    effect="{effect}",
+    next="{next}",
 )
 DIRECTORY_ERROR = ProblemType(
     id="directory_error",
@@ -25,29 +32,91 @@ DIRECTORY_ERROR = ProblemType(
 )
 
 
-def unreachable_findings(
-    unreachable: Mapping[str, Mapping[str, str]], reports: ReportTable, now: float
-) -> Iterator[Finding]:
-    """Yield a finding for each cluster in which no gateway responds. `now` is monotonic."""
-    for cluster, errors in unreachable.items():
-        drained = sum(
-            report.drained and is_current
-            for report, is_current in reports.last(now)
-            if report.cluster == cluster and not report.tenants
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutageFacts:
+    """What a gateway knows about a cluster in which no gateway responds.
+
+    Attributes:
+        reporter: This gateway and its cluster.
+        machines: The IDs of the cluster's gateways.
+        removal: The command that removes those machines, or "" in a manual setup.
+    """
+
+    cluster: str
+    outage: Outage
+    reporter: str
+    machines: Collection[str]
+    apps: LostApps
+    lost_quorum: LostQuorum | None = None
+    removal: str = ""
+
+
+def is_drained(cluster: str, outage: Outage, reports: ReportTable, now: float) -> bool:
+    """Return whether a cluster is unreachable on purpose. `now` is monotonic."""
+    drained = sum(
+        report.drained and is_current
+        for report, is_current in reports.last(now)
+        if report.cluster == cluster and not report.tenants
+    )
+    return drained >= len(outage.errors)
+
+
+def outage_finding(facts: OutageFacts) -> Finding:
+    """Return the one finding that describes a cluster's outage, with all of its effects."""
+    errors = facts.outage.errors
+    names = summarize_names(sorted(facts.machines)) or "its gateways"
+    causes = ", ".join(sorted(set(errors.values())))
+    addresses = summarize_names(url.partition("://")[2] for url in errors)
+    changes = "Changes are blocked." if facts.lost_quorum else "Changes still work."
+    effects = [*_app_effects(facts.apps), changes]
+    if facts.outage.is_running:
+        why = f"is running, but {facts.reporter} cannot reach {names} ({causes})"
+        effects.insert(0, "Only the gateways that report this problem are affected.")
+        step = (
+            f"Check the firewall, the MTU and the network path to {addresses}. Don't promote a "
+            f"database, because {facts.cluster} still accepts writes."
         )
-        if drained >= len(errors):
-            continue  # This is intentional, and `app_down` reports any app that the cluster owns.
-        # This problem hides the gateways' own problems, so it must name them.
-        gateways = frozenset(reports.gateways(cluster))
-        names = sorted(gateway.name.partition("/")[2] for gateway in gateways)
-        facts = {
-            "cluster": cluster,
-            "gateways": summarize_names(names) or "its gateways",
-            "why": ", ".join(sorted(set(errors.values()))),
-            "addresses": summarize_names(url.partition("://")[2] for url in errors),
-        }
-        subject = Subject(SubjectKind.CLUSTER, cluster)
-        yield Finding(CLUSTER_UNREACHABLE, facts, subject, affects=gateways)
+    else:
+        why = f"is unreachable: requests to {names} are failing ({causes})"
+        check = f"Check that its machines ({addresses}) are running, and the network path to them."
+        step = " ".join((check, *_recovery_steps(facts)))
+    texts = {"cluster": facts.cluster, "why": why, "effect": " ".join(effects), "next": step}
+    _, subject = outage_key(facts.cluster)
+    # This problem hides the gateways' own problems, which is why it names them.
+    gateways = frozenset(gateway_subject(facts.cluster, name) for name in facts.machines)
+    return Finding(CLUSTER_UNREACHABLE, texts, subject, affects=gateways)
+
+
+def _app_effects(apps: LostApps) -> Iterator[str]:
+    if apps.read_only:
+        standbys = sorted(set(chain.from_iterable(apps.read_only.values())))
+        names = summarize_names(apps.read_only)
+        yield f"Read-only apps: {names} (served from {', '.join(standbys)})."
+    if apps.down:
+        yield f"Apps that are down: {summarize_names(apps.down)}."
+    if not (apps.read_only or apps.down):
+        yield "No app is known to be down."
+
+
+def _recovery_steps(facts: OutageFacts) -> Iterator[str]:
+    """Yield the ways to continue without the cluster. They all lead to the same other cluster."""
+    if facts.lost_quorum is not None:
+        yield facts.lost_quorum.next
+        return
+    target = facts.apps.target
+    if target is None:
+        if facts.removal:
+            yield f"Only if it is lost for good: {facts.removal}"
+        return
+    if facts.removal:
+        yield (
+            f"If it is lost for good, promote the databases in {target} and run `{facts.removal}`."
+        )
+    app_id = next(app for app, standbys in facts.apps.read_only.items() if target in standbys)
+    yield (
+        f"To restore one app's writes without waiting, promote its database in {target} and move "
+        f"the app: {move_command(app_id, target)} --force"
+    )
 
 
 def directory_findings(

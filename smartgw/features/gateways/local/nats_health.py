@@ -51,12 +51,14 @@ class NatsHealth:
         layout: Layout,
         seen: Observation,
         replicas: ReplicaSets = (),
+        was_down: Collection[str] = (),
     ) -> "NatsHealth":
         """Summarize an observation.
 
         Args:
             replicas: The last known replicas. NATS cannot list them while a bucket has no leader,
                 which is when they matter most.
+            was_down: The machines that were down before. An election says nothing about them.
         """
         others = [other for other in membership.trusted if other.id != local.id]
         if local.state != "joining" and (seen.refused_by or not layout.committed):
@@ -65,9 +67,10 @@ class NatsHealth:
             return cls()
         if seen.cluster is None:
             servers = seen.cluster_size or len(others) + 1
-            if seen.leaderless_seconds < _GRACE_SECONDS:
-                return cls(servers=servers, replicas=replicas)
             down = tuple(other.id for other in others if other.id not in seen.layouts)
+            if seen.leaderless_seconds < _GRACE_SECONDS:
+                still_down = tuple(machine_id for machine_id in down if machine_id in was_down)
+                return cls(servers=servers, replicas=replicas, down=still_down)
             electing = 2 * len(down) < servers and seen.leaderless_seconds < _ELECTION_SECONDS
             return cls(servers=servers, replicas=replicas, down=down, quorum=electing)
         offline = seen.cluster.members - seen.cluster.online

@@ -8,7 +8,7 @@ Tenants read these texts, so they name no hosts, addresses or apps of other tena
 
 import shlex
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from smartgw.base.errors import ERROR_SPECS, Reason
@@ -217,6 +217,8 @@ class Facts:
         groups: Returns the clusters and groups that list an app ID or URL key of a tenant.
         enrolled: The apps for which a host has enrolled, and has had time to connect.
         has_quorum: Whether the shared state can be changed.
+        running: The unreachable clusters that are known to be running.
+        targets: The cluster that should take over from each unreachable cluster.
     """
 
     state: ConfigState
@@ -226,6 +228,8 @@ class Facts:
     groups: Callable[[str, str], Iterable[tuple[str, UpstreamGroup]]]
     enrolled: Collection[str]
     has_quorum: bool = True
+    running: Collection[str] = ()
+    targets: Mapping[str, str | None] = field(default_factory=dict)
 
 
 def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts: Facts) -> Status:
@@ -304,7 +308,7 @@ def with_outcomes(
     if cause is None:
         return None
     if not serving.live:
-        return replace(serving, state=LiveState.DOWN)
+        return serving if serving.is_outage else replace(serving, state=LiveState.DOWN)
     reason = max(by_reason, key=lambda reason: (by_reason[reason].count, reason))
     # A remote gateway's texts are not trusted.
     why = _FAILURES.get(reason) or f"of the error {_printable(reason)}"
@@ -440,21 +444,21 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
         return _live(f"Only the gateways of cluster {min(serving)} serve the app.")
     if is_model or app.owner == ANY_CLUSTER:
         clusters = listed if view.failover or not is_model else {view.own_id}
-        return _in_clusters(app, clusters.difference(facts.unreachable), conditions, facts)
+        status = _in_clusters(app, clusters.difference(facts.unreachable), conditions, facts)
+        lost = clusters.intersection(facts.unreachable, conditions)
+        return replace(status, lost_cluster=min(lost)) if lost and not status.live else status
     # Without affinity, the cluster that receives a write serves it.
     owner = owner_elsewhere(view, app.app_id, app.owner) or view.own_id
+    candidates = sorted(filter(view.lists, serving))
     if app.owner is not None and not view.lists(app.owner):
-        status = fault(
-            "owner_unlisted", app.app_id, cluster=app.owner, move=_move(app, serving, view)
-        )
+        move = _move(app, candidates, view, preferred=None)
+        status = fault("owner_unlisted", app.app_id, cluster=app.owner, move=move)
     elif owner in facts.unreachable:
-        status = fault(
-            "owner_unreachable", app.app_id, cluster=owner, move=_move(app, serving, view)
-        )
+        status = _owner_unreachable(app, owner, candidates, facts)
     else:
         status = _in_clusters(app, {owner}, conditions, facts)
-    if not status.live and view.failover and (others := serving & listed):
-        reads = f"Writes fail, and reads fail over to {', '.join(sorted(others))}."
+    if not status.live and view.failover and (others := sorted(serving & listed)):
+        reads = f"Writes fail, and reads fail over to {', '.join(others)}."
         reason = "no_hosts_in_owner" if status.reason == "no_hosts" else status.reason
         message = f"{status.message} {reads}"
         if reason == "no_hosts_in_owner":
@@ -462,20 +466,42 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
             stay = f"Otherwise, it needs a host in {owner}. {status.next_step}"
             status = replace(status, next_step=f"{move} {stay}")
         return replace(
-            status, state=LiveState.DOWN, reason=reason, message=message, reads_fail_over=True
+            status,
+            state=LiveState.READ_ONLY,
+            reason=reason,
+            message=message,
+            standbys=tuple(others),
         )
     return status
 
 
-def _move(app: App, serving: Collection[str], view: ClusterView) -> str:
-    """Say how to move an app away from a lost owner. A move needs a healthy host in its target."""
-    candidates = sorted(filter(view.lists, serving))
+def _owner_unreachable(app: App, owner: str, candidates: Sequence[str], facts: Facts) -> Status:
+    move = _move(app, candidates, facts.view, preferred=facts.targets.get(owner))
+    status = fault("owner_unreachable", app.app_id, cluster=owner, move=move)
+    if owner in facts.running:
+        # The owner still accepts writes, so promoting a database would create a second primary.
+        own = facts.view.own_id
+        status = replace(
+            status,
+            message=f'Cluster {owner}, which owns "{app.app_id}", is running, but this gateway of '
+            f"cluster {own} cannot reach it.",
+            next_step=f"Check the network path from {own} to {owner}.",
+        )
+    return replace(status, lost_cluster=owner)
+
+
+def _move(app: App, candidates: Sequence[str], view: ClusterView, preferred: str | None) -> str:
+    """Say how to move an app away from a lost owner. A move needs a healthy host in its target.
+
+    All gateways that see the same hosts name the same target.
+    """
     if not candidates:
         return (
-            "add a host to which the app can move: "
-            f"smartgw invite host --app {shlex.quote(app.app_id)} --cluster {view.own_id}"
+            "add a host in another cluster, to which the app can then move: "
+            f"smartgw invite host --app {shlex.quote(app.app_id)} --cluster "
+            f"{preferred or view.own_id}"
         )
-    target = view.own_id if view.own_id in candidates else candidates[0]
+    target = preferred if preferred in candidates else candidates[0]
     command = move_command(app.app_id, target)
     return f"promote the app's database in {target} and then run: {command} --force"
 

@@ -1,18 +1,20 @@
-"""Reports the apps whose requests fail as problems. Apps that share a known cause are grouped."""
+"""Reports the apps whose requests fail as problems, each of which lasts until its app recovers."""
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
-from smartgw.control.live_status import HOST_FAULTS, Status
+from smartgw.control.health.problems import outage_key
+from smartgw.control.live_status import HOST_FAULTS, LiveState, Status
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS, URL_FAILING
 from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.problem import (
     Finding,
+    ProblemKey,
     ProblemType,
     Severity,
     Subject,
@@ -28,8 +30,8 @@ APP_DOWN: Final = ProblemType(
     effect="{effect}",
     next="{next}",
     tenant_text=TenantText(
-        message="{app} is down.",
-        effect="Its requests fail.",
+        message="{app} is down or read-only.",
+        effect="Its writes fail, and so do its reads unless another cluster serves them.",
         next="For the cause and the fix: smartgw apps show {quoted}",
     ),
 )
@@ -47,118 +49,180 @@ APP_FAILING: Final = ProblemType(
 )
 RESTART_SECONDS: Final = 10.0
 """How long an app may be down before it is reported, so that a restart pages nobody."""
-_MAX_SEPARATE: Final = 20
-"""More unexplained failures are grouped too, or they would crowd out all other problems."""
-_NOT_REPORTED: Final = (
-    "tenant_suspended",
-    "app_suspended",
-    "app_retired",
-    "app_moving",
-    "fixed_error",
-)
+_FIRST_REPORT_SECONDS: Final = 30.0
+"""How long a cluster that is reachable again may take to report its hosts."""
+MAX_SEPARATE: Final = 40
+"""Further apps share a problem for each owner, or they would crowd out all other problems."""
+_NOT_REPORTED: Final = ("tenant_suspended", "app_suspended", "app_retired", "fixed_error")
 """The reasons that are intentional."""
 _HOST_GONE: Final = ("no_hosts", "no_hosts_in_owner", "hosts_unreachable")
 
+_Entry = tuple[ProblemType, str]
+"""A type of problem, and the ID of an app that has it."""
 
-async def app_findings(
-    context: Context,
-    hosts: HostsFeature,
-    down: Mapping[str, Status],
-    failing: Mapping[str, Status],
-    now: float,
-    lost_quorum: LostQuorum | None = None,
-) -> list[Finding]:
-    """Return the findings about apps. `now` is in Unix seconds.
 
-    Args:
-        down: The apps to which the router cannot send requests.
-        failing: The apps whose requests have been failing for a while. `since` is when `live`
-            last changed.
-        lost_quorum: The operator's choices, which a status omits because tenants read it.
-    """
-    statuses = {**down, **failing}
-    findings = []
-    by_reason: dict[str, list[str]] = {}
-    unexplained: dict[tuple[ProblemType, str], list[str]] = {}
-    async for app_id, status in slices.sliced(statuses.items()):
-        if status.reason in _HOST_GONE and context.apps.is_temporary(app_id):
-            continue  # the share has ended, even if visitors still come
-        if status.reason in (REQUESTS_FAILING, URL_FAILING):
-            # An app is degraded while it recovers from being down, which must not page again.
-            if not status.live or now - status.since >= SUSTAINED_SECONDS:
-                kind = APP_FAILING if status.live else APP_DOWN
-                unexplained.setdefault((kind, status.reason), []).append(app_id)
-        elif status.reason not in _NOT_REPORTED and (
-            app_id in failing or _is_outage(context, app_id, status, now)
-        ):
+class AppProblems:
+    """Remembers which problem covers each app, because that must not change while it lasts."""
+
+    def __init__(self, context: Context, hosts: HostsFeature) -> None:
+        self._context = context
+        self._hosts = hosts
+        self._subjects: dict[_Entry, Subject] = {}
+        """The subject of the problem that covers each entry, in the order in which they began."""
+
+    async def findings(
+        self,
+        down: Mapping[str, Status],
+        failing: Mapping[str, Status],
+        routable: Mapping[str, Status],
+        now: float,
+        lost_quorum: LostQuorum | None = None,
+    ) -> list[Finding]:
+        """Return the findings about apps. `now` is in Unix seconds.
+
+        Args:
+            down: The apps to which the router cannot send all requests.
+            failing: The apps whose requests have been failing for a while. `since` is when their
+                state last changed.
+            routable: The status of every app, regardless of the outcomes of its requests.
+            lost_quorum: The operator's choices, which a status omits because tenants read it.
+        """
+        statuses = {**down, **failing}
+        async for _, app_id in slices.sliced(list(self._subjects)):
+            if (status := routable.get(app_id)) and _awaits_report(status, now):
+                statuses.setdefault(app_id, status)
+        entries: set[_Entry] = set()
+        async for app_id, status in slices.sliced(statuses.items()):
+            kinds = self._problems_of(app_id, status, now, is_failing=app_id in failing)
+            entries.update((kind, app_id) for kind in kinds)
+        await self._assign_subjects(entries)
+        covered: dict[tuple[ProblemType, Subject], list[str]] = {}
+        async for (kind, app_id), subject in slices.sliced(self._subjects.items()):
+            covered.setdefault((kind, subject), []).append(app_id)
+        findings = []
+        first_with_advice: dict[tuple[str, str], ProblemKey] = {}
+        async for (kind, subject), apps in slices.sliced(covered.items()):
+            if subject.kind == SubjectKind.APP:
+                status = statuses[subject.name]
+                finding = self._own_finding(kind, subject, status, lost_quorum, first_with_advice)
+            else:
+                finding = _shared_finding(kind, subject, apps, statuses.__getitem__)
+            findings.append(finding)
+        return findings
+
+    def _problems_of(
+        self, app_id: str, status: Status, now: float, *, is_failing: bool
+    ) -> Iterator[ProblemType]:
+        apps = self._context.apps
+        was_down = (APP_DOWN, app_id) in self._subjects
+        was_failing = (APP_FAILING, app_id) in self._subjects
+        has_share_ended = status.reason in _HOST_GONE and apps.is_temporary(app_id)
+        if status.reason in _NOT_REPORTED or has_share_ended:
+            return
+        if status.reason not in (REQUESTS_FAILING, URL_FAILING):
+            has_left = status.reason == "no_hosts" and not apps.expects_hosts(app_id)
+            if has_left and not is_failing:
+                return
             # The owner's gateways report the app, because they know more about its hosts.
-            owner = context.apps.owner(app_id)
-            if owner not in context.view.peers or status.reason == "owner_unreachable":
-                by_reason.setdefault(str(status.reason), []).append(app_id)
-    for (kind, reason), unsorted in unexplained.items():
-        # Anyone can request a broken URL over and over, which must not page the operator.
-        severity = Severity.WARNING if reason == URL_FAILING else None
-        effect = "The app is down." if kind is APP_DOWN else _SOME_REQUESTS_FAIL
-        apps = await slices.sort(unsorted, key=str)
-        for app_id in apps[:_MAX_SEPARATE]:
-            status = statuses[app_id]
-            facts = {"why": status.message, "effect": effect, "next": status.next_step}
-            findings.append(Finding(kind, facts, Subject(SubjectKind.APP, app_id), severity))
-        if rest := apps[_MAX_SEPARATE:]:
-            facts = {
-                "why": f"Requests to more apps are failing: {summarize_names(rest)}.",
-                "effect": "Their clients get errors.",
-                "next": "To list them: smartgw apps",
-            }
-            subject = Subject("cause", reason)
-            findings.append(Finding(kind, facts, subject, severity, tenant_apps=rest))
+            is_ours = apps.owner(app_id) not in self._context.view.peers
+            is_outage = is_failing or now - status.since >= RESTART_SECONDS
+            may_report = is_ours or status.reason == "owner_unreachable"
+            if was_down or (is_outage and may_report and status.reason != "app_moving"):
+                yield APP_DOWN
+        elif not status.live:
+            yield APP_DOWN
+        elif now - status.since >= SUSTAINED_SECONDS:
+            # An app is degraded while it recovers from being down, which must not page again.
+            yield APP_FAILING
+        if was_failing:
+            yield APP_FAILING  # an app that has gone on to be down has not recovered
 
-    def serves_reads(app_id: str) -> bool:
-        return statuses[app_id].reads_fail_over
+    async def _assign_subjects(self, entries: set[_Entry]) -> None:
+        known = self._subjects
+        subjects = {
+            entry: known[entry] for entry in await slices.select(known, entries.__contains__)
+        }
+        separate = sum(subject.kind == SubjectKind.APP for subject in subjects.values())
+        new = await slices.sort(entries - subjects.keys(), key=lambda entry: entry[1])
+        async for kind, app_id in slices.sliced(new):
+            if separate < MAX_SEPARATE:
+                separate += 1
+                subjects[kind, app_id] = Subject(SubjectKind.APP, app_id)
+            else:
+                owner = self._context.apps.owner(app_id) or self._context.settings.cluster
+                subjects[kind, app_id] = Subject("apps", owner)
+        self._subjects = subjects
 
-    for reason, unsorted in by_reason.items():
-        apps = await slices.sort(unsorted, key=str)
-        read_only = await slices.select(apps, serves_reads)
-        unserved = await slices.select(apps, lambda app_id: not serves_reads(app_id))
-        # One app's message stands for all, so it must not promise a failover that others lack.
-        first = (unserved or read_only)[0]
-        facts = {"why": statuses[first].message, "next": statuses[first].next_step}
-        if reason.startswith(("no_hosts", *HOST_FAULTS)) and (advice := _host_advice(hosts, apps)):
-            facts = {"why": f"{facts['why']} {advice[0]}", "next": advice[1]}
-        is_owner_lost = reason == "owner_unreachable"
-        if is_owner_lost:
-            # An app that has a standby can be restored at once.
-            movable = statuses[(read_only or unserved)[0]]
-            facts["next"] = lost_quorum.next if lost_quorum else movable.next_step
-        effect = " ".join(
-            f"{requests} to {summarize_names(names)} fail."
-            for requests, names in (("Requests", unserved), ("Writes", read_only))
-            if names
-        )
-        if all(map(context.apps.is_catalog_only, apps)):
-            effect = f"Model calls for {summarize_names(apps)} need another deployment."
-        if apps[1:]:
-            facts["why"] = f"{len(apps):,} apps are down for the same reason. {facts['why']}"
-            subject = Subject("cause", f"{reason} in {context.settings.cluster}")
-        else:
-            if not (is_owner_lost or lost_quorum):
-                effect += f" If that is intended: smartgw apps retire {shlex.quote(first)}"
-            subject = Subject(SubjectKind.APP, first)
-        findings.append(Finding(APP_DOWN, facts | {"effect": effect}, subject, tenant_apps=apps))
-    return findings
+    def _own_finding(
+        self,
+        kind: ProblemType,
+        subject: Subject,
+        status: Status,
+        lost_quorum: LostQuorum | None,
+        first_with_advice: dict[tuple[str, str], ProblemKey],
+    ) -> Finding:
+        """Describe one app. Apps that have lost the same host are shown under the first of them."""
+        app_id = subject.name
+        facts = {"why": status.message, "next": status.next_step, "effect": _SOME_REQUESTS_FAIL}
+        if kind is APP_FAILING:
+            cause = None if status.live else (APP_DOWN.id, subject)
+            return Finding(kind, facts, subject, _severity(status), cause=cause)
+        facts["effect"] = self._effect(app_id, status)
+        cause = None
+        if status.lost_cluster:
+            cause = outage_key(status.lost_cluster)
+            facts["next"] = lost_quorum.next if lost_quorum else status.next_step
+        elif advice := _host_advice(self._hosts, app_id, status):
+            facts |= {"why": f"{status.message} {advice[0]}", "next": advice[1]}
+            cause = first_with_advice.get(advice)
+            first_with_advice.setdefault(advice, (kind.id, subject))
+        if not (status.lost_cluster or lost_quorum or status.reason == REQUESTS_FAILING):
+            retire = f"If that is intended: smartgw apps retire {shlex.quote(app_id)}"
+            facts["effect"] = f"{facts['effect']} {retire}"
+        return Finding(kind, facts, subject, cause=cause)
+
+    def _effect(self, app_id: str, status: Status) -> str:
+        context = self._context
+        if status.reason == REQUESTS_FAILING:
+            return "The app is down."
+        if context.apps.is_catalog_only(app_id):
+            return f"Model calls for {app_id} need another deployment."
+        requests = "Writes" if status.state is LiveState.READ_ONLY else "Requests"
+        outage = context.heartbeat.outages.get(status.lost_cluster)
+        where = f" through {context.settings.gateway}" if outage and outage.is_running else ""
+        return f"{requests} to {app_id}{where} fail."
 
 
-def _host_advice(hosts: HostsFeature, apps: list[str]) -> tuple[str, str] | None:
-    """Return why apps have no hosts, and the next step. Starting a refused host would not help."""
-    affected = set(apps)
+def _awaits_report(status: Status, now: float) -> bool:
+    return status.reason == "hosts_unknown" and now - status.since < _FIRST_REPORT_SECONDS
+
+
+def _severity(status: Status) -> Severity:
+    # Anyone can request a broken URL over and over, which must not page the operator.
+    return Severity.WARNING if status.reason == URL_FAILING else Severity.CRITICAL
+
+
+def _shared_finding(
+    kind: ProblemType, subject: Subject, apps: Sequence[str], status_of: Callable[[str], Status]
+) -> Finding:
+    statuses = list(map(status_of, apps))
+    facts = {
+        "why": f"Requests to more apps are failing: {summarize_names(apps)}.",
+        "effect": "Their clients get errors.",
+        "next": "To list them: smartgw apps",
+    }
+    severity = min(map(_severity, statuses), key=lambda each: each.rank)
+    is_owner_lost = all(status.lost_cluster == subject.name for status in statuses)
+    cause = outage_key(subject.name) if is_owner_lost else None
+    return Finding(kind, facts, subject, severity, tenant_apps=apps, cause=cause)
+
+
+def _host_advice(hosts: HostsFeature, app_id: str, status: Status) -> tuple[str, str] | None:
+    """Return why an app has no hosts, and the next step. Starting a refused host would not help."""
+    if status.reason not in ("no_hosts", "no_hosts_in_owner", *HOST_FAULTS):
+        return None
     for host_id, refusals in hosts.registrar.all_refusals().items():
-        if (app_id := min(affected.intersection(refusals), default=None)) is not None:
+        if app_id in refusals:
             why = f"Host {host_id} is refused: {refusals[app_id].message(app_id)}"
             return why, f"Remove the cause, and then check the host: smartgw hosts show {host_id}"
-    return hosts.monitor.restart_advice(apps)
-
-
-def _is_outage(context: Context, app_id: str, status: Status, now: float) -> bool:
-    """Return whether an app that is down needs attention even though nobody requests it."""
-    has_left = status.reason == "no_hosts" and not context.apps.expects_hosts(app_id)
-    return now - status.since >= RESTART_SECONDS and not has_left
+    return hosts.monitor.restart_advice([app_id])

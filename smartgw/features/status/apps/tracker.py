@@ -4,14 +4,14 @@ import asyncio
 import logging
 import shlex
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base import slices
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.control.live_status import LiveState, LostApps, Status, Transition
 from smartgw.features.apps.queries import (
     changed_apps,
     effective_rules,
@@ -21,7 +21,7 @@ from smartgw.features.apps.records import POLICIES, App, rules_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps import decide
 from smartgw.features.status.apps.enrolled import EnrolledApps
-from smartgw.features.status.apps.findings import app_findings
+from smartgw.features.status.apps.findings import AppProblems
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.features.status.apps.routes import (
     Hosts,
@@ -69,6 +69,7 @@ class AppStatuses(BackgroundService):
         reachability: Returns the status of an app's own hostnames, which exclude custom domains.
         on_change: Gets an app's ID when the result of `serving` has changed.
         findings: The problems of the apps that cannot serve requests.
+        lost: The apps that each unreachable cluster has taken down.
     """
 
     def __init__(
@@ -82,8 +83,11 @@ class AppStatuses(BackgroundService):
     ) -> None:
         self.reachability = reachability
         self.on_change = on_change
-        self._hosts = hosts
         self.findings: list[Finding] = []
+        self.lost: dict[str, LostApps] = {}
+        self._problems = AppProblems(context, hosts)
+        self._running: set[str] = set()
+        self._targets: dict[str, str | None] = {}
         self._down: dict[str, Status] = {}
         self._context = context
         self._publish = publish
@@ -179,8 +183,10 @@ class AppStatuses(BackgroundService):
             await self._enrolled.refresh(time.monotonic())
         lost_quorum = context.lost_quorum()
         self._has_quorum = lost_quorum is None
-        unreachable = set(context.heartbeat.unreachable)
-        clusters = context.view, unreachable, self._upstreams.reported, self._has_quorum
+        outages = context.heartbeat.outages
+        self._running = {name for name, outage in outages.items() if outage.is_running}
+        reported = self._upstreams.reported
+        clusters = context.view, set(outages), self._running, reported, self._has_quorum
         if clusters != self._clusters:
             self._clusters = clusters
             self._stale.update(self._statuses)
@@ -199,10 +205,35 @@ class AppStatuses(BackgroundService):
                     continue  # the app has changed again
             self._stale.discard(app_id)
             self._update(app_id)
+        await self._find_lost_apps()
         if has_started:
-            self.findings = await app_findings(
-                context, self._hosts, self._down, self._failing, time.time(), lost_quorum
+            self.findings = await self._problems.findings(
+                self._down, self._failing, self._routable, time.time(), lost_quorum
             )
+
+    async def _find_lost_apps(self) -> None:
+        """Update `lost`, and then the advice for those apps if their target has changed."""
+        read_only = defaultdict[str, dict[str, tuple[str, ...]]](dict)
+        down = defaultdict[str, list[str]](list)
+        apps = (
+            await slices.sort(list(self._down), key=str) if self._context.heartbeat.outages else []
+        )
+        async for app_id in slices.sliced(apps):
+            if (status := self._down.get(app_id)) is None or not status.lost_cluster:
+                continue
+            if status.standbys:
+                read_only[status.lost_cluster][app_id] = status.standbys
+            else:
+                down[status.lost_cluster].append(app_id)
+        self.lost = {
+            cluster: LostApps(read_only=read_only[cluster], down=down[cluster])
+            for cluster in {*read_only, *down}
+        }
+        targets = {cluster: lost.target for cluster, lost in self.lost.items()}
+        if targets != self._targets:
+            self._targets = targets
+            async for app_id in slices.sliced(apps):
+                self._update(app_id)
 
     def _update(self, app_id: str) -> None:
         served_before = self._serving.get(app_id)
@@ -220,7 +251,7 @@ class AppStatuses(BackgroundService):
             status = self._evaluate(app)
             routable = _dated(_for_hostnames(app_id, status), self._routable.get(app_id))
             self._routable[app_id] = routable
-            if status.state is LiveState.DOWN:
+            if status.is_outage:
                 self._down[app_id] = routable
             failing = self._with_outcomes(app, status)
             status = failing or status
@@ -256,11 +287,13 @@ class AppStatuses(BackgroundService):
         return decide.Facts(
             state=self._context.state,
             view=self._context.view,
-            unreachable=self._context.heartbeat.unreachable,
+            unreachable=self._context.heartbeat.outages,
             reported=self._upstreams.reported,
             groups=self._upstreams.groups,
             enrolled=self._enrolled.expected,
             has_quorum=self._has_quorum,
+            running=self._running,
+            targets=self._targets,
         )
 
     def _with_outcomes(self, app: App, serving: Status) -> Status | None:

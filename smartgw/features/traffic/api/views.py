@@ -55,7 +55,13 @@ _TRAFFIC_COLUMNS: Final[Mapping[str, Callable[[Tally], float | None]]] = {
 }
 _ROWS_PER_QUERY: Final = 200
 """This many IDs or requests fit in one NATS message."""
-_URGENCY: Final = (LiveState.DOWN, LiveState.DEGRADED, LiveState.PENDING, LiveState.LIVE)
+_URGENCY: Final = (
+    LiveState.DOWN,
+    LiveState.READ_ONLY,
+    LiveState.DEGRADED,
+    LiveState.PENDING,
+    LiveState.LIVE,
+)
 _DEGRADED_RATIO: Final = 0.25
 """A reachable deployment is degraded if this share of its recent calls failed."""
 _NO_TRAFFIC: Final = Tally()

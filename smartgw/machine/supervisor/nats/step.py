@@ -122,8 +122,10 @@ class _MembershipFollower:
         if layout.committed and any(peer.id == machine.record.id for peer in membership.staying):
             await self._restart_if_failed()
         seen = await self._observe(machine, layout)
-        known = NatsHealth.load(machine.directory).replicas
-        health = NatsHealth.observed(membership, machine.record, layout, seen, known)
+        known = NatsHealth.load(machine.directory)
+        health = NatsHealth.observed(
+            membership, machine.record, layout, seen, known.replicas, known.down
+        )
         self._publish(
             replace(health, moving=time.monotonic() < self._moved_at + _RECONNECT_SECONDS)
         )

@@ -92,7 +92,7 @@ async def test_an_unknown_subject_is_not_gone(bucket: KeyValue) -> None:
     leader = await lead(bucket)
     await leader.observe(a="on")
     await leader.observe(a=None)
-    await leader.observe(replace(SOURCE, is_complete=lambda: False))
+    await leader.observe(replace(SOURCE, is_over=lambda _: False))
     assert await leader.attempts() == ["a on"]
 
 

@@ -13,6 +13,7 @@ from smartgw.control.health.heartbeat import (
     ReportTable,
     decode,
     gateway_subject,
+    merge_duplicates,
     merge_problems,
     subject_of,
 )
@@ -117,9 +118,44 @@ def test_identical_messages_are_merged() -> None:
         for name in ("gw-1", "gw-2"):
             (problem,) = root_causes([finding], gateway_subject("east", name))
             reports.append(report(ReportedProblem.of(TrackedProblem(problem, 1.0)), gateway=name))
-        found = merge_problems(reports)
+        assert len(merge_problems(reports)) == 2
+        found = merge_duplicates(merge_problems(reports))
         assert len(found) == count
         assert sum(len(entry.gateways) for entry in found) == 2
+
+
+def test_a_symptom_that_began_first_stays_under_its_cause() -> None:
+    (symptom,) = root_causes([STATE], GATEWAY)
+    (cause,) = root_causes([STATE, NATS_FINDING], GATEWAY)
+    problems = root_causes([STATE, NATS_FINDING], GATEWAY, active={symptom.key})
+    assert {each.id: each.cause for each in problems} == {cause.id: None, symptom.id: cause.key}
+
+
+@pytest.mark.parametrize(
+    ("severity", "ended", "is_grouped"),
+    [
+        pytest.param(Severity.CRITICAL, None, True, id="active cause"),
+        pytest.param(Severity.WARNING, None, False, id="less urgent cause"),
+        pytest.param(Severity.CRITICAL, 6.0, False, id="resolved cause"),
+    ],
+)
+def test_an_effect_is_shown_under_its_cause(
+    severity: Severity, ended: float | None, is_grouped: bool
+) -> None:
+    cause = nats_problem(5.0).model_copy(update={"severity": severity, "ended": ended})
+    down = ReportedProblem.of(TrackedProblem(root_causes([DOWN], GATEWAY)[0], 1.0))
+    effect = down.model_copy(update={"cause": cause.key})
+    found = merge_problems([report(effect), report(cause, gateway="gw-2")])
+    shown = {each.problem.id: each.shown_under for each in found}
+    assert shown == {cause.id: None, effect.id: cause.key if is_grouped else None}
+
+
+def test_two_problems_cannot_hide_each_other() -> None:
+    first = nats_problem(1.0)
+    second = first.model_copy(update={"name": "other", "cause": first.key})
+    first = first.model_copy(update={"cause": second.key})
+    found = merge_problems([report(first), report(second, gateway="gw-2")])
+    assert [each.shown_under for each in found] == [None, None]
 
 
 def test_cause_is_listed_before_older_problems() -> None:

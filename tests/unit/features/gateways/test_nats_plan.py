@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.control.health.history import root_causes
+from smartgw.control.health.problems import outage_key
 from smartgw.features.apps.moves.problems import MOVE_UNFINISHED
 from smartgw.features.gateways import redundancy
 from smartgw.features.gateways.local.nats_health import NatsHealth
@@ -267,7 +268,7 @@ def test_redundancy(machines: str, down: str, expected: str) -> None:
     membership = members(machines)
     health = NatsHealth(servers=len(membership.machines), down=tuple(down))
     assert redundancy.summary(membership, health) == expected
-    problems = [finding.facts for finding in redundancy.findings(membership, health, "a")]
+    problems = [finding.facts for finding in redundancy.findings(membership, health)]
     assert [facts["machine"] for facts in problems] == list(down)
     assert all(facts["redundancy"] == expected for facts in problems)
 
@@ -289,6 +290,11 @@ def test_redundancy_depends_on_the_replicas(replicas: str, down: str, expected: 
     assert expected in redundancy.summary(membership, health)
 
 
+def problem_ids(membership: Membership, health: NatsHealth) -> list[str]:
+    gateway = Subject(SubjectKind.GATEWAY, "east/a")
+    return [problem.id for problem in root_causes(redundancy.findings(membership, health), gateway)]
+
+
 @pytest.mark.parametrize(
     ("down", "expected"), [("bcd", "changes_blocked"), ("bcg", "machine_down")]
 )
@@ -297,9 +303,7 @@ def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, exp
     seen = replace(running("abcdefg", down=down), streams=None)
     known = (tuple("abcde"),)
     health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen, known)
-    assert {finding.type.id for finding in redundancy.findings(membership, health, "a")} == {
-        expected
-    }
+    assert set(problem_ids(membership, health)) == {expected}
 
 
 @pytest.mark.parametrize(
@@ -315,7 +319,7 @@ def test_a_majority_of_the_machines_is_no_quorum_without_replicas(down: str, exp
 def test_problems_without_a_leader(machines: str, seen: Observation, expected: list[str]) -> None:
     membership = members(machines)
     health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen)
-    assert [finding.type.id for finding in redundancy.findings(membership, health, "a")] == expected
+    assert problem_ids(membership, health) == expected
 
 
 def test_the_summary_admits_that_a_bucket_has_lost_its_majority() -> None:
@@ -327,7 +331,7 @@ def test_a_lost_quorum_explains_why_the_state_is_unavailable() -> None:
     membership = members("a b")
     local = membership.machines[0]
     health = NatsHealth.observed(membership, local, CLUSTERED, leaderless(2, 3.0))
-    findings = [STATE, *redundancy.findings(membership, health, "a")]
+    findings = [STATE, *redundancy.findings(membership, health)]
     problems = root_causes(findings, Subject(SubjectKind.GATEWAY, f"{local.cluster}/a"))
     assert [problem.message for problem in problems] == [
         "Changes are blocked: too few machines are connected (no response from b)."
@@ -340,7 +344,7 @@ def test_a_lost_quorum_explains_why_the_state_is_unavailable() -> None:
         pytest.param("a B", "B", False, "", "B", id="two sites"),
         pytest.param("a B C D", "BCD", False, "", "B C D", id="the larger site"),
         pytest.param("a b C D E", "CDE", False, "", "C D E", id="several survivors"),
-        pytest.param("a B C D 1", "BCD", False, "", "B C D --to east", id="two clusters remain"),
+        pytest.param("a B C D 1", "BCD", False, "", "B C D --to north", id="two clusters remain"),
         pytest.param("a B", "B", False, "B", "", id="perhaps a restart"),
         pytest.param("a b C", "C", False, "", "", id="a slow election"),
         pytest.param("a B", "", False, "", "", id="blocked routes"),
@@ -354,9 +358,31 @@ def test_the_suggested_removal(
 ) -> None:
     membership = members(machines)
     health = NatsHealth(servers=len(membership.machines), down=tuple(down), quorum=quorum)
-    findings = redundancy.findings(membership, health, "a", set(reporting))
+    findings = redundancy.findings(membership, health, set(reporting))
     problems = root_causes(findings, Subject(SubjectKind.GATEWAY, "east/a"))
     assert {item.next.partition("smartgw gateways remove ")[2] for item in problems} == {arguments}
+
+
+@pytest.mark.parametrize(("target", "advised"), [("north", "north"), (None, "east")])
+def test_the_removal_moves_apps_to_their_standbys(target: str | None, advised: str) -> None:
+    health = NatsHealth(servers=3, down=("B",))
+    (finding,) = redundancy.findings(members("a B 1"), health, targets={"west": target})
+    assert finding.facts["command"] == f"smartgw gateways remove B --to {advised}"
+    assert finding.cause == outage_key("west")
+
+
+def test_all_survivors_take_over_on_the_machine_with_the_standbys() -> None:
+    health = NatsHealth(servers=5, down=("B", "C", "D"), quorum=False)
+    lost = redundancy.lost_quorum(members("a B C D 1"), health, (), {"west": "north"})
+    assert lost is not None
+    assert "1: smartgw gateways remove B C D --to north" in lost.next
+
+
+def test_an_election_does_not_bring_a_machine_back() -> None:
+    membership = members("a b c")
+    seen = leaderless(3, 0.5, layouts={"b": CLUSTERED})
+    health = NatsHealth.observed(membership, membership.machines[0], CLUSTERED, seen, (), "bc")
+    assert health.down == ("c",)
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
@@ -377,7 +403,7 @@ def test_a_move_explains_why_nats_refuses_the_gateway() -> None:
         (NatsHealth(moving=True), "changes_blocked"),
         (NatsHealth(), "nats_down"),
     ):
-        findings = [refused, *redundancy.findings(members("a b+"), health, "a")]
+        findings = [refused, *redundancy.findings(members("a b+"), health)]
         problems = root_causes(findings, Subject(SubjectKind.GATEWAY, "east/a"))
         assert [problem.id for problem in problems] == [expected]
 

@@ -183,7 +183,9 @@ def test_the_hosts_of_an_app_that_is_down_explain_it_instead_of_being_a_problem(
     monitor.apply_changes([host("a", "app_unreachable"), shared], ())
     (finding,) = monitor.faults(skewed=(), is_down=lambda app_id: app_id == "shop")
     assert finding.facts["hosts"] == "b"
-    assert not list(monitor.faults(skewed=(), is_down=lambda app_id: True))
+    assert not finding.repeats_cause
+    (finding,) = monitor.faults(skewed=(), is_down=lambda app_id: True)
+    assert finding.repeats_cause
     assert "unavailable: a, b (app_unreachable, lease_expired)" in str(
         monitor.restart_advice(["shop"])
     )

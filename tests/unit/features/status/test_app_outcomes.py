@@ -3,7 +3,6 @@
 import json
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 
@@ -12,13 +11,11 @@ import pytest
 from smartgw.control.health.heartbeat import MAX_FAILING_APPS, GatewayReport, Presence
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.status.apps.decide import REQUESTS_FAILING, SERVED, fault, with_outcomes
-from smartgw.features.status.apps.findings import app_findings
+from smartgw.features.status.apps.decide import SERVED, fault, with_outcomes
+from smartgw.features.status.apps.findings import AppProblems
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.proxy.log_line import RequestSampler, count
 from smartgw.state.config_state import ConfigState
-from smartgw.state.quorum import TOO_FEW_SERVERS
-from smartgw.telemetry.problem import MAX_PROBLEMS
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.access_log import entry
 
@@ -222,63 +219,12 @@ def test_a_report_with_an_impossible_count_is_rejected(count: int) -> None:
         GatewayReport.model_validate_json(json.dumps(report))
 
 
-@pytest.mark.parametrize(("reason", "problems"), [("no_hosts", 0), ("app_unreachable", 1)])
-async def test_a_temporary_app_is_no_problem_once_its_host_is_gone(
-    reason: Any, problems: int
-) -> None:
-    """Visitors keep requesting the app."""
-    apps = SimpleNamespace(
-        is_temporary=lambda _: True, owner=lambda _: None, is_catalog_only=lambda _: False
-    )
-    context: Any = SimpleNamespace(apps=apps, view=SimpleNamespace(peers=()))
-    hosts: Any = SimpleNamespace(
-        registrar=SimpleNamespace(all_refusals=dict),
-        monitor=SimpleNamespace(restart_advice=lambda _: None),
-    )
-    down = {"share": fault(reason, "share", where="", option="")}
-    assert len(await app_findings(context, hosts, down, down, now=END)) == problems
-
-
-async def test_a_shared_problem_says_which_apps_still_serve_reads() -> None:
-    apps = SimpleNamespace(
-        is_temporary=lambda _: False, owner=lambda _: "east", is_catalog_only=lambda _: False
-    )
-    context: Any = SimpleNamespace(
-        apps=apps, view=SimpleNamespace(peers={}), settings=SimpleNamespace(cluster="east")
-    )
-    down = {
-        "files": replace(
-            fault("upstream_unreachable", "files"), message="Reads fail over.", reads_fail_over=True
-        ),
-        "shop": fault("upstream_unreachable", "shop"),
-    }
-    (finding,) = await app_findings(context, cast(Any, None), down, down, now=END)
-    assert finding.facts["effect"] == "Requests to shop fail. Writes to files fail."
-    assert "fail over" not in str(finding.facts["why"])
-
-
-async def test_failing_apps_leave_room_for_other_problems() -> None:
-    failing = {
-        app_id: fault(REQUESTS_FAILING, app_id, detail="", example="id")
-        for app_id in map(str, range(MAX_PROBLEMS))
-    }
-    *separate, rest = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=0)
-    assert len(separate) < MAX_PROBLEMS / 2
-    assert len(separate) + len(rest.tenant_apps) == len(failing)
-
-
-@pytest.mark.parametrize(("seconds", "problems"), [(3, 0), (30, 1)])
-async def test_a_recovering_app_raises_no_new_problem(seconds: int, problems: int) -> None:
-    failing = {"shop": fault(REQUESTS_FAILING, "shop", LiveState.DEGRADED, detail="", example="id")}
-    findings = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=seconds)
-    assert len(findings) == problems
-
-
 @pytest.mark.parametrize(("paths", "severity"), [("/a", "warning"), ("/a /b", "critical")])
 async def test_a_single_failing_url_pages_nobody(paths: str, severity: str) -> None:
     (gateway, _), _ = await simulate(ERRORS._replace(paths=paths, per_second=20), WORKS)
     failing = {"shop": gateway.status()}
-    (finding,) = await app_findings(cast(Any, None), cast(Any, None), {}, failing, now=END)
+    context: Any = SimpleNamespace(apps=None)
+    (finding,) = await AppProblems(context, cast(Any, None)).findings({}, failing, {}, END)
     assert (finding.severity or finding.type.severity) == severity
 
 
@@ -297,12 +243,3 @@ async def test_a_health_check_is_suggested_if_a_standby_could_serve(
     status = with_outcomes("shop", SERVED, gateway.outcomes.failing["shop"], 3600, standbys)
     assert status is not None
     assert ("--upstream-check" in str(status.next_step)) == is_suggested
-
-
-async def test_a_lost_owner_has_the_same_advice_as_the_lost_quorum() -> None:
-    apps = SimpleNamespace(owner=lambda _: "east", is_catalog_only=lambda _: False)
-    context: Any = SimpleNamespace(apps=apps, view=SimpleNamespace(peers=["east"]))
-    down = {"shop": fault("owner_unreachable", "shop", cluster="east", move="")}
-    (finding,) = await app_findings(context, cast(Any, None), down, down, END, TOO_FEW_SERVERS)
-    assert finding.facts["next"] == TOO_FEW_SERVERS.next
-    assert finding.facts["effect"] == "Requests to shop fail."

@@ -88,7 +88,7 @@ CASES = {
     "enrolled host is gone": Case("down no_hosts", enrolled=["shop"]),
     "host of another app is gone": Case("pending no_hosts", enrolled=["backend"]),
     "last host left": Case("down no_hosts", app=replace(SHOP, labels=((REGISTERED_BY, "host-1"),))),
-    "host outside the owner": Case("down no_hosts_in_owner", [EAST], says="fail over to east"),
+    "host outside the owner": Case("read_only no_hosts_in_owner", [EAST], says="fail over to east"),
     "host outside the owner, no failover": Case("pending no_hosts", [EAST], clusters=NO_FAILOVER),
     "one host fails": Case("degraded some_hosts_down", [WEST, host("west", "app_unhealthy")]),
     "one host is drained": Case("live", [WEST, host("west", "hosts_drained")]),
@@ -98,13 +98,13 @@ CASES = {
         "down app_unreachable", [host("west", "hosts_unreachable"), host("west", "app_unreachable")]
     ),
     "owner is unreachable": Case(
-        "down owner_unreachable", [EAST, WEST], unreachable=["west"], says="fail over to east."
+        "read_only owner_unreachable", [EAST, WEST], unreachable=["west"], says="fail over to east."
     ),
-    "owner is not listed": Case("down owner_unlisted", [EAST], App("shop", owner="north")),
+    "owner is not listed": Case("read_only owner_unlisted", [EAST], App("shop", owner="north")),
     "owner has not reported": Case("degraded hosts_unknown", reported=["east"]),
     "hashed owner": Case("live", [host(str(CLUSTERS.owner("shop")))], UNPINNED),
     "no affinity": Case(
-        "down no_hosts_in_owner", [WEST], UNPINNED, clusters=replace(CLUSTERS, affinity=False)
+        "read_only no_hosts_in_owner", [WEST], UNPINNED, clusters=replace(CLUSTERS, affinity=False)
     ),
     "any owner": Case("live", [WEST], ANYWHERE),
     "any owner, unreachable host": Case("pending no_hosts", [WEST], ANYWHERE, unreachable=["west"]),

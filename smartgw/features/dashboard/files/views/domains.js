@@ -52,7 +52,7 @@ function statusCell(claim) {
 function filters({ status = "", label }) {
   const states = segmented({
     label: "Status",
-    options: ["", "live", "degraded", "pending", "down"].map((value) => ({
+    options: ["", "live", "degraded", "pending", "read_only", "down"].map((value) => ({
       value,
       label: humanize(value || "all"),
     })),

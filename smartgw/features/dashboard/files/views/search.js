@@ -1,10 +1,9 @@
 // Finds apps, hosts, domains and recent requests, and offers to explain how a URL is routed.
 import { ApiError, get } from "../core/api.js";
-import { humanize } from "../core/format.js";
 import { href } from "../core/router.js";
 import { badge, emptyState, html, page, statusBadge, table } from "../ui/index.js";
 import { domainHref, domainStatus } from "./domains/actions.js";
-import { HOST_TONES } from "./hosts/columns.js";
+import { hostBadge } from "./hosts/columns.js";
 
 const MAX_RESULTS_PER_KIND = 10;
 
@@ -71,7 +70,7 @@ async function search(text) {
       kind: "Host",
       name: host.host_id,
       target: href("hosts", host.host_id, { cluster: host.cluster }),
-      detail: html`${badge(HOST_TONES[host.state] ?? "neutral", humanize(host.state))} in ${host.cluster}`,
+      detail: html`${hostBadge(host)} in ${host.cluster}`,
     })),
   ];
 }

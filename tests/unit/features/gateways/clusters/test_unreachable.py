@@ -1,43 +1,103 @@
 """The problem for a cluster in which no gateway responds."""
 
+from dataclasses import replace
+
+import pytest
+
 from smartgw.control.health.heartbeat import GatewayReport, ReportTable, gateway_subject
-from smartgw.features.gateways.clusters.problems import unreachable_findings
-from smartgw.telemetry.problem import render_finding
+from smartgw.control.health.outages import Outage, confirm_outage
+from smartgw.control.live_status import LostApps
+from smartgw.features.gateways.clusters.problems import OutageFacts, is_drained, outage_finding
+from smartgw.state.quorum import TOO_FEW_SERVERS
+from smartgw.telemetry.problem import Problem, render_finding
 
-WEST_IS_UNREACHABLE = {"west": {"https://10.0.0.3:8443": "timeout"}}
+TIMEOUT = {"https://10.0.0.3:8443": "timeout"}
+REFUSED = {"https://10.0.0.3:8443": "unreachable"}
+LOST_WEST = OutageFacts(
+    cluster="west",
+    outage=Outage(TIMEOUT, is_running=False),
+    reporter="gw-1 in cluster east",
+    machines={"gw-4", "gw-3"},
+    apps=LostApps(read_only={"blog": ["east", "north"], "shop": ["north"]}, down=["wiki"]),
+    removal="smartgw gateways remove gw-3 gw-4 --to north",
+)
 
 
-def message(*gateways: str, drained: bool = False, now: float = 0.0) -> str:
-    """Return the problem's message after these gateways, given as `cluster/name`, have reported."""
-    reports = ReportTable()
-    for cluster, gateway in (name.split("/") for name in gateways):
-        report = GatewayReport(
-            gateway=gateway,
-            cluster=cluster,
-            version="1",
-            revision=1,
-            mode="live",
-            leaving=False,
-            problems=(),
-            drained=drained,
-        )
-        reports.record(report, now=0.0)
-    return "".join(
-        render_finding(finding, gateway_subject("east", "gw-1"), None).message
-        for finding in unreachable_findings(WEST_IS_UNREACHABLE, reports, now)
+def problem(facts: OutageFacts) -> Problem:
+    return render_finding(outage_finding(facts), gateway_subject("east", "gw-1"), None)
+
+
+def test_a_lost_cluster_lists_its_machines_and_apps() -> None:
+    lost = problem(LOST_WEST)
+    expected = "Cluster west is unreachable: requests to gw-3, gw-4 are failing (timeout)."
+    assert lost.message == expected
+    assert lost.effect == (
+        "Read-only apps: blog, shop (served from east, north). Apps that are down: wiki. "
+        "Changes still work."
     )
 
 
-def test_the_problem_names_the_gateways_whose_problems_it_hides() -> None:
-    expected = "Cluster west is unreachable: requests to gw-3, gw-4 are failing (timeout)."
-    assert message("west/gw-4", "east/gw-2", "west/gw-3") == expected
+def test_every_step_names_the_cluster_with_the_most_standbys() -> None:
+    step = problem(LOST_WEST).next
+    assert LOST_WEST.removal in step
+    assert "smartgw apps move blog --to north --force" in step
+    assert "east" not in step
+
+
+def test_no_change_is_suggested_without_a_quorum() -> None:
+    lost = problem(replace(LOST_WEST, lost_quorum=TOO_FEW_SERVERS))
+    assert lost.effect.endswith("Changes are blocked.")
+    assert lost.next.endswith(TOO_FEW_SERVERS.next)
+    assert "apps move" not in lost.next
+
+
+def test_a_broken_link_names_both_ends_and_no_takeover() -> None:
+    cut_off = problem(replace(LOST_WEST, outage=Outage(TIMEOUT, is_running=True)))
+    assert "west is running, but gw-1 in cluster east cannot reach gw-3, gw-4" in cut_off.message
+    assert "smartgw" not in cut_off.next
 
 
 def test_the_gateways_may_never_have_reported() -> None:
-    assert "requests to its gateways are failing" in message("east/gw-2")
+    assert "requests to its gateways" in problem(replace(LOST_WEST, machines=())).message
 
 
-def test_a_drained_cluster_is_no_problem_while_it_keeps_reporting() -> None:
-    assert not message("west/gw-3", drained=True)
-    assert message("west/gw-3", drained=True, now=600.0)
-    assert message("east/gw-2", drained=True)
+@pytest.mark.parametrize(
+    ("cluster", "now", "expected"), [("west", 0, True), ("west", 600, False), ("east", 0, False)]
+)
+def test_a_cluster_is_drained_while_it_reports_that(cluster: str, now: int, expected: bool) -> None:
+    reports = ReportTable()
+    report = GatewayReport(
+        gateway="gw-3",
+        cluster=cluster,
+        version="1",
+        revision=1,
+        mode="live",
+        leaving=False,
+        problems=(),
+        drained=True,
+    )
+    reports.record(report, now=0.0)
+    assert is_drained("west", LOST_WEST.outage, reports, now) == expected
+
+
+@pytest.mark.parametrize(
+    ("errors", "reported_at", "now", "is_running"),
+    [
+        pytest.param(REFUSED, -1, 1, False, id="killed"),
+        pytest.param(TIMEOUT, -4, 1, None, id="too early to tell"),
+        pytest.param(TIMEOUT, -4, 5, False, id="power loss"),
+        pytest.param(TIMEOUT, 9, 10, None, id="lossy link"),
+        pytest.param(TIMEOUT, 19, 20, True, id="dropped by a firewall"),
+        pytest.param(REFUSED, 4, 5, True, id="rejected by a firewall"),
+        pytest.param(REFUSED, 4, 60, False, id="lost after its link"),
+    ],
+)
+def test_what_failing_probes_mean(
+    errors: dict[str, str], reported_at: int, now: int, is_running: bool | None
+) -> None:
+    outage = confirm_outage(errors, since=0, reported_at=reported_at, now=now, was_confirmed=False)
+    assert outage == (None if is_running is None else Outage(errors, is_running))
+
+
+def test_a_report_does_not_end_an_outage() -> None:
+    assert confirm_outage(TIMEOUT, since=0, reported_at=9, now=10, was_confirmed=True)

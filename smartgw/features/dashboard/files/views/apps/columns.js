@@ -14,7 +14,9 @@ function nameCell({ app_id, url }) {
 
 /** @param {App} app */
 function statusCell({ status }) {
-  return html`${statusBadge(status)}<span class="cell-note">${status.reason && humanize(status.reason)}</span>`;
+  const standbys = status.reads_served_by.join(", ");
+  const note = standbys ? `Served from ${standbys}` : status.reason && humanize(status.reason);
+  return html`${statusBadge(status)}<span class="cell-note">${note}</span>`;
 }
 
 /** @returns {Column[]} */

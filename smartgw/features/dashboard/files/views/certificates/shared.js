@@ -38,6 +38,15 @@ export function isUsable({ state, not_after, reason }) {
   return reason === "covered" || (state !== "missing" && not_after !== null);
 }
 
+/**
+ * Whether this is a base domain's wildcard, without which each app gets its own certificate.
+ * @param {any} certificate
+ */
+function isOptionalWildcard({ hostnames, app_id, reason, not_after }) {
+  const hasWildcard = hostnames.some((/** @type {string} */ name) => name.startsWith("*."));
+  return hasWildcard && !app_id && !not_after && reason === "no_challenge";
+}
+
 /** @param {any} certificate */
 export function hasFailed({ state, reason }) {
   return state !== "ordering" && reason !== null && !["covered", "busy"].includes(reason);
@@ -50,6 +59,7 @@ export function certificateStatus(certificate) {
   if (state === "valid") return badge("ok", "Valid");
   if (state === "failing") return badge("warning", "Renewal failed");
   if (reason === "covered") return badge("ok", "Covered");
+  if (isOptionalWildcard(certificate)) return badge("neutral", "Optional");
   if (not_after) return badge("critical", "Expired");
   return hasFailed(certificate) ? badge("critical", "Not issued") : badge("info", "Queued");
 }
@@ -58,7 +68,11 @@ export function certificateStatus(certificate) {
  * Explains a failure and how to fix it.
  * @param {any} certificate
  */
-export function failureText({ reason, hint }) {
+export function failureText(certificate) {
+  if (isOptionalWildcard(certificate)) {
+    return "Each app gets its own certificate instead. A wildcard needs a DNS provider or a delegated zone.";
+  }
+  const { reason, hint } = certificate;
   const isObstacle = reason in OBSTACLES;
   const cause = isObstacle ? OBSTACLES[reason] : "The last order failed.";
   return html`${cause} ${hint ? inlineCode(sentence(hint)) : nothing}

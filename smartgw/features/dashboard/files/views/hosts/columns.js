@@ -10,17 +10,27 @@ import { drainButton } from "./drain.js";
 const MAX_NAMED_APPS = 2;
 
 /** @type {Record<string, string>} */
-export const HOST_TONES = {
+const HOST_TONES = {
   healthy: "ok",
   unhealthy: "critical",
   provisional: "info",
   drained: "neutral",
 };
 
+/**
+ * A host that has left on purpose, as in a deploy, needs no attention.
+ * @param {Pick<Host, "state" | "reason">} host
+ */
+export function hostState({ state, reason }) {
+  if (reason === "left") return { tone: "neutral", label: "Stopped" };
+  return { tone: HOST_TONES[state] ?? "neutral", label: humanize(state) };
+}
+
 /** @param {Host} host */
-export function hostBadge({ state, avoided }) {
-  if (avoided.length > 0) return badge("warning", "Avoided");
-  return badge(HOST_TONES[state] ?? "neutral", humanize(state));
+export function hostBadge(host) {
+  if (host.avoided.length > 0) return badge("warning", "Avoided");
+  const { tone, label } = hostState(host);
+  return badge(tone, label);
 }
 
 /**

@@ -23,7 +23,7 @@ import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { loadProblems, problemList, problemsAbout } from "../shared/problems.js";
 import { requestTable } from "../shared/request-table.js";
 import { trafficStats } from "../shared/traffic.js";
-import { connection, HOST_TONES, hostBadge } from "./columns.js";
+import { connection, hostBadge, hostState } from "./columns.js";
 import { drainButton } from "./drain.js";
 
 /** @import { Help } from "../shared/help.js" */
@@ -64,7 +64,7 @@ function stateNotice(host, help, record) {
   const detail = record?.detail ? ` (${record.detail})` : "";
   const hasFix = reason && !host.reason.startsWith("verification");
   return notice(
-    HOST_TONES[host.state] ?? "warning",
+    hostState(host).tone,
     html`<p><strong>${humanize(host.reason)}${detail}.</strong> ${reason ? inlineMarkdown(reason.meaning) : nothing}</p>
       ${hasFix ? html`<p>${inlineMarkdown(reason.fix)}</p>` : nothing}`,
   );

@@ -2,7 +2,7 @@
 import { count, humanize, plural, rate } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { badge, card, html, loadStyles, nothing, svg } from "../../ui/index.js";
-import { HOST_TONES } from "../hosts/columns.js";
+import { hostState } from "../hosts/columns.js";
 import { healthyOfTotal } from "../shared/common.js";
 import { gatewayState, openGateway } from "./gateway.js";
 import { CLIENTS, GATEWAY_X, gatewaysOf, HOST_X, LANE, layOut, NODE, WIDTH } from "./map-layout.js";
@@ -101,12 +101,10 @@ function gatewayNode(gateway, position) {
  * @param {Host} host
  * @param {Point} position
  */
-function hostNode({ host_id, cluster, state }, position) {
-  const content = {
-    name: host_id,
-    status: `Host · ${humanize(state)}`,
-    tone: HOST_TONES[state] ?? "neutral",
-  };
+function hostNode(host, position) {
+  const { host_id, cluster } = host;
+  const { tone, label } = hostState(host);
+  const content = { name: host_id, status: `Host · ${label}`, tone };
   return svg`<a href=${href("hosts", host_id, { cluster })}>${node(position, content)}</a>`;
 }
 

@@ -1,9 +1,11 @@
 // Problem cards: what is wrong, its effect, the next step, the runbook and a button for the fix.
 import { get } from "../../core/api.js";
 import { humanize, plural } from "../../core/format.js";
+import { effectsOf, keyOf, rootCauses } from "../../core/problems.js";
 import { href, readLocation } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
 import { badge, button, copyable, html, nothing, notice, repeat, time } from "../../ui/index.js";
+import { inlineCode } from "../../ui/page.js";
 import { STATUS_TONES } from "../../ui/status.js";
 import "./common.js";
 import { fixButton } from "./fixes.js";
@@ -45,7 +47,7 @@ export function problemsAbout(problems, kind, name) {
 /** @param {string} text */
 function withCommand(text) {
   const [, before, command] = TRAILING_COMMAND.exec(text) ?? [];
-  return command && SIMPLE_COMMAND.test(command) ? html`${before}${copyable(command)}` : text;
+  return command && SIMPLE_COMMAND.test(command) ? html`${inlineCode(before ?? "")}${copyable(command)}` : inlineCode(text);
 }
 
 /**
@@ -73,11 +75,26 @@ function origin({ since, occurrences, gateways, subject }) {
     ${hasLink ? html` · <a href=${href(view, subject.name)}>View ${subject.kind}</a>` : nothing}`;
 }
 
+/** @param {Problem[]} effects */
+function effectList(effects) {
+  if (!effects.length) return nothing;
+  const items = effects.map(({ message, subject }) => {
+    const view = SUBJECT_VIEWS[subject.kind];
+    const link = html`<a href=${href(view ?? "", subject.name)}>View ${subject.name}</a>`;
+    return html`<li>${message} ${view ? link : nothing}</li>`;
+  });
+  return html`<details class="more-problems problem-effects">
+    <summary>Includes ${plural(effects.length, "related problem")}</summary>
+    <ul>${items}</ul>
+  </details>`;
+}
+
 /**
  * @param {Problem} problem
+ * @param {Problem[]} effects The problems that are grouped under it.
  * @param {boolean} hasRunbookLink
  */
-function problemCard(problem, hasRunbookLink) {
+function problemCard(problem, effects, hasRunbookLink) {
   const runbook = button({
     label: "Runbook",
     ariaLabel: `Runbook for ${problem.id}`,
@@ -90,15 +107,11 @@ function problemCard(problem, hasRunbookLink) {
       <p class="problem-title">${badge(problem.severity, humanize(problem.severity))} ${problem.message}</p>
       <p>${withCommand(problem.effect)}</p>
       ${problem.next_step ? html`<p><strong>Next:</strong> ${withCommand(problem.next_step)}</p>` : nothing}
+      ${effectList(effects)}
       <p class="problem-origin">${origin(problem)}</p>
     </div>
     <div class="actions">${fixButton(problem)}${hasRunbookLink ? runbook : nothing}</div>
   </li>`;
-}
-
-/** @param {Problem} problem */
-function keyOf({ id, subject }) {
-  return `${id} ${subject.kind} ${subject.name}`;
 }
 
 /**
@@ -108,14 +121,16 @@ function keyOf({ id, subject }) {
  */
 export function problemList(problems, { runbookLinks = isOperator() } = {}) {
   if (!problems.length) return nothing;
+  /** @param {Problem} item */
+  const card = (item) => problemCard(item, effectsOf(item, problems), runbookLinks);
   /** @param {Problem[]} items */
-  const list = (items) =>
-    html`<ul class="problems">${repeat(items, keyOf, (item) => problemCard(item, runbookLinks))}</ul>`;
-  const rest = problems.slice(MAX_VISIBLE);
+  const list = (items) => html`<ul class="problems">${repeat(items, keyOf, card)}</ul>`;
+  const causes = rootCauses(problems);
+  const rest = causes.slice(MAX_VISIBLE);
   const more = html`<details class="more-problems">
     <summary>${plural(rest.length, "more problem")}</summary>${list(rest)}
   </details>`;
-  return html`${list(problems.slice(0, MAX_VISIBLE))}${rest.length ? more : nothing}`;
+  return html`${list(causes.slice(0, MAX_VISIBLE))}${rest.length ? more : nothing}`;
 }
 
 /**

@@ -58,6 +58,7 @@
  * @property {string} message
  * @property {string | null} next_step
  * @property {string} since
+ * @property {string[]} reads_served_by
  */
 
 /**
@@ -133,6 +134,7 @@
  * @property {string} next_step
  * @property {string} runbook
  * @property {string[]} gateways
+ * @property {{id: string, subject: {kind: string, name: string}} | null} grouped_under
  */
 
 /**
