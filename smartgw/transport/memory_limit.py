@@ -95,7 +95,7 @@ class SocketMemory:
 
     Attributes:
         statistics: The cgroup's `memory.stat`.
-        allowance: The bytes of that limit that are needed by neither the gateway nor its services.
+        allowance: The bytes of that limit that `limits.memory_mib` leaves unused.
     """
 
     statistics: Path
@@ -116,8 +116,8 @@ def socket_memory(settings: "Settings", limit: MemoryLimit) -> SocketMemory | No
     statistics = resources.memory_statistics(size)
     if statistics is None:
         return None
-    services = _SERVICES_BYTES if os.environ.get(_SUPERVISOR_VARIABLE) else 0
-    allowance = max(0, size - services - limit.total)
+    available = _without_reserve(size) if os.environ.get(_SUPERVISOR_VARIABLE) else size
+    allowance = max(0, available - limit.total)
     return SocketMemory(statistics, allowance, settings.processes.workers)
 
 

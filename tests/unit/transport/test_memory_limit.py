@@ -118,7 +118,7 @@ def test_the_lowest_limit_on_connections_is_named(limit_on: LimitOn) -> None:
 
 @pytest.mark.parametrize(
     ("total", "workers", "supervised", "counted"),
-    [(512, 1, False, 300), (352, 1, True, 236), (352, 2, True, 118), (100, 1, True, 0)],
+    [(512, 1, False, 300), (352, 1, True, 300), (352, 2, True, 150), (100, 1, True, 48)],
 )
 def test_socket_buffers_count_once_they_exceed_what_the_cgroup_has_left(
     tmp_path: Path,
