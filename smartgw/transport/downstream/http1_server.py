@@ -266,6 +266,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Stop reading the upstream's response, because the client is not keeping up."""
         self._write_paused = True
         self._count_unread()
+        self._listener.check_overdue_memory()
         exchange = self.exchange
         if exchange is None or exchange.upstream is None:
             return

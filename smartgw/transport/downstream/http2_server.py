@@ -340,6 +340,10 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self.handler.counters.capacity_rejected[CapacityLimit.CLIENT_BUFFERS] += 1
         self.transport.abort()
 
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self.listener.check_overdue_memory()
+
     def own_transport(self) -> BufferedWriter | None:
         return self.transport
 

@@ -10,6 +10,7 @@ remote IP address, whereas a "peer connection" comes from another cluster's gate
 import asyncio
 import logging
 import socket
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -198,6 +199,7 @@ class Listener(BaseListener):
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
+        self._memory_overdue_at = 0.0
         self._closed_sockets = ClosedSockets(
             self, descriptors.auxiliary_file_limit(), self.is_memory_scarce
         )
@@ -529,7 +531,17 @@ class Listener(BaseListener):
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
 
+    def check_overdue_memory(self) -> None:
+        """Refuse requests until the next check, if a long event loop iteration has filled memory.
+
+        Call this when a socket's buffer is full. A thousand connections that become readable at
+        once can fill a container with such buffers before any timer runs.
+        """
+        if self._socket_memory is not None and time.monotonic() >= self._memory_overdue_at:
+            self.handler.shedding |= self.pressure.is_high(self._memory_used())
+
     def _memory_used(self) -> int:
+        self._memory_overdue_at = time.monotonic() + 2 * _MEMORY_NEAR_INTERVAL
         in_sockets = 0 if self._socket_memory is None else self._socket_memory.used()
         return memory.used(self.pressure.limit) + in_sockets
 
