@@ -52,6 +52,7 @@ MAX_REMOTE_GATEWAYS: Final = 500
 MAX_REFUSALS: Final = 32
 MAX_DRAINING: Final = 500
 MAX_PUBLIC_ADDRESSES: Final = 8
+MAX_REACHED: Final = 100
 MAX_IDLE: Final = 100
 """The maximum number of idle hosts with ephemeral enrollments that a report lists."""
 MAX_PROBED: Final = 40
@@ -262,6 +263,7 @@ class GatewayReport(ReportModel):
         replicas: The id and URL of each replica that needs tunnels.
         tunneled: The number of hosts with tunnels to the gateway.
         peer_url: The gateway's URL in the cluster directory, or empty.
+        reaches: The other clusters that answered the gateway's last probe.
         tunneled_apps: The apps whose requests its siblings can forward to `peer_url`.
         upstreams: The first page of the condition of its hosts and upstream URLs.
         outcomes: What its clients got from the apps that fail at any gateway.
@@ -294,6 +296,7 @@ class GatewayReport(ReportModel):
     replicas: Annotated[tuple[tuple[Name, Name], ...], Field(max_length=1000)] = ()
     tunneled: int = 0
     peer_url: Line = ""
+    reaches: Annotated[tuple[Name, ...], Field(max_length=MAX_REACHED)] = ()
     tunneled_apps: tuple[TunneledApps, ...] = ()
     upstreams: UpstreamsPage = UpstreamsPage()
     outcomes: Annotated[dict[Name, _Outcomes], Field(max_length=MAX_FAILING_APPS)] = {}
@@ -519,6 +522,15 @@ class ReportTable:
             if entry.report.cluster == cluster
             and not (entry.report.tenants or entry.report.drained)
             and entry.report.mode != "starting"
+        )
+        return max(times, default=-math.inf)
+
+    def reached_at(self, cluster: str) -> float:
+        """Return the time of the latest report whose gateway reaches a cluster, as `serving_at`."""
+        times = (
+            entry.at
+            for entry in self._reports.values()
+            if cluster in entry.report.reaches and not entry.report.tenants
         )
         return max(times, default=-math.inf)
 

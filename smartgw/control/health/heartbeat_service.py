@@ -161,6 +161,7 @@ class Heartbeat:
                 self.unreachable[name],
                 since=since,
                 reported_at=self.reports.serving_at(name),
+                reached_at=self.reports.reached_at(name),
                 now=now,
                 was_confirmed=name in self.outages,
             )

@@ -1,5 +1,6 @@
 """Decides what failed probes say about another cluster. Times are monotonic seconds."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -14,6 +15,8 @@ _LOSSY_SECONDS: Final = 15.0
 handshakes in a row can fail while requests on the open connections succeed.
 """
 _IN_FLIGHT_SECONDS: Final = 1.0
+_NOTICE_SECONDS: Final = 10.0
+"""How much later than this gateway another one may notice that a cluster is down."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +25,8 @@ class Outage:
 
     Attributes:
         errors: Why its probes fail, by gateway URL.
-        is_running: Its gateways still report over NATS, so only the path to them has failed.
+        is_running: Its gateways still report over NATS, or answer another gateway, so only the path
+            to them has failed.
     """
 
     errors: Mapping[str, str]
@@ -30,16 +34,25 @@ class Outage:
 
 
 def confirm_outage(
-    errors: Mapping[str, str], *, since: float, reported_at: float, now: float, was_confirmed: bool
+    errors: Mapping[str, str],
+    *,
+    since: float,
+    reported_at: float,
+    now: float,
+    was_confirmed: bool,
+    reached_at: float = -math.inf,
 ) -> Outage | None:
     """Return the outage of a cluster whose probes have been failing, or None while it is in doubt.
 
     Args:
         since: When the probes began to fail.
         reported_at: When the cluster's last report arrived.
+        reached_at: When another gateway last reported that it reaches the cluster.
     """
     may_be_lossy = Proof.TIMEOUT in errors.values() and now - reported_at < _OVERDUE_SECONDS
     if may_be_lossy and now - since < _LOSSY_SECONDS and not was_confirmed:
         return None
     has_reported_since = reported_at > since + _IN_FLIGHT_SECONDS
-    return Outage(errors, is_running=has_reported_since and now - reported_at < MISSING_SECONDS)
+    is_reporting = has_reported_since and now - reported_at < MISSING_SECONDS
+    is_reached = reached_at > since + _NOTICE_SECONDS and now - reached_at < MISSING_SECONDS
+    return Outage(errors, is_running=is_reporting or is_reached)

@@ -6,19 +6,21 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Set
 from functools import partial
+from itertools import filterfalse
 from typing import Any, Final
 
 from smartgw.control.api.health import problem_json
 from smartgw.control.api.services import problem_types
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
-from smartgw.control.health.heartbeat import REPORT_SECONDS, SharedProblem
+from smartgw.control.health.heartbeat import REPORT_SECONDS, ReportedKey, SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE
+from smartgw.telemetry.problem import SubjectKind
 
 HOST_OUTAGE_SECONDS: Final = 30.0
 """How long an app must be without hosts before its domains report that. Otherwise, each restart of
@@ -104,6 +106,8 @@ class ProblemEvents:
         self._clock = clock
         self._resolved: set[str] = set()
         self._unconfirmed: set[str] = set()
+        self._crowded: set[str] = set()
+        """The types of problem that have too many apps to report each one separately."""
         self._missing_since: dict[str, float] = {}
         self.source = EventSource(
             name="problem",
@@ -117,11 +121,24 @@ class ProblemEvents:
         now = self._clock()
         period = self._context.heartbeat.listening(now)
         has_all_reports = period is not None and period.until - period.since >= REPORT_SECONDS
-        if not has_all_reports or subject in self._unconfirmed:
+        problem_id, kind, name = subject.split(" ", 2)
+        # After a restart, an app can be part of the problem that the apps of a crowd share.
+        is_crowded = kind == SubjectKind.APP and problem_id in self._crowded
+        may_be_in_crowd = is_crowded and not self._is_app_well((problem_id, kind, name))
+        if not has_all_reports or may_be_in_crowd or subject in self._unconfirmed:
             self._missing_since.pop(subject, None)
             return False
         missing_since = self._missing_since.setdefault(subject, now)
         return subject in self._resolved or now - missing_since >= REDETECTION_SECONDS
+
+    def _is_app_well(self, key: ReportedKey) -> bool:
+        """Return whether a problem is about an app that is live now, or is not meant to be."""
+        _, kind, app_id = key
+        if kind != SubjectKind.APP:
+            return False
+        if not self._context.apps.is_active(app_id):
+            return True
+        return self._context.extensions.statuses.app(app_id).state is LiveState.LIVE
 
     async def _observe(self, audiences: Set[str | None]) -> AsyncIterator[Observation]:
         """Yield the active problems that each audience may see."""
@@ -130,7 +147,9 @@ class ProblemEvents:
         active = [shared for shared in problems if shared.problem.ended is None]
         ended = [shared for shared in problems if shared.problem.ended is not None]
         self._resolved = {" ".join(shared.problem.key) for shared in ended}
-        self._unconfirmed = set(map(" ".join, context.heartbeat.last_known_problems()))
+        last_known = filterfalse(self._is_app_well, context.heartbeat.last_known_problems())
+        self._unconfirmed = set(map(" ".join, last_known))
+        self._crowded = {shared.problem.id for shared in active if shared.problem.kind == "apps"}
         # The outboxes have long acted on older entries.
         oldest = self._clock() - 4 * REDETECTION_SECONDS
         self._missing_since = {key: at for key, at in self._missing_since.items() if at > oldest}

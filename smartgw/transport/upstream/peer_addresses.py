@@ -27,7 +27,7 @@ class PeerReachability:
 
     One gateway per cluster is checked, and all of them if that one fails. The checks keep
     `unreachable` up to date, which maps each cluster without a responding gateway to the errors, by
-    gateway URL.
+    gateway URL. `reachable` has the clusters whose last check succeeded.
     """
 
     def __init__(
@@ -37,6 +37,7 @@ class PeerReachability:
         unreachable: dict[str, Mapping[str, str]],
     ) -> None:
         self.unreachable = unreachable
+        self.reachable: set[str] = set()
         self._peer_pools = peer_pools
         self._view = view
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
@@ -48,6 +49,7 @@ class PeerReachability:
             peers = self._view().peers
             for removed in self.unreachable.keys() - peers.keys():
                 del self.unreachable[removed]
+            self.reachable.intersection_update(peers)
             try:
                 await asyncio.gather(*map(self._check, peers))
             except Exception:  # an internal error must not stop the checks
@@ -64,8 +66,10 @@ class PeerReachability:
                 failed = await pool.check_gateways(all_gateways=True)
         if failed and len(failed) == len(pool.endpoints):
             self.unreachable[cluster_id] = failed
+            self.reachable.discard(cluster_id)
         else:
             self.unreachable.pop(cluster_id, None)
+            self.reachable.add(cluster_id)
 
 
 _RESOLVE_INTERVAL = 60.0

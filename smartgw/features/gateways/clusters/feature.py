@@ -8,6 +8,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
 from smartgw.control.handover import HandoverFailed, Takeover
+from smartgw.control.health.heartbeat import MAX_REACHED
 from smartgw.control.health.outages import Outage
 from smartgw.features.gateways.clusters.api import ClustersApi
 from smartgw.features.gateways.clusters.directory import DirectoryFollower
@@ -58,6 +59,9 @@ class ClustersFeature(Feature):
         context = self.context
         reach = PeerReachability(
             context.data_plane.local.links, self._view_to_probe, context.heartbeat.unreachable
+        )
+        context.heartbeat.reporters.append(
+            lambda: {"reaches": tuple(sorted(reach.reachable)[:MAX_REACHED])}
         )
         self._probing = asyncio.create_task(reach.run(), name="peer probes")
 

@@ -112,6 +112,11 @@ def _recovery_steps(facts: OutageFacts) -> Iterator[str]:
         yield (
             f"If it is lost for good, promote the databases in {target} and run `{facts.removal}`."
         )
+    if others := [app for app, standbys in facts.apps.read_only.items() if target not in standbys]:
+        yield (
+            f"Some apps have no standby in {target}, so move them first, as `smartgw apps show` "
+            f"advises: {summarize_names(others)}."
+        )
     app_id = next(app for app, standbys in facts.apps.read_only.items() if target in standbys)
     yield (
         f"To restore one app's writes without waiting, promote its database in {target} and move "

@@ -21,6 +21,7 @@ from tests.support.upstreams import Connection, Request, Upstream, per_request
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 OUTAGE_SECONDS = 300
+CHECKOUT_PROBLEMS = ("not_compiled",)
 OTHER_APPS = ("files", "forum")
 
 
@@ -39,7 +40,7 @@ def entries(demo: RunningDemo, cluster: str = "east") -> list[str]:
     """Return the warnings and critical problems that `status` prints, each on one line."""
     output = cli(demo, cluster, "status")[1]
     found = re.findall(r"^(?:critical|warning) +.*(?:\n +.*)*", output, re.MULTILINE)
-    return [" ".join(entry.split()) for entry in found if "#not_compiled" not in entry]
+    return [" ".join(entry.split()) for entry in found if not entry.endswith(CHECKOUT_PROBLEMS)]
 
 
 def test_both_survivors_give_one_instruction_that_works(demo: RunningDemo) -> None:
@@ -72,7 +73,7 @@ def test_each_problem_of_a_long_outage_opens_and_resolves_once(demo: RunningDemo
     def receive(connection: Connection, request: Request) -> None:
         event = json.loads(connection.read_body(request).body)
         data = event["data"]
-        if data["id"] != "not_compiled":
+        if data["id"] not in CHECKOUT_PROBLEMS:
             events[f"{data['id']} {data['subject']['name']}"].append(event["type"])
         connection.reply()
 
@@ -110,7 +111,9 @@ def test_each_problem_of_a_long_outage_opens_and_resolves_once(demo: RunningDemo
                 problem = f"app_down {app_id}"
                 failing.add(app_id)
                 visit_until(lambda: is_open(problem))  # noqa: B023
-                outage, other = sorted(entries(demo), key=lambda entry: app_id in entry)
+                listed = sorted(entries(demo), key=lambda entry: app_id in entry)
+                assert len(listed) == 2, "\n".join(listed)
+                outage, other = listed
                 assert "Cluster west is unreachable" in outage
                 assert app_id in other
                 failing.clear()

@@ -101,3 +101,18 @@ def test_what_failing_probes_mean(
 
 def test_a_report_does_not_end_an_outage() -> None:
     assert confirm_outage(TIMEOUT, since=0, reported_at=9, now=10, was_confirmed=True)
+
+
+@pytest.mark.parametrize(("reached_at", "is_running"), [(3, False), (19, True)])
+def test_a_cluster_that_another_gateway_reaches_is_running(
+    reached_at: int, is_running: bool
+) -> None:
+    outage = confirm_outage(
+        TIMEOUT, since=0, reported_at=-1, reached_at=reached_at, now=20, was_confirmed=True
+    )
+    assert outage == Outage(TIMEOUT, is_running)
+
+
+def test_apps_without_a_standby_in_the_target_are_named() -> None:
+    apps = LostApps(read_only={"blog": ["east"], "shop": ["north"], "wiki": ["north"]})
+    assert "no standby in north, so move them first" in problem(replace(LOST_WEST, apps=apps)).next
