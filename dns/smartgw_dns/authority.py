@@ -5,6 +5,7 @@ once a new record is known to exist. Names in the gateway's own zones are answer
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -36,6 +37,8 @@ _PAYLOAD = 1_232
 _NO_FLAGS: Final = dns.flags.Flag(0)
 _QUERY_ERRORS = (dns.exception.DNSException, OSError, TimeoutError, EOFError, ValueError)
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True, slots=True)
 class ZoneAnswers:
@@ -50,7 +53,7 @@ class NameServerClient:
 
     Args:
         catalog: returns the gateway's own zones.
-        resolvers: IP addresses and ports; empty to use the system resolver.
+        resolvers: IP addresses and ports; empty to use the system's current resolvers.
         permitted: returns None if an address may be queried, or the reason it is blocked.
         port: port of the name servers.
     """
@@ -67,6 +70,9 @@ class NameServerClient:
         self._permitted = permitted
         self._port = port
         self.resolvers = list(resolvers)
+        self._last_working: tuple[str, int] | None = None
+        self._last_resolved = dns.name.root, dns.rdatatype.NS
+        self._was_working = True
         self._next_query_at: dict[str, float] = {}
 
     async def query(self, name: str, rdtype: str, registered: str) -> ZoneAnswers:
@@ -132,6 +138,20 @@ class NameServerClient:
         return any(
             rrset.rdtype == dns.rdatatype.SOA and rrset.name != zone for rrset in public.authority
         )
+
+    async def has_working_resolver(self) -> bool:
+        """Return whether a failed lookup says anything about its name.
+
+        A resolver that cannot reach the root zone still counts, as long as it resolves some name.
+        """
+        questions = {(dns.name.root, dns.rdatatype.NS), self._last_resolved}
+        replies = await asyncio.gather(*(self._recurse(*each, dns.flags.CD) for each in questions))
+        is_working = any(map(_is_resolved, replies))
+        if self._was_working and not is_working:
+            addresses = ", ".join(host for host, _ in self._current_resolvers()) or "none is set"
+            _log.warning("no DNS resolver answers (%s), so no domain can be checked", addresses)
+        self._was_working = is_working
+        return is_working
 
     # ---- Local zones ----
 
@@ -211,21 +231,65 @@ class NameServerClient:
         rdtype: dns.rdatatype.RdataType,
         flags: dns.flags.Flag = _NO_FLAGS,
     ) -> dns.message.Message | None:
-        """Return the answer of the first resolver that responds."""
-        if not self.resolvers:
-            try:
-                system = dns.asyncresolver.Resolver()
-            except dns.exception.DNSException:
-                return None  # no system resolver is configured
-            self.resolvers = [(str(ip), system.port) for ip in system.nameservers]
-        question = dns.message.make_query(
-            name, rdtype, flags=dns.flags.RD | flags, payload=_PAYLOAD, use_edns=0
-        )
-        for host, port in self.resolvers:
-            message = await _exchange(question, host, port)
-            if message is not None:
-                return message
-        return None
+        """Return the answer of the first resolver that works, or else a reply with an error.
+
+        dnspython's resolver does not remember which server has worked, so a silent one would delay
+        each of a check's many lookups. It also skips a server that has rejected a signature.
+        """
+        failure = None
+        for resolver in self._current_resolvers():
+            reply = await _ask_resolver(resolver, name, rdtype, flags)
+            if _is_resolved(reply):
+                self._last_working = resolver
+                self._last_resolved = name, rdtype
+                return reply
+            is_validated = reply is not None and not flags & dns.flags.CD
+            if is_validated and await _rejects_signature(resolver, name, rdtype):
+                return reply  # another resolver might not check it
+            failure = failure or reply
+        return failure
+
+    def _current_resolvers(self) -> list[tuple[str, int]]:
+        """Return the resolvers in the order in which to try them."""
+        resolvers = self.resolvers or _system_resolvers()
+        return sorted(resolvers, key=lambda resolver: resolver != self._last_working)
+
+
+def _system_resolvers() -> list[tuple[str, int]]:
+    """Read resolv.conf, which DHCP or a VPN can change at any time."""
+    try:
+        system = dns.asyncresolver.Resolver()
+    except dns.exception.DNSException:
+        return []
+    return [(str(ip), system.port) for ip in system.nameservers]
+
+
+async def _ask_resolver(
+    resolver: tuple[str, int],
+    name: dns.name.Name,
+    rdtype: dns.rdatatype.RdataType,
+    flags: dns.flags.Flag = _NO_FLAGS,
+) -> dns.message.Message | None:
+    flags |= dns.flags.RD
+    question = dns.message.make_query(name, rdtype, flags=flags, payload=_PAYLOAD, use_edns=0)
+    return await _exchange(question, *resolver)
+
+
+def _is_resolved(reply: dns.message.Message | None) -> bool:
+    """Return whether a reply has a result, unlike an error or a referral."""
+    if reply is None or reply.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
+        return False
+    return bool(reply.answer or reply.flags & (dns.flags.RA | dns.flags.AA))
+
+
+async def _rejects_signature(
+    resolver: tuple[str, int], name: dns.name.Name, rdtype: dns.rdatatype.RdataType
+) -> bool:
+    """Return whether a resolver that has failed a name objects only to that name's signatures."""
+    unchecked = await _ask_resolver(resolver, name, rdtype, dns.flags.CD)
+    if not _is_resolved(unchecked):
+        return False
+    return _is_resolved(await _ask_resolver(resolver, dns.name.root, dns.rdatatype.NS))
 
 
 async def _exchange(

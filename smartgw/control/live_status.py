@@ -173,6 +173,10 @@ class Statuses:
         """
         return None
 
+    def reachability(self, hostname: str, app_id: str) -> Status | None:
+        """Like `hostname`, but only whether visitors reach the gateways, whatever the app does."""
+        return None
+
     def app(self, app_id: str) -> Status:
         """Return the status of an app, which is pending if the app is not registered."""
         return _UNKNOWN

@@ -39,6 +39,8 @@ class CheckInResponse:
 
     Attributes:
         app_url: The URL of the host's first app, or "" if it has none.
+        url_reason: Why visitors cannot reach that URL, as in the API's `status.reason`, or "".
+        url_message: The same in words, with the next step.
         app_access: Who can reach that app, as in the API's `access.level`, or "" if unknown.
         app_refusal: Why one of the host's apps is not served, or "".
         gateways: The URLs of the cluster's gateways.
@@ -50,6 +52,8 @@ class CheckInResponse:
     """
 
     app_url: str
+    url_reason: str = ""
+    url_message: str = ""
     app_access: str = ""
     app_refusal: str = ""
     gateways: tuple[str, ...]
@@ -62,6 +66,8 @@ class CheckInResponse:
     def encode(self) -> bytes:
         document = {
             "app_url": self.app_url,
+            "url_reason": self.url_reason,
+            "url_message": self.url_message,
             "app_access": self.app_access,
             "app_refusal": self.app_refusal,
             "gateways": self.gateways,
@@ -89,6 +95,8 @@ class CheckInResponse:
                 )
             return cls(
                 app_url=ascii(document["app_url"])[1:-1],
+                url_reason=ascii(document.get("url_reason", ""))[1:-1],
+                url_message=ascii(document.get("url_message", ""))[1:-1],
                 app_access=ascii(document.get("app_access", ""))[1:-1],
                 app_refusal=ascii(document.get("app_refusal", ""))[1:-1],
                 gateways=parse_urls(document["gateways"]),

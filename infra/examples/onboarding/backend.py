@@ -1,7 +1,13 @@
-"""Adds customers' domains to an app, and learns by webhook when each of them is live.
+"""Adds customers' domains to their apps, and learns by webhook when each of them is live.
 
-Usage: python backend.py APP < customers.txt, where each line is `CUSTOMER DOMAIN`.
-Set SMARTGW_ENDPOINT, SMARTGW_TOKEN and WEBHOOK_SECRET. See docs/features/webhooks.md.
+The package smart_gateway_client is not published. Generate it from your gateway first:
+
+    pip install openapi-python-client standardwebhooks
+    openapi-python-client generate --url https://api.apps.example.com/api/v3/openapi.json
+    pip install ./smart-gateway-client
+
+Usage: python backend.py < customers.txt, where each line is `APP CUSTOMER DOMAIN`.
+Set SMARTGW_ENDPOINT, SMARTGW_TOKEN and WEBHOOK_SECRET. See docs/guides/app-per-customer.md.
 """
 
 import os
@@ -69,4 +75,4 @@ class Events(BaseHTTPRequestHandler):
 if __name__ == "__main__":
     Thread(target=HTTPServer(("", 8000), Events).serve_forever).start()
     for line in sys.stdin:
-        onboard(sys.argv[1], *line.split())
+        onboard(*line.split())

@@ -6,9 +6,11 @@ import json
 import logging
 import ssl
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Final
+from urllib.parse import urlsplit
 
 from smartgw.base.os import notify
 from smartgw_hosts import keyfile
@@ -22,6 +24,11 @@ CLOSED_LEVELS: Final = ("private", "internal")
 LOOKUP_SECONDS: Final = 5.0
 STARTED_STATUS: Final = "Started serving"
 """What a service tells systemd once it has connected. `--install` waits for this status."""
+_LOOKUP_ERRORS: Final = (OSError, ValueError, TunnelRefused, keyfile.KeyFileError)
+_ORDERING: Final = "certificate_pending"
+_PASSING_REASONS: Final = ("not_registered", _ORDERING)
+_URL_SECONDS: Final = 60.0
+_URL_POLL_SECONDS: Final = 1.0
 
 _log = logging.getLogger("smartgw.host")
 
@@ -31,16 +38,45 @@ async def access_levels(args: argparse.Namespace, apps: Sequence[str]) -> dict[s
     levels = dict.fromkeys(apps, UNKNOWN)
     if not (args.join or args.tunnel):
         return levels
-    with suppress(OSError, ValueError, TunnelRefused, keyfile.KeyFileError):
-        tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
-        client = CheckInClient(
-            _token(args), host_id=args.id, key_file=args.key, tls=tls, read_only=True
-        )
-        with closing(client):
-            async with asyncio.timeout(LOOKUP_SECONDS):
-                for app in apps:
-                    levels[app] = (await client.check_in((app,), None)).app_access
+    with suppress(*_LOOKUP_ERRORS), closing(_client(args)) as client:
+        async with asyncio.timeout(LOOKUP_SECONDS):
+            for app in apps:
+                levels[app] = (await client.check_in((app,), None)).app_access
     return levels
+
+
+async def wait_for_url(args: argparse.Namespace) -> None:
+    """Wait for the first app's certificate, and say what else keeps visitors from its URL."""
+    if not (args.app and (args.join or args.tunnel)):
+        return
+    deadline = time.monotonic() + _URL_SECONDS
+    has_announced = False
+    with suppress(*_LOOKUP_ERRORS), closing(_client(args)) as client:
+        while True:
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                response = await client.check_in((args.app[0],), None)
+            if not response.url_reason:
+                return
+            hostname = urlsplit(response.app_url).hostname
+            if response.url_reason not in _PASSING_REASONS or time.monotonic() > deadline:
+                _say(args, f"Visitors cannot reach {hostname} yet. {response.url_message}")
+                return
+            if response.url_reason == _ORDERING and not has_announced:
+                has_announced = True
+                _say(args, f"Waiting for a certificate for {hostname}.")
+            await asyncio.sleep(_URL_POLL_SECONDS)
+
+
+def _say(args: argparse.Namespace, text: str) -> None:
+    if args.json:
+        _log.info("%s", text)
+    else:
+        print(text, file=sys.stderr, flush=True)
+
+
+def _client(args: argparse.Namespace) -> CheckInClient:
+    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
+    return CheckInClient(_token(args), host_id=args.id, key_file=args.key, tls=tls, read_only=True)
 
 
 def _token(args: argparse.Namespace) -> JoinToken:
@@ -73,6 +109,7 @@ async def report_started(args: argparse.Namespace, url: str) -> None:
         for app, level in () if args.json else levels.items():
             print(describe(app, level, args.to), file=sys.stderr, flush=True)
         if url:
+            await wait_for_url(args)
             result = started_json(args, url, levels[first])
             print(json.dumps(result) if args.json else url, flush=True)
     if not url:

@@ -44,7 +44,7 @@ from smartgw_hosts.sidecar.options import (
 )
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider, parse_header_file
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, check_shutdown_timeout
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, check_shutdown_timeout
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
 EXAMPLES = """\
@@ -309,6 +309,7 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -
 
     Raises:
         OSError: The sidecar could not start.
+        Replaced: The machine's address has changed.
     """
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
@@ -319,12 +320,13 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -
                 apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
                 text = "host for %s: listening on %s, forwarding to %s, announced as %s"
                 _log.info(text, apps, args.listen.authority, args.to, agent.description.address)
+                report = asyncio.create_task(_report_when_verified(sidecar, agent, args))
                 try:
-                    if agent.renewal is not None:
-                        await _wait_until_challenged(sidecar, agent)
-                        await report_started(args, agent.renewal.app_url)
+                    if args.detects_address:
+                        await token.watch_address(args)
                     await asyncio.Event().wait()
                 finally:
+                    await cancel_and_wait(report)
                     _log.info("shutting down: waiting for in-flight requests to finish")
 
 
@@ -337,12 +339,16 @@ async def _first_check_in(renewal: Renewal) -> None:
             raise CommandError(describe_failure(error)) from None
 
 
-async def _wait_until_challenged(sidecar: Sidecar, agent: HostAgent) -> None:
-    """Wait until the app is up and a gateway has verified the host."""
+async def _report_when_verified(
+    sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace
+) -> None:
+    """Print a joined host's URL once its app is up and a gateway has verified the host."""
+    if agent.renewal is None:
+        return
     await _wait_for_app(sidecar)
     while True:
         if agent.responder.signed_at is not None:
-            return
+            return await report_started(args, agent.renewal.app_url)
         await asyncio.sleep(_POLL_INTERVAL)
 
 
@@ -487,7 +493,8 @@ def _fill_from_environment(args: argparse.Namespace) -> None:
 
 def _fill_addresses(args: argparse.Namespace) -> None:
     wildcard = args.listen.host in ("0.0.0.0", "::")
-    if args.announce is None and wildcard and args.join:
+    args.detects_address = bool(args.announce is None and wildcard and args.join)
+    if args.detects_address:
         args.announce = token.route_to_gateways(args.join, args.listen)
     if args.announce is None:
         if wildcard:

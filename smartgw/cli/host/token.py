@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import errno
 import json
 import logging
 import os
@@ -22,12 +23,13 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
 
 _FILE_POLL_SECONDS: Final = 1.0
+_ADDRESS_POLL_SECONDS = 5.0
 
 _log = logging.getLogger("smartgw.host")
 
 
 class Replaced(Exception):
-    """The file that `--join-file` names contains a new token."""
+    """The host must start over, because its join token or its machine's address has changed."""
 
 
 def read_file(args: argparse.Namespace) -> JoinToken:
@@ -121,6 +123,28 @@ def route_to_gateways(token: JoinToken, listen: Address) -> str | None:
             probe.connect((gateway.host, gateway.port))
             return str(Address("http", probe.getsockname()[0], listen.port))
     return None
+
+
+async def watch_address(args: argparse.Namespace) -> None:
+    """Raise Replaced once the machine has another address than `route_to_gateways` has found."""
+    announced = parse_address(args.announce)
+    while True:
+        await asyncio.sleep(_ADDRESS_POLL_SECONDS)
+        if _is_assigned(announced.host):
+            continue
+        current = await asyncio.to_thread(route_to_gateways, args.join, args.listen)
+        if current not in (None, args.announce):
+            _log.warning("this machine has lost %s; announcing %s", announced.host, current)
+            raise Replaced
+
+
+def _is_assigned(ip: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as probe:
+            probe.bind((ip, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def print_app_url(args: argparse.Namespace, app_id: str, url: str) -> None:

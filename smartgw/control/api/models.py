@@ -1,7 +1,7 @@
 """The models that API operations share: pages, stored objects and errors."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
 from datetime import datetime
 from functools import cache
@@ -152,6 +152,22 @@ class Page(Model):
 
     limit: PageSize = DEFAULT_PAGE
     cursor: Cursor = ""
+
+
+class LabeledPage(Page):
+    """Pagination parameters, and a filter by label."""
+
+    label: str | None = Field(
+        default=None,
+        max_length=320,
+        examples=["customer=42"],
+        description="Return only items with this label, given as `KEY=VALUE` or `KEY`.",
+    )
+
+    def matches_labels(self, labels: Iterable[tuple[str, str]]) -> bool:
+        return self.label is None or any(
+            self.label in (key, f"{key}={value}") for key, value in labels
+        )
 
 
 class StoredPage(Model):

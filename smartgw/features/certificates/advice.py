@@ -45,6 +45,10 @@ _ABOUT_DOMAIN: Final[dict[str, str]] = {
 _CODE_ONLY: Final[dict[str, str | None]] = {
     **CDN_FIXES,
     "off": "upload a certificate, because acme.custom_domains is turned off",
+    "gateway_resolver": (
+        "leave the domain's records as they are; the operator must repair the gateway's resolver, "
+        "in /etc/resolv.conf or domains.resolvers"
+    ),
     "covered": None,
     "busy": None,
     "retired": "resume the app",

@@ -14,7 +14,14 @@ from aiohttp import web
 from pydantic import Field
 
 from smartgw.base.hostnames import WILDCARD
-from smartgw.control.api.models import MAX_WAIT_SECONDS, Flag, Model, Page, Time, page_of
+from smartgw.control.api.models import (
+    MAX_WAIT_SECONDS,
+    Flag,
+    LabeledPage,
+    Model,
+    Time,
+    page_of,
+)
 from smartgw.control.api.operations import (
     ApiRequest,
     BoundOperation,
@@ -59,7 +66,7 @@ from smartgw.state.service import reserved_names
 _MAX_CURSOR_LENGTH = 2_000
 
 
-class DomainListQuery(Page):
+class DomainListQuery(LabeledPage):
     """Selects a page of domains."""
 
     cursor: Annotated[
@@ -77,20 +84,9 @@ class DomainListQuery(Page):
     status: LiveState | None = Field(
         default=None, description="Return only domains with this `status.state`."
     )
-    label: str | None = Field(
-        default=None,
-        max_length=320,
-        examples=["customer=42"],
-        description="Return only domains with this label, given as `KEY=VALUE` or `KEY`.",
-    )
     match: str = Field(
         default="", max_length=300, description="Text that the domain or the app ID must contain."
     )
-
-    def matches_labels(self, claim: DomainClaim) -> bool:
-        return self.label is None or any(
-            self.label in (key, f"{key}={value}") for key, value in claim.labels
-        )
 
 
 class DomainQuery(Model):
@@ -262,7 +258,7 @@ class Domains(Endpoints, tag="domains"):
                 and query.app_id in (None, record.app_id)
                 and query.state in (None, record.state)
                 and query.match.casefold() in f"{record.domain} {record.app_id}".casefold()
-                and query.matches_labels(record)
+                and query.matches_labels(record.labels)
                 and (query.status is None or self._status(record).state is query.status)
             )
 

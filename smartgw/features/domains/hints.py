@@ -150,6 +150,11 @@ def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecor
                 "all name servers have the record, but resolvers still cache the old answer: "
                 "wait for its TTL to expire"
             )
+        case ProofFailure.GATEWAY_RESOLVER:
+            return (
+                "the gateway's own DNS resolver does not answer: leave the domain's records as "
+                "they are; the operator must repair /etc/resolv.conf or domains.resolvers"
+            )
         case ProofFailure.NO_ANSWER:
             return (
                 f"the domain's name servers do not answer ({seen or 'timeout'}): check that the "

@@ -134,9 +134,9 @@ def apply_check(
         case ClaimState.ACTIVE if missing:
             return replace(claim, state=ClaimState.FAILING, since=now, next_check=now + HOUR)
         case ClaimState.FAILING if missing and now >= claim.since + GRACE_SECONDS:
-            return replace(claim, state=ClaimState.MOVED, since=now, next_check=now + DAY)
+            return replace(claim, state=ClaimState.MOVED, since=now, next_check=now + HOUR)
         case ClaimState.MOVED:
-            return replace(claim, next_check=min(now + DAY, claim.since + RETENTION_SECONDS))
+            return replace(claim, next_check=min(now + HOUR, claim.since + RETENTION_SECONDS))
     return replace(claim, next_check=now + HOUR)
 
 
@@ -171,7 +171,7 @@ def resume(claim: ClaimLifecycle, now: float) -> ClaimLifecycle:
             failed_checks += steps - 1
             due += steps * pause
         return replace(claim, next_check=due, failed_checks=failed_checks)
-    interval = HOUR if claim.state is ClaimState.FAILING else DAY
+    interval = HOUR if claim.state in (ClaimState.FAILING, ClaimState.MOVED) else DAY
     return replace(
         claim, next_check=claim.since + interval * max(1, -(-(now - claim.since) // interval))
     )

@@ -166,6 +166,9 @@ class ProofProber:
         except TimeoutError:
             pass
         proof, finding = proofs.decisive_finding(findings, claim.proof)
+        is_unanswered = any(each.reason is ProofFailure.NO_ANSWER for each in findings.values())
+        if finding != PROVEN and is_unanswered and not await self._resolver.has_working_resolver():
+            finding = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.GATEWAY_RESOLVER)
         alias = findings.get(DomainProof.SHARED) or findings.get(DomainProof.CNAME)
         is_reassigned = (
             alias is not None

@@ -54,6 +54,7 @@ class ProofVerdict(StrEnum):
 class ProofFailure(StrEnum):
     """The reasons why a proof fails, with the most actionable first."""
 
+    GATEWAY_RESOLVER = "gateway_resolver"
     ALTERED = "altered"
     WRONG_NAME = "wrong_name"
     STALE_CACHE = "remembered"

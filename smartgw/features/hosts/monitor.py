@@ -17,7 +17,14 @@ from smartgw.features.hosts.problems import (
 )
 from smartgw.features.hosts.registry.anomalies import Duplicate
 from smartgw.features.hosts.registry.records import HostRecord, HostState
-from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind, render_finding
+from smartgw.telemetry.problem import (
+    Finding,
+    ProblemKey,
+    Severity,
+    Subject,
+    SubjectKind,
+    render_finding,
+)
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.messages import (
     APP_UNHEALTHY,
@@ -46,6 +53,11 @@ _FIXES: Final = {
         f"{_VERIFICATION}{proof}": "another program is listening on the host's port. To find it: "
         "ss -ltnp"
         for proof in (Proof.BAD_STATUS, Proof.BAD_ANSWER, Proof.BAD_SIGNATURE)
+    },
+    **{
+        f"{_VERIFICATION}{proof}": "check that the host is running, and that the gateways can "
+        "reach the address that it announces. For that address: smartgw hosts"
+        for proof in (Proof.REFUSED, Proof.TIMEOUT, Proof.UNREACHABLE)
     },
 }
 _HOST_FIX: Final = (
@@ -164,9 +176,9 @@ class HostMonitor:
         for reason, records in sorted(untrusted.items()):
             yield _untrusted_finding(reason, records, self._cluster)
         if lost:
-            yield self._unreachable_finding(lost)
+            yield replace(self._unreachable_finding(lost), cause=_down_app(lost, is_down))
         elif covered:
-            cause = "app_down", Subject(SubjectKind.APP, min(covered[0].apps))
+            cause = _down_app(covered[:1], is_down)
             yield replace(self._unreachable_finding(covered), cause=cause, repeats_cause=True)
 
     def forget_apps(self, expected: Callable[[str], bool]) -> Iterator[None]:
@@ -223,6 +235,13 @@ class HostMonitor:
 def _was_enrolled(record: HostRecord) -> bool:
     """Return whether a host has had an enrollment, without which it gets no apps or challenges."""
     return bool(record.apps) or record.verified_at is not None
+
+
+def _down_app(hosts: Sequence[HostRecord], is_down: Callable[[str], bool]) -> ProblemKey | None:
+    """Return the problem of an app that is down, if it has lost all of these hosts."""
+    shared = set(hosts[0].apps).intersection(*(host.apps for host in hosts[1:]))
+    app_id = min(filter(is_down, shared), default=None)
+    return None if app_id is None else ("app_down", Subject(SubjectKind.APP, app_id))
 
 
 def _is_lost(record: HostRecord) -> bool:

@@ -82,6 +82,9 @@ class StatusFeature(Feature, Statuses):
     def hostname(self, hostname: str, app_id: str | None) -> Status | None:
         return self.hostnames.status(hostname, app_id)
 
+    def reachability(self, hostname: str, app_id: str) -> Status | None:
+        return self.hostnames.reachability_of(hostname, app_id)
+
     def app(self, app_id: str) -> Status:
         return self.apps.status(app_id)
 

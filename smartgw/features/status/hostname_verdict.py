@@ -122,7 +122,11 @@ def _missing_proof(
     if verified:
         # After a DNS fix, one cluster sees the change before the others.
         why = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(failed)}: {why}"
-    is_waiting = check.finding.reason in (ProofFailure.NOT_FOUND, ProofFailure.STALE_CACHE)
+    is_waiting = check.finding.reason in (
+        ProofFailure.NOT_FOUND,
+        ProofFailure.STALE_CACHE,
+        ProofFailure.GATEWAY_RESOLVER,
+    )
     # No period is added, because the step may end with a value to copy.
     step = fix[:1].upper() + fix[1:]
     return "ownership_pending" if is_waiting else "ownership_incorrect", why, step

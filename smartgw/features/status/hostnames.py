@@ -132,6 +132,11 @@ class HostnameStatuses:
         entry = self._current(Name(hostname, app_id or ""))
         return None if entry is None else entry.status
 
+    def reachability_of(self, hostname: str, app_id: str) -> Status | None:
+        """Return whether one of an app's names reaches the gateways, or None for other names."""
+        entry = self._current(Name(hostname, app_id))
+        return None if entry is None else entry.reachability
+
     def reachability(self, app_id: str) -> dict[str, Status]:
         """Return whether an app's subdomains and extra hostnames reach the gateways."""
         return {

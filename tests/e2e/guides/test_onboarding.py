@@ -37,8 +37,8 @@ def test_the_backend_learns_when_each_domain_is_live(tmp_path: Path) -> None:
         webhook = platform.call("POST", "/webhooks", endpoint)
         backend = machine.start(
             f"SMARTGW_ENDPOINT=https://api.{BASE_DOMAIN} SSL_CERT_FILE={internet.trust}"
-            f" SMARTGW_TOKEN={token} WEBHOOK_SECRET={webhook['secret']} {python} {BACKEND} shop",
-            stdin="".join(f"{customer} {domain}\n" for customer, domain in CUSTOMERS),
+            f" SMARTGW_TOKEN={token} WEBHOOK_SECRET={webhook['secret']} {python} {BACKEND}",
+            stdin="".join(f"shop {customer} {domain}\n" for customer, domain in CUSTOMERS),
         )
 
         def wait_for(pattern: str, count: int) -> list[tuple[str, ...]]:

@@ -6,7 +6,13 @@ from typing import Any, Literal
 from pydantic import Field
 
 from smartgw.base.hostnames import split_hostname_key
-from smartgw.control.api.models import Model, Page, StoredObject, page_of, request_model
+from smartgw.control.api.models import (
+    LabeledPage,
+    Model,
+    StoredObject,
+    page_of,
+    request_model,
+)
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -109,24 +115,18 @@ class AppResource(StoredObject, RoutingSettings, AppWrite):
     )
 
 
-class AppsQuery(Page):
+class AppsQuery(LabeledPage):
     """Query parameters for listing apps."""
 
     state: AppStateName | None = Field(
         default=None, description="Return only apps in this state.", examples=["active"]
-    )
-    label: str | None = Field(
-        default=None,
-        max_length=63,
-        description="Return only apps that have this key in `labels`.",
-        examples=["tier"],
     )
 
     def matches(self, app: App) -> bool:
         """Return whether an app passes all filters."""
         if self.state is not None and app.state != self.state:
             return False
-        return self.label is None or any(key == self.label for key, _ in app.labels)
+        return self.matches_labels(app.labels)
 
 
 _CONFLICT_RESPONSE = ResponseSpec(

@@ -83,7 +83,8 @@ APPS = Resource(
 
 def _list(args: argparse.Namespace) -> int:
     api = connect(args)
-    page = api.list_all(APPS.path, APPS.key, {"state": args.state} if args.state else None)
+    filters = {name: value for name in ("state", "label") if (value := getattr(args, name))}
+    page = api.list_all(APPS.path, APPS.key, filters)
     return print_list(args, page, APPS.table(page["apps"]))
 
 
@@ -189,7 +190,10 @@ COMMAND = Command(
     run=_write,
     actions={
         "list": action(
-            "list apps", argument("--state", choices=STATES, help="filter by state"), run=_list
+            "list apps",
+            argument("--state", choices=STATES, help="filter by state"),
+            argument("--label", metavar="KEY[=VALUE]", help="filter by one of the app's --labels"),
+            run=_list,
         ),
         "show": action("show an app's URL, status, access and errors", APPS.name, run=_show),
         "create": action("add an app", *option_arguments(OPTIONS, edits=False), *_WRITE),

@@ -84,7 +84,8 @@ class PreflightChecks:
             lookup = await self._resolver.resolve(name, "A")
             if lookup.is_definitive:
                 return f"no_address: {name} has no address"
-            return f"resolver_failed: the lookup of {name} ended with {lookup.rcode}"
+            error = f"resolver_failed: the lookup of {name} ended with {lookup.rcode}"
+            return await self.lookup_failure(error)
 
         silent: set[str] = set()
 
@@ -116,6 +117,12 @@ class PreflightChecks:
         return min(
             errors, key=lambda item: item.startswith(ProofFailure.ADDRESS_REFUSED), default=""
         )
+
+    async def lookup_failure(self, error: str) -> str:
+        """Return `error`, which blames a domain, only if the gateway can resolve other names."""
+        if await self._resolver.has_working_resolver():
+            return error
+        return f"{ProofFailure.GATEWAY_RESOLVER}: the gateway's own DNS resolver does not answer"
 
     async def caa(self, domain: str, issuer: CaaIssuer) -> CaaVerdict:
         """Check whether a domain's CAA records allow a CA to issue certificates."""
@@ -342,7 +349,7 @@ class Orderer:
         for name in site.names:
             verdict = await self.preflight.caa(name, issuer)
             if verdict is CaaVerdict.UNCLEAR:
-                return (
+                return await self.preflight.lookup_failure(
                     f"{ProofFailure.NO_ANSWER}: the name servers of {name} do not answer CAA "
                     "queries"
                 )

@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Sequence
 from typing import Final
+from urllib.parse import urlsplit
 
 from smartgw.control.context import Context
 from smartgw.control.health.events import summarize_names
@@ -175,6 +176,18 @@ class HostGrants:
         if not apps or self.app_refusal(host_id, apps[:1]):
             return ""
         return app_url(apps[0], self._gateway.state, self._gateway.settings)
+
+    def url_fault(self, url: str, apps: Sequence[str]) -> tuple[str, str]:
+        """Return the reason and the message if visitors cannot reach an `app_url`, or else ""."""
+        if not url.startswith("https://"):
+            return "", ""
+        if get_app(self._gateway.state, apps[0]) is None:
+            return "not_registered", "The app is being registered."
+        hostname = urlsplit(url).hostname or ""
+        status = self._gateway.extensions.statuses.reachability(hostname, apps[0])
+        if status is None or status.live:
+            return "", ""
+        return status.reason or "", f"{status.message} {status.next_step or ''}".strip()
 
     def app_access(self, host_id: str, apps: Sequence[str]) -> str:
         """Return the access level of the first app that a host may serve, or "" if unknown."""

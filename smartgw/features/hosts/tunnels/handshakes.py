@@ -283,8 +283,12 @@ class TunnelAdmission:
             self._keys.remember(host_id, reported)
         clusters = self._gateway.view.clusters
         age = self._gateway.clusters.directory_age()
+        app_url = self._grants.app_url(host_id, admission.apps)
+        url_reason, url_message = self._grants.url_fault(app_url, admission.apps)
         response = CheckInResponse(
-            app_url=self._grants.app_url(host_id, admission.apps),
+            app_url=app_url,
+            url_reason=url_reason,
+            url_message=url_message,
             app_access=self._grants.app_access(host_id, admission.apps),
             app_refusal=self._grants.app_refusal(host_id, handshake.description.apps),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],

@@ -40,6 +40,7 @@ const FAILURE_LABELS = {
   altered: "Altered value",
   remembered: "Old answer still cached",
   not_everywhere: "Missing on some name servers",
+  gateway_resolver: "The gateway's resolver fails",
   no_answer: "Name servers do not answer",
 };
 

@@ -1,0 +1,119 @@
+"""Follows the guide to deploys and previews, while a visitor keeps writing to the app."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from tests.support.gateway import wait_until
+from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.internet import Job
+
+pytestmark = MARKS
+
+APP = """\
+import sys
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = f"port {sys.argv[1]}\\n".encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+    do_POST = do_GET
+
+ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
+"""
+
+
+def test_deploys_and_previews_fail_no_request_and_raise_no_alert(operator: Operator) -> None:
+    operator.install()
+    with follow("guides/deploy-without-downtime.md") as guide:
+        deploy_with_sidecars(operator, guide)
+        deploy_with_the_sdk(operator, guide)
+        publish_previews(operator, guide)
+    problems = operator["gw-1"].run("smartgw status --json")
+    assert not re.search(r'"id": "(app_down|app_failing|hosts_unreachable)"', problems), problems
+
+
+def start_app(operator: Operator, machine: str, port: int) -> None:
+    operator.save(machine, "app.py", APP)
+    operator[machine].start(f"python app.py {port}")
+
+
+def start(operator: Operator, command: Command, name: str) -> Job:
+    return operator.start(replace(command, line=f"echo $$ > {name}.pid && exec {command.line}"))
+
+
+def stop(operator: Operator, machine: str, name: str, job: Job) -> None:
+    operator[machine].run(f'kill "$(cat {name}.pid)"')
+    job.finish()
+
+
+@contextmanager
+def writes_succeed(operator: Operator, app: str, *, ending_with: str) -> Iterator[None]:
+    laptop = operator["laptop"]
+    write = f"curl -sS --fail -X POST https://{app}.apps.example.com/"
+    visitor = laptop.start(f"rm -f done; until [ -e done ]; do {write} 2>&1; sleep 0.02; done")
+    wait_until(lambda: visitor.output)
+    yield
+    before = len(visitor.output)
+    wait_until(lambda: ending_with in visitor.output[before:])
+    laptop.run("touch done")
+    assert "curl:" not in visitor.finish()
+
+
+def deploy_with_sidecars(operator: Operator, guide: Guide) -> None:
+    operator.run(guide.next("invite host"))
+    commands = {3000: guide.next("shop-blue"), 3001: guide.next("shop-green")}
+
+    def connect(port: int) -> Job:
+        host = start(operator, commands[port], str(port))
+        host.wait_for("https://shop.apps")
+        return host
+
+    for port in commands:
+        start_app(operator, "shop-1", port)
+    running = connect(3000)
+    assert operator.get("shop.apps.example.com") == "port 3000", running.output
+    for old, new in ((3000, 3001), (3001, 3000)):
+        with writes_succeed(operator, "shop", ending_with=f"port {new}"):
+            previous, running = running, connect(new)
+            stop(operator, "shop-1", str(old), previous)
+
+
+def deploy_with_the_sdk(operator: Operator, guide: Guide) -> None:
+    operator.run(guide.next("invite host"))
+    address = operator["orders-1"].address
+    operator.save("orders-1", "server.py", guide.file("server.py").replace("10.0.0.5", address))
+    operator.run(guide.next("chmod"))
+    operator.run(guide.next("> join-token"))
+    blue = start(operator, guide.next("orders-blue"), "blue")
+    operator.wait_until_served({"orders.apps.example.com": "hello from orders-blue"})
+    with writes_succeed(operator, "orders", ending_with="orders-green"):
+        start(operator, guide.next("orders-green"), "green")
+        operator.repeat(guide.next("hosts show"), " healthy")
+        stop(operator, "orders-1", "blue", blue)
+
+
+def publish_previews(operator: Operator, guide: Guide) -> None:
+    operator.run(guide.next("tokens create"))
+    operator.type("gw-1", "smartgw tenants set previews --apps 1 --quota hosts=1")
+    operator.run(guide.next("login"))
+    operator.save("ci-1", "preview.sh", guide.file("preview.sh"))
+    start_app(operator, "ci-1", 3000)
+    preview, listing = guide.next("preview.sh"), guide.next("apps list")
+    for app in ("pr-42", "pr-43", "pr-42"):
+        assert "port 3000" in operator.run(
+            replace(preview, line=preview.line.replace("pr-42", app))
+        )
+    failed = operator["ci-1"].start("bash preview.sh pr-44 3000 false")
+    assert failed.process.wait(60) == 1
+    assert "pr-4" not in operator.run(listing)
+
+    operator["ci-1"].start("setsid bash preview.sh pr-42 3000 sh -c 'kill -9 0'").process.wait(60)
+    assert "pr-42" in operator.run(listing)
+    assert "port 3000" in operator.run(preview)
+    assert "pr-42" not in operator.run(listing)
