@@ -56,7 +56,7 @@ def is_validated(query: dns.message.Message) -> bool:
 
 
 def is_for_the_domain(query: dns.message.Message) -> bool:
-    return query.question[0].name == dns.name.from_text(NAME)
+    return bool(query.question[0].name == dns.name.from_text(NAME))
 
 
 BROKEN: dict[str, QueryHandler] = {

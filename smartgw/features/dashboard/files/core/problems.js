@@ -15,7 +15,9 @@ export function keyOf({ id, subject }) {
  */
 export function rootCauses(problems) {
   const listed = new Set(problems.map(keyOf));
-  return problems.filter(({ grouped_under }) => !(grouped_under && listed.has(keyOf(grouped_under))));
+  return problems.filter(
+    ({ grouped_under }) => !(grouped_under && listed.has(keyOf(grouped_under))),
+  );
 }
 
 /**
@@ -24,5 +26,7 @@ export function rootCauses(problems) {
  * @param {T[]} problems
  */
 export function effectsOf(cause, problems) {
-  return problems.filter(({ grouped_under }) => grouped_under && keyOf(grouped_under) === keyOf(cause));
+  return problems.filter(
+    ({ grouped_under }) => grouped_under && keyOf(grouped_under) === keyOf(cause),
+  );
 }

@@ -29,11 +29,20 @@ export function badge(tone, text) {
 }
 
 /** @type {Record<string, string>} */
-export const STATUS_TONES = { live: "ok", degraded: "warning", pending: "info", read_only: "warning", down: "critical" };
+export const STATUS_TONES = {
+  live: "ok",
+  degraded: "warning",
+  pending: "info",
+  read_only: "warning",
+  down: "critical",
+};
 
 /** @param {{state: string}} status The `status` of an app or a hostname. */
 export function statusBadge({ state }) {
-  return badge(STATUS_TONES[state] ?? "neutral", state === "read_only" ? "Read-only" : humanize(state));
+  return badge(
+    STATUS_TONES[state] ?? "neutral",
+    state === "read_only" ? "Read-only" : humanize(state),
+  );
 }
 
 /** @type {Record<string, import("./icon.js").IconName>} */

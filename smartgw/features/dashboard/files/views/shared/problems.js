@@ -47,7 +47,9 @@ export function problemsAbout(problems, kind, name) {
 /** @param {string} text */
 function withCommand(text) {
   const [, before, command] = TRAILING_COMMAND.exec(text) ?? [];
-  return command && SIMPLE_COMMAND.test(command) ? html`${inlineCode(before ?? "")}${copyable(command)}` : inlineCode(text);
+  return command && SIMPLE_COMMAND.test(command)
+    ? html`${inlineCode(before ?? "")}${copyable(command)}`
+    : inlineCode(text);
 }
 
 /**
