@@ -136,16 +136,14 @@ class MemoryPressure:
         self.limit = limit
         self.high = self.critical = self.near_limit = False
 
-    def is_high(self, used: int) -> bool:
-        return used > self.limit * (0.80 if self.high else 0.90)
-
     def update(self, used: int, *, is_freeing: bool = False) -> bool:
         """Update the levels from the bytes in use, and return `high`.
 
         `is_freeing` means that connections are being closed, which comes before any refusal.
         """
         self.near_limit = used > self.limit * 0.5
+        is_high = used > self.limit * (0.80 if self.high else 0.90)
         is_critical = used > self.limit * (0.90 if self.critical else 0.95)
-        self.high = self.is_high(used) and not is_freeing
+        self.high = is_high and not is_freeing
         self.critical = is_critical and not is_freeing
         return self.high

@@ -318,7 +318,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
                 if nothing_to_parse or self._closing:
                     return
                 if self._must_await_turn and start < len(data):
-                    self._await_turn(data[start:])
+                    self._throttle_pipelined(data[start:])
                     return
                 parsed += 1
                 if parsed == scheduling.MAX_REQUESTS and start < len(data):
@@ -341,6 +341,16 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             has_body = exchange is not None and exchange.request.length != 0
             if self._buffer or self.charged or has_body:
                 self.limit_buffered()
+
+    def _throttle_pipelined(self, pipelined: bytes) -> None:
+        """Handle the requests behind one that was refused because of load."""
+        if self._handler.shedding and len(pipelined) > _MAX_PIPELINED:
+            # The kernel would go on receiving them, into a buffer that grows with each read.
+            self._listener.count_closed()
+            reset_on_close(self.transport)
+            self.abort()
+        else:
+            self._await_turn(pipelined)
 
     def _await_turn(self, data: bytes) -> None:
         """Throttle the connection: keep `data`, all its unparsed input, until `run_step`."""

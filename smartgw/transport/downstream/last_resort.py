@@ -74,6 +74,15 @@ def connection_size(counted: int, *, is_backed_up: bool) -> int:
     return max(CONNECTION_BYTES + counted, BACKED_UP_BYTES if is_backed_up else 0)
 
 
+def is_excessive(used: int, limit: int) -> bool:
+    """Return whether so many bytes are in use that connections must be closed."""
+    return used > limit * _START
+
+
+def is_urgent(used: int, limit: int) -> bool:
+    return used > limit * _URGENT
+
+
 def choose_victims(holders: Iterable[Holder], size: int) -> list[Holder]:
     """Return the holders to close in order to free `size` bytes, or as many as are unprotected.
 
@@ -132,14 +141,14 @@ class LastResort:
         has freed memory, and then reuses that memory. So later rounds respond only to growth,
         unless the usage remains urgent.
         """
-        if used <= limit * _START or now < self._next_round:
+        if not is_excessive(used, limit) or now < self._next_round:
             return 0
         handled = 0 if self._needs_full_round(used, limit, now) else self._handled
         return max(0, used - max(int(limit * _TARGET), handled))
 
     def _needs_full_round(self, used: int, limit: int, now: float) -> bool:
         has_settled = now >= self._last_full_round + _SETTLE_SECONDS
-        return not self._handled or (used > limit * _URGENT and has_settled)
+        return not self._handled or (is_urgent(used, limit) and has_settled)
 
     def is_freeing(self, now: float) -> bool:
         """Return whether closing connections may still be enough, so nobody else is refused."""
@@ -149,9 +158,8 @@ class LastResort:
         """Record the current usage, and close connections if it is excessive."""
         if self.refused:
             self.refused = {network: end for network, end in self.refused.items() if now < end}
-        is_urgent = used > limit * _URGENT
-        self._urgent_since = min(self._urgent_since, now) if is_urgent else math.inf
-        if used <= limit * _START:
+        self._urgent_since = min(self._urgent_since, now) if is_urgent(used, limit) else math.inf
+        if not is_excessive(used, limit):
             self._handled = 0
         excess = self.excess(used, limit, now)
         if not excess:

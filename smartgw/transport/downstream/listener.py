@@ -26,7 +26,14 @@ from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.downstream.closed_sockets import ClosedSockets
-from smartgw.transport.downstream.last_resort import PROXY_NETWORK, Activity, Holder, LastResort
+from smartgw.transport.downstream.last_resort import (
+    PROXY_NETWORK,
+    Activity,
+    Holder,
+    LastResort,
+    is_excessive,
+    is_urgent,
+)
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.headers import bounds_for_peers
 from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit, socket_memory
@@ -525,7 +532,9 @@ class Listener(BaseListener):
         high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
         if high:
             self._reclaimer.step(now)  # try to free unused memory
-        self.handler.shedding = pressure.critical
+        # Sockets fill much faster than the heap, so a container cannot wait for a round.
+        is_container_full = self._socket_memory is not None and is_urgent(used, pressure.limit)
+        self.handler.shedding = pressure.critical or is_container_full
         if high and not was_high:
             _log.warning("Memory usage is near the limit; rejecting new connections with 503")
         elif was_high and not high:
@@ -538,7 +547,7 @@ class Listener(BaseListener):
         once can fill a container with such buffers before any timer runs.
         """
         if self._socket_memory is not None and time.monotonic() >= self._memory_overdue_at:
-            self.handler.shedding |= self.pressure.is_high(self._memory_used())
+            self.handler.shedding |= is_excessive(self._memory_used(), self.pressure.limit)
 
     def _memory_used(self) -> int:
         self._memory_overdue_at = time.monotonic() + 2 * _MEMORY_NEAR_INTERVAL

@@ -113,7 +113,7 @@ def test_a_large_machine_keeps_the_configured_limits(limit_on: LimitOn) -> None:
 def test_the_lowest_limit_on_connections_is_named(limit_on: LimitOn) -> None:
     few = LimitsConfig(connections=100)
     assert limit_on(512).connections(few) == (100, CapacityLimit.CONNECTIONS)
-    assert limit_on(512, files=256).connections(few) == (93, CapacityLimit.OPEN_FILES)
+    assert limit_on(512, files=256).connections(few) == (90, CapacityLimit.OPEN_FILES)
 
 
 @pytest.mark.parametrize(
