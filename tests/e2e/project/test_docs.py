@@ -94,6 +94,7 @@ SYSTEM_PROGRAMS = {
 SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
 SYSTEM_PROGRAMS |= {"apt-get", "cosign", "ln", "nginx", "rclone"}
 SYSTEM_PROGRAMS |= {"grep", "printf", "prometheus", "promtool", "tail"}
+SYSTEM_PROGRAMS |= {"bash", "nft", "openapi-python-client", "venv/bin/pip"}
 SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "rm"}
 SYSTEM_PROGRAMS |= {"env", "jupyter", "vite", "openssl", "for", "done", "echo"}
 SYSTEM_PROGRAMS |= {"export", "llama-server", "npm", "seq", "client/bin/pip", "client/bin/python"}
