@@ -129,6 +129,7 @@ def test_a_write_waits_for_the_move_and_the_whole_restart_timeout(
     ("missed", "waits"),
     [
         (MissedMoves(is_incomplete=True), True),
+        (MissedMoves({app_digest("shop"): 1}), True),
         (MissedMoves({app_digest("shop"): 2}), True),
         (MissedMoves({app_digest("blog"): 2}), False),
     ],

@@ -14,6 +14,7 @@ from smartgw.features.domains.proofs import (
     decisive_finding,
     detect_misplaced,
     evaluate_servers,
+    file_content,
     proof_file,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
@@ -76,6 +77,8 @@ def test_aliases_that_servers_disagree_about_prove_nothing() -> None:
         "http://user@shop.example.com/",
         "//other.example/",
         "http://shop.example.com\\@other.example/",
+        "http://notshop.example.com/",
+        "http://shop.example.com.other.example/",
         "http://[::1/",
         "http://shop.example.com:99999/",
     ],
@@ -86,6 +89,15 @@ def test_a_redirect_stays_at_the_host_and_its_ports(location: str) -> None:
     found = check.feed(HttpAnswer(302, location))
     assert found is not None
     assert found.reason is ProofFailure.HTTP_ANSWER
+
+
+@pytest.mark.parametrize("page", ["<p>{}</p>", "{} and more", "Not found: {}"])
+def test_a_page_that_only_contains_the_proof_proves_nothing(page: str) -> None:
+    """Anyone can post the proof in a comment on someone else's site."""
+    body = page.format(file_content(TOKEN, "shop")).encode()
+    found = proof_file("shop.example.com", TOKEN, "shop").feed(HttpAnswer(200, body=body))
+    assert found is not None
+    assert found.verdict is ProofVerdict.GONE
 
 
 @pytest.mark.parametrize(

@@ -325,7 +325,13 @@ async def test_services_get_recursion_when_it_is_enabled(api: Api, resolver: Res
     assert str(parsed.answer[0][0]) == "198.51.100.7"
     assert parsed.flags & dns.flags.RA
     assert resolver.queries == ["off.test. IN A", "wire.test. IN A"]
-    for name, rdtype in (("www.z", "A"), ("no.z", "A"), ("out.z", "A"), ("z", "AXFR")):
+    for name, rdtype in (
+        ("www.z", "A"),
+        ("no.z", "A"),
+        ("out.z", "A"),
+        ("WWW.Z", "A"),
+        ("z", "AXFR"),
+    ):
         assert (await api.resolve(name, rdtype, role="service"))["RA"]
     local_query = dns.message.make_query("www.z.", "A").to_wire()
     _, body, _ = await api.call(WIRE, data=local_query, **options)
@@ -439,6 +445,17 @@ async def test_addresses_and_sessions_are_counted_separately(api: Api) -> None:
     _, _, fields = await api.call(f"{RESOLVE}?name=www.z", client="198.51.100.2")
     assert fields["X-RateLimit-Remaining"] == "599"
     assert fields["X-RateLimit-Identity-Remaining"] == "118"
+
+
+async def test_the_addresses_of_an_ipv6_network_share_a_window(api: Api) -> None:
+    await api.resolve("www.z", client="2001:db8:1:1::1")
+    _, _, fields = await api.call(f"{RESOLVE}?name=www.z", client="2001:db8:1:2::2")
+    assert fields["X-RateLimit-Remaining"] == "598"
+
+
+async def test_a_repeated_question_is_charged_each_time(api: Api) -> None:
+    _, _, fields = await api.call(BATCH, method="POST", json={"queries": [{"name": "www.z"}] * 3})
+    assert fields["X-RateLimit-Remaining"] == "597"
 
 
 async def test_services_have_their_own_windows(api: Api) -> None:
