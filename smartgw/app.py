@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from smartgw.control.context import Context
 from smartgw.control.core import Core, Features
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Takeover, open_listeners
+from smartgw.control.handover import IncomingHandover, open_listeners
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.moves.feature import MovesFeature
 from smartgw.features.certificates.feature import CertificatesFeature
@@ -197,34 +197,34 @@ class SmartGateway:
         if self._settings.state.dir is not None:
             check_format(self._settings.state.dir)
         addresses = [address for cls in FEATURES for address in cls.addresses(self._settings)]
-        listeners, takeover = await open_listeners(self._settings, self._activated, addresses)
+        listeners, incoming = await open_listeners(self._settings, self._activated, addresses)
         try:
             core = self._core = Core(
                 self._settings, listeners, create_features, as_json=self._as_json
             )
-            if takeover is not None:
+            if incoming is not None:
                 with predecessor.running():
-                    await self._start_components(takeover)
-                    await core.handover.take_over(takeover, require_ready=self._require_ready)
+                    await self._start_components(incoming)
+                    await core.handover.accept_handover(incoming, require_ready=self._require_ready)
             else:
-                await self._start_components(takeover=None)
+                await self._start_components(incoming=None)
                 await core.api_listeners.open_internal(listeners.internal.socket)
                 if self._activated:
                     # Waiting in the service manager's queue is better for clients than a 503.
                     await core.readiness.wait_for(())
                 await core.data_plane.run_drain_step(DrainStep.RESUME)
         finally:
-            if takeover is not None:
-                takeover.close()
+            if incoming is not None:
+                incoming.close()
             if self._core is None:  # `stop` closes the sockets only through the core
                 listeners.close()
-        core.handover.offer(needed=takeover is None)
-        if takeover is not None:
+        core.handover.offer(needed=incoming is None)
+        if incoming is not None:
             _log.info("took over from the previous gateway process")
 
-    async def _start_components(self, takeover: Takeover | None) -> None:
+    async def _start_components(self, incoming: IncomingHandover | None) -> None:
         core = self.core
-        await core.load(takeover)
+        await core.load(incoming)
         for feature in core.features:
             await feature.load()
         # Restore the state before any host joins, because it holds enrollments and app suspensions.

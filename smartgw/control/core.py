@@ -18,7 +18,7 @@ from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Handover, Takeover
+from smartgw.control.handover import Handover, IncomingHandover
 from smartgw.control.health.changes import ChangeFeed
 from smartgw.control.health.heartbeat_service import Heartbeat
 from smartgw.control.health.nats_monitor import NatsMonitor
@@ -183,16 +183,16 @@ class Core(Context):
     def lost_quorum(self) -> LostQuorum | None:
         return self.extensions.lost_quorum() or super().lost_quorum()
 
-    async def load(self, takeover: Takeover | None) -> None:
+    async def load(self, incoming: IncomingHandover | None) -> None:
         """Create the data planes.
 
         Args:
-            takeover: The connection to the running gateway that this process will replace.
+            incoming: The connection to the running gateway that this process will replace.
         """
         endpoints = own_endpoints(listener.socket for listener in self.listeners.all)
         self.credentials.start()
         api = self._public_api = await self._open_public_api()
-        self.handover.limit_table = open_limit_table(self.settings, takeover)
+        self.handover.limit_table = open_limit_table(self.settings, incoming)
         process = ProcessConfig(
             modules=tuple(feature.data for feature in self.features if feature.data),
             own=endpoints,
@@ -210,7 +210,7 @@ class Core(Context):
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
         # Both processes in a handover have the same name, so only the serving process reports.
-        if takeover is not None:
+        if incoming is not None:
             self.heartbeat.stop_reporting()
 
     async def restore_state(self) -> None:

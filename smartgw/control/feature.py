@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from smartgw.control.api.operations import AccessGuard, BoundOperation
     from smartgw.control.extensions import Extensions
-    from smartgw.control.handover import Takeover
+    from smartgw.control.handover import IncomingHandover
     from smartgw.settings.gateway import Settings
     from smartgw.state.config_state import ConfigState, StateDiff
 
@@ -146,17 +146,17 @@ class Feature:
         return {}
 
     def handover_state(self) -> Mapping[str, Any]:
-        """Return JSON fields for the next process, which finds them in `Takeover.state`."""
+        """Return JSON fields for the next process, which finds them in `IncomingHandover.state`."""
         return {}
 
     def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Receive the next process's `Takeover.sync`, and return the JSON fields of the reply."""
+        """Receive the next process's `IncomingHandover.sync`, and return the reply's fields."""
         return {}
 
-    def expect_takeover(self) -> None:
+    def expect_handover(self) -> None:
         """In the new process: run before it waits until it is ready to take over."""
 
-    async def take_over(self, takeover: "Takeover") -> None:
+    async def accept_handover(self, incoming: "IncomingHandover") -> None:
         """Prepare to replace the previous process. Raise HandoverFailed to leave it running."""
 
     async def release_sockets(self) -> None:

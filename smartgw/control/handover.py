@@ -183,7 +183,7 @@ class HandoverServer:
             raise ConnectionAbortedError("it exited before it started serving")
 
 
-class Takeover:
+class IncomingHandover:
     """The new process's end of a handover, which holds the received sockets.
 
     Attributes:
@@ -267,7 +267,7 @@ class Takeover:
             self.limit_table = None
 
 
-async def request_handover(path: str) -> Takeover | None:
+async def request_handover(path: str) -> IncomingHandover | None:
     """Request the sockets of the gateway at `path`. Return None if no gateway is running.
 
     Raises:
@@ -280,7 +280,7 @@ async def request_handover(path: str) -> Takeover | None:
     raise _handover_error(ConnectionResetError("it keeps closing the connection"), path)
 
 
-async def _request_once(path: str) -> Takeover | None:
+async def _request_once(path: str) -> IncomingHandover | None:
     loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as cleanup:
         sock = cleanup.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
@@ -310,18 +310,20 @@ async def _request_once(path: str) -> Takeover | None:
                 ListeningSocket(str(name), str(address), listening)
                 for (name, address), listening in zip(state["listeners"], received, strict=True)
             ]
-            takeover = Takeover(sock, listeners, state, limit_table=tables[0] if tables else None)
+            incoming = IncomingHandover(
+                sock, listeners, state, limit_table=tables[0] if tables else None
+            )
         except ConnectionResetError:
             raise
         except (OSError, ValueError, LookupError, TypeError) as error:
             raise _handover_error(error, path) from None
         cleanup.pop_all()
-        return takeover
+        return incoming
 
 
 async def open_listeners(
     settings: Settings, activated: Sequence[ListeningSocket], addresses: Sequence[str]
-) -> tuple[Listeners, Takeover | None]:
+) -> tuple[Listeners, IncomingHandover | None]:
     """Get the listening sockets from the running gateway, or bind them. Raises OSError.
 
     Args:
@@ -331,13 +333,13 @@ async def open_listeners(
     path = settings.processes.handover_socket
     deadline = time.monotonic() + _BIND_SECONDS
     while True:
-        takeover = None if path is None else await request_handover(path)
+        incoming = None if path is None else await request_handover(path)
         try:
-            inherited = () if takeover is None else takeover.listeners
-            return acquire(settings, activated, inherited, dns_addresses=addresses), takeover
+            inherited = () if incoming is None else incoming.listeners
+            return acquire(settings, activated, inherited, dns_addresses=addresses), incoming
         except OSError as error:
-            if takeover is not None:
-                takeover.close()
+            if incoming is not None:
+                incoming.close()
                 raise
             may_retry = path is not None and not activated and time.monotonic() < deadline
             if error.errno != errno.EADDRINUSE or not may_retry:
@@ -351,8 +353,8 @@ class HandoverHooks(Protocol):
     async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]: ...
     def handover_state(self) -> Mapping[str, Any]: ...
     def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]: ...
-    def expect_takeover(self) -> None: ...
-    async def take_over(self, takeover: Takeover) -> None: ...
+    def expect_handover(self) -> None: ...
+    async def accept_handover(self, incoming: IncomingHandover) -> None: ...
     async def release_sockets(self) -> None: ...
     async def release_files(self) -> None: ...
 
@@ -376,7 +378,9 @@ class Handover:
         self._api_listeners = api_listeners
         self._offer: HandoverServer | None = None
 
-    async def take_over(self, takeover: Takeover, *, require_ready: bool = False) -> None:
+    async def accept_handover(
+        self, incoming: IncomingHandover, *, require_ready: bool = False
+    ) -> None:
         """Replace the running gateway once this process is able to serve its hosts.
 
         Raises:
@@ -385,20 +389,20 @@ class Handover:
         """
         context = self._context
         for feature in self._features:
-            feature.expect_takeover()
-        await context.readiness.wait_for(takeover.hosts)
+            feature.expect_handover()
+        await context.readiness.wait_for(incoming.hosts)
         # The previous process must not stop while one of our workers is being replaced.
         await context.data_plane.wait_started()
-        if require_ready and takeover.state.get("ready"):
+        if require_ready and incoming.state.get("ready"):
             await self._wait_until_ready()
-        await self._wait_for_state(takeover.state["revision"])
-        await self._check_readable(takeover)
+        await self._wait_for_state(incoming.state["revision"])
+        await self._check_readable(incoming)
         for feature in self._features:
-            await feature.take_over(takeover)
-        context.data_plane.local.proxy.limits.selector.take_over()
+            await feature.accept_handover(incoming)
+        context.data_plane.local.proxy.limits.selector.accept_handover()
         await context.data_plane.run_drain_step(DrainStep.RESUME)
         await self._api_listeners.open_internal(context.listeners.internal.socket)
-        await takeover.take()
+        await incoming.take()
         context.heartbeat.start_reporting()
 
     async def _wait_until_ready(self) -> None:
@@ -424,13 +428,13 @@ class Handover:
                 return
             await asyncio.sleep(0.05)
 
-    async def _check_readable(self, takeover: Takeover) -> None:
+    async def _check_readable(self, incoming: IncomingHandover) -> None:
         """Raise HandoverFailed if only the running gateway can read some record.
 
         A record that neither process can read must not block an upgrade or a key rotation.
         """
         reasons = await self._unreadable_records(self._context.state.records)
-        if found := await takeover.first_readable(sorted(reasons)):
+        if found := await incoming.first_readable(sorted(reasons)):
             key, description = found
             total = f" ({len(reasons):,} records are unreadable in all)" if len(reasons) > 1 else ""
             raise HandoverFailed(
@@ -486,7 +490,7 @@ class Handover:
         return {key: describe_key(key) for key in keys if key not in unreadable}
 
     def sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the features' reply to the next process's `Takeover.sync`."""
+        """Return the features' reply to the next process's `IncomingHandover.sync`."""
         reply: dict[str, Any] = {}
         for feature in self._features:
             reply.update(feature.handover_sync(request))

@@ -8,7 +8,7 @@ import sys
 import tempfile
 from contextlib import ExitStack, closing
 
-from smartgw.control.handover import Takeover
+from smartgw.control.handover import IncomingHandover
 from smartgw.proxy.limits.shared_table import LAYOUT, SharedTable, has_fingerprint, initialize
 from smartgw.proxy.limits.span import Span
 from smartgw.settings.gateway import Settings
@@ -17,7 +17,7 @@ _MFD_CLOEXEC = 1
 _log = logging.getLogger(__name__)
 
 
-def open_limit_table(settings: Settings, takeover: Takeover | None) -> int | None:
+def open_limit_table(settings: Settings, incoming: IncomingHandover | None) -> int | None:
     """Return the descriptor of a `SharedTable`, or None if the gateway runs without one.
 
     The previous process's table is reused if it is compatible, so that an upgrade keeps the counts.
@@ -27,7 +27,7 @@ def open_limit_table(settings: Settings, takeover: Takeover | None) -> int | Non
     window = settings.rate_limits.window
     identity = LAYOUT, settings.cluster, *settings.redis.servers
     fingerprint = hashlib.sha256(repr(identity).encode()).digest()[:8]
-    inherited = None if takeover is None else takeover.limit_table
+    inherited = None if incoming is None else incoming.limit_table
     try:
         if inherited is not None and has_fingerprint(inherited, fingerprint):
             return os.dup(inherited)
@@ -36,7 +36,7 @@ def open_limit_table(settings: Settings, takeover: Takeover | None) -> int | Non
             cleanup.callback(os.close, descriptor)
             initialize(descriptor, fingerprint)
             with closing(SharedTable(descriptor, Span.of(window))) as table:
-                if takeover is not None:
+                if incoming is not None:
                     # The previous process counted in Redis, which must apply for one more window.
                     table.set_alone(False)
             cleanup.pop_all()

@@ -23,7 +23,7 @@ from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
 from smartgw.proxy.targets import new_plan
-from smartgw.proxy.write_fence import is_write
+from smartgw.proxy.write_fence import is_owned_write
 from smartgw.routing import cors
 from smartgw.routing.app_config import write_sticky
 from smartgw.routing.clusters.failover import (
@@ -391,12 +391,12 @@ class Explanation:
         exchange.target = vhost
         moving_to = vhost.config.moving_to
         if moving_to is None:
-            doubt = self._proxy.targets.fence.doubt(exchange) if is_write(exchange) else None
+            doubt = self._proxy.targets.fence.doubt(exchange) if is_owned_write(exchange) else None
             if doubt is not None:
                 self._recorder.refuse("move", doubt, f"writes wait, because {BEHIND_DETAIL}")
             return doubt is None
         detail = f"writes are paused while {vhost.app_id} moves to {moving_to}"
-        if is_write(exchange):
+        if is_owned_write(exchange):
             self._recorder.refuse("move", Reason.APP_MOVING, detail)
             return False
         self._recorder.step("move", f"{detail}, but this request is not affected")

@@ -29,7 +29,7 @@ from smartgw.proxy import scoring, upstreams
 from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.selection import TargetSource
 from smartgw.proxy.waiting import PEER_SLACK, RestartWaiter
-from smartgw.proxy.write_fence import WriteFence, is_write
+from smartgw.proxy.write_fence import WriteFence, is_owned_write
 from smartgw.routing.clusters.failover import (
     Attempt,
     AttemptOutcome,
@@ -798,7 +798,7 @@ class Router:
             reason: why the write was refused.
             reported_epoch: the ownership epoch that the refusing peer or host has at least, or 0.
         """
-        if not is_write(exchange) or not exchange.may_retry(AttemptFailure.UNPROCESSED):
+        if not is_owned_write(exchange) or not exchange.may_retry(AttemptFailure.UNPROCESSED):
             return False
         if not self._fence.blocks(exchange):
             if exchange.target is None or reported_epoch <= exchange.target.config.owner_epoch:
@@ -925,8 +925,8 @@ def _peer_epoch(exchange: Exchange, report: ForwardStatus) -> int:
 
 def _sent_owned_write(exchange: Exchange) -> bool:
     """Return whether the current attempt has sent a write that only one cluster may receive."""
-    is_write = exchange.request.method not in SAFE_METHODS
-    return is_write and exchange.sent is not _NONE and upstreams.is_owned(exchange)
+    is_unsafe = exchange.request.method not in SAFE_METHODS
+    return is_unsafe and exchange.sent is not _NONE and upstreams.is_owned(exchange)
 
 
 def _refund_attempt(exchange: Exchange) -> None:

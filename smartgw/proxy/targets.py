@@ -26,7 +26,7 @@ from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.router import Router
 from smartgw.proxy.selection import Selector, StickySelector, TargetSource
 from smartgw.proxy.waiting import POLL_SECONDS, RestartWaiter
-from smartgw.proxy.write_fence import WriteFence, is_write
+from smartgw.proxy.write_fence import WriteFence, is_owned_write
 from smartgw.routing.clusters.failover import Failover, RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.placement import is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
@@ -266,7 +266,7 @@ class Targets(TargetSource):
         view = exchange.view
         target = exchange.target
         view_is_unchanged = view is self.view
-        if view is None or view_is_unchanged or target is None or not is_write(exchange):
+        if view is None or view_is_unchanged or target is None or not is_owned_write(exchange):
             return False
         old_peer = owner_elsewhere(view, target.app_id, target.config.owner)
         new_peer = owner_elsewhere(self.view, target.app_id, target.config.owner)

@@ -22,7 +22,7 @@ _SENDER_SECONDS: Final = 1.0
 """The extra time in which a forwarded write's sender can end it, so that it is counted once."""
 
 
-def is_write(exchange: Exchange) -> bool:
+def is_owned_write(exchange: Exchange) -> bool:
     """Return whether a request can change its app's data. A WebSocket can carry writes too."""
     unsafe = exchange.request.method not in SAFE_METHODS or exchange.upgrade is not None
     return unsafe and upstreams.is_owned(exchange)
@@ -71,7 +71,7 @@ class WriteFence:
     def blocks(self, exchange: Exchange) -> bool:
         """Return whether a request is a write that must not go where it was routed."""
         is_gateway_api = not exchange.app_id
-        if is_gateway_api or not is_write(exchange):
+        if is_gateway_api or not is_owned_write(exchange):
             return False
         cutoff = self._cutoffs.get(exchange.app_id)
         rerouted_at = 0.0 if exchange.attempts is None else exchange.attempts.rerouted_at
@@ -106,7 +106,7 @@ class WriteFence:
 
     def _has_missed_whole_move(self, exchange: Exchange) -> bool:
         """Return whether a move has ended since a write was sent. A mere pause lets it finish."""
-        if exchange.target is None or not is_write(exchange):
+        if exchange.target is None or not is_owned_write(exchange):
             return False
         steps = self._missed.epoch_of(exchange.app_id) - exchange.target.config.owner_epoch
         return steps >= STEPS_PER_MOVE
@@ -132,7 +132,7 @@ class WriteFence:
         for app_id, epoch in epochs.items():
             self._pauses[app_id] = _Pause(epoch, drain_ends)
         self._update_active()
-        writes = [item for item in exchanges if item.app_id in epochs and is_write(item)]
+        writes = [item for item in exchanges if item.app_id in epochs and is_owned_write(item)]
         # Queued writes go first, so that none takes a connection that is freed below.
         self._hold_queued(writes)
         for exchange in filter(_is_in_flight, writes):
@@ -170,7 +170,7 @@ class WriteFence:
         for app_id in owners:
             self._cutoffs[app_id] = now
         self._update_active()
-        writes = [item for item in exchanges if item.app_id in owners and is_write(item)]
+        writes = [item for item in exchanges if item.app_id in owners and is_owned_write(item)]
         self._hold_queued(writes)
         for exchange in filter(_is_in_flight, writes):
             # A directory that was applied before the pin may have sent the write elsewhere.
@@ -193,7 +193,7 @@ class WriteFence:
         """
         if exchange.sent is not Sent.FULL or exchange.status or exchange.to_peer is not None:
             return
-        if not is_write(exchange) or (exchange.call is not None and exchange.call.repeatable):
+        if not is_owned_write(exchange) or (exchange.call is not None and exchange.call.repeatable):
             return
         self._abandoned.pop(exchange.app_id, None)  # keeps the table in order of time
         self._abandoned[exchange.app_id] = self._clock() + DRAIN_SECONDS

@@ -79,7 +79,7 @@ class AdmittedTunnel:
     """The response to an accepted tunnel handshake.
 
     Attributes:
-        takeover: increases whenever another process takes over the host.
+        process_number: increases whenever another process takes over the host.
         http2: the host's app speaks HTTP/2.
         holder: the account charged for the tunnel's connection and flow control window.
         app_url: the URL of the host's first app, or "" if that app has no hostname.
@@ -90,7 +90,7 @@ class AdmittedTunnel:
 
     host_id: str
     key: PublicKey
-    takeover: int
+    process_number: int
     weight: int
     resets: int | None
     http2: bool = False

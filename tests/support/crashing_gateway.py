@@ -19,8 +19,8 @@ from smartgw.control.handover import Handover
 _HOOKS = {
     "ask": (handover, "request_handover"),
     "start": (SmartGateway, "_start_components"),
-    "sync": (handover.Takeover, "sync"),
-    "take": (handover.Takeover, "take"),
+    "sync": (handover.IncomingHandover, "sync"),
+    "take": (handover.IncomingHandover, "take"),
     "offer": (handover.HandoverServer, "open"),
     "negotiate": (handover.HandoverServer, "_negotiate"),
     "read": (handover, "_read_exactly"),

@@ -67,7 +67,7 @@ class _Host:
         expected_until: after a handover, the time by which the host should reconnect, or None.
         last_end: why a tunnel of the host last closed.
         client: the IP address that the newest tunnel came from.
-        takeover: a number that increases with each new holder, or None before the first tunnel.
+        process_number: increases with each new holder, and is None before the first tunnel.
     """
 
     handshake: TunnelHandshake
@@ -77,7 +77,7 @@ class _Host:
     expected_until: float | None = None
     last_end: str = ""
     client: str = "an unknown address"
-    takeover: int | None = None
+    process_number: int | None = None
 
     @property
     def is_expected(self) -> bool:
@@ -155,7 +155,7 @@ class TunneledHosts:
         self._changed: dict[str, None] = {}
         self.boots: dict[str, int] = {}
         self.duplicates = Duplicates()
-        self._takeover_numbers = count(1)
+        self._process_numbers = count(1)
 
     def set_tenancy(self, tenancy: Tenancy) -> None:
         """Apply the tenants and quotas of a new shared state."""
@@ -364,8 +364,8 @@ class TunneledHosts:
         host = self._get_or_create_host(handshake, now)
         previous = host.handshake.claims
         is_other_process = claims.boot != previous.boot
-        if is_other_process or host.takeover is None:  # None until the host's first tunnel
-            host.takeover = next(self._takeover_numbers)
+        if is_other_process or host.process_number is None:  # None until the host's first tunnel
+            host.process_number = next(self._process_numbers)
         # The handshakes of one process can arrive out of order, so keep the newest.
         if is_other_process or claims.sequence >= previous.sequence:
             host.handshake = handshake
@@ -378,7 +378,7 @@ class TunneledHosts:
         self._tunnels[tunnel] = claims.host_id
         self.boots[claims.host_id] = claims.boot
         self._evaluate(host, grant, now)
-        return host.takeover
+        return host.process_number
 
     def mark_draining(self, tunnel: TunnelId) -> None:
         """Record that a tunnel takes no new requests."""

@@ -144,7 +144,7 @@ class CounterSelector:
         """Set whether the cluster has other gateways. If not, counting is exact."""
         self._has_siblings = has_siblings
 
-    def take_over(self) -> None:
+    def accept_handover(self) -> None:
         """Finish replacing the previous gateway process, which has served requests until now.
 
         If that process counted in Redis, its counts apply next to the table's for one more window.

@@ -83,7 +83,7 @@ class TunnelHttp2Client(Http2Client):
 
     Attributes:
         agent: the tunnel carries the requests of the host's containers.
-        takeover: see `AdmittedTunnel`.
+        process_number: see `AdmittedTunnel`.
         end: why the tunnel has ended or is ending.
         max_requests: maximum number of requests of the host, or of each of its containers.
             Long-lived streams do not count.
@@ -121,8 +121,8 @@ class TunnelHttp2Client(Http2Client):
         "on_abandoned",
         "on_draining",
         "on_polled",
+        "process_number",
         "round_trip",
-        "takeover",
     )
 
     def __init__(
@@ -144,7 +144,7 @@ class TunnelHttp2Client(Http2Client):
         self.on_polled: Callable[[bytes | None], None] | None = None
         self.on_abandoned: Callable[[], None] | None = None
         self.on_draining: Callable[[], None] | None = None
-        self.takeover = admitted.takeover
+        self.process_number = admitted.process_number
         self.end = TunnelEnd.LOST
         self.round_trip = 0.0
         self._any_resets = admitted.resets == 0
@@ -742,7 +742,7 @@ class TunnelPool(StreamPool):
         """Start using a new tunnel, and drain the tunnels from the host's earlier processes."""
         self._set_state(suspect=False, error="")
         for other in list(self._tunnels):
-            if other.takeover < tunnel.takeover:
+            if other.process_number < tunnel.process_number:
                 other.finish(TunnelEnd.REPLACED)
         self.stream_available()
 

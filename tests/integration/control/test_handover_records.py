@@ -36,7 +36,7 @@ def process(records: dict[str, bytes]) -> Handover:
     return Handover(context, AsyncMock(write_token=Mock()), features=())
 
 
-async def take_over(folder: Path, records: dict[str, bytes]) -> None:
+async def accept_handover(folder: Path, records: dict[str, bytes]) -> None:
     path = str(folder / "s")
     server = HandoverServer(path, Mock(all=()), process(RUNNING))
     server.open(needed=True)
@@ -46,13 +46,13 @@ async def take_over(folder: Path, records: dict[str, bytes]) -> None:
         with closing(takeover), pytest.MonkeyPatch.context() as patch:
             if not records:
                 patch.setattr(handover, "_TIMEOUT", 0.1)
-            await process(records).take_over(takeover)
+            await process(records).accept_handover(takeover)
     finally:
         await server.close()
 
 
 async def test_records_that_neither_process_reads_are_ignored(tmp_path: Path) -> None:
-    await take_over(tmp_path, RUNNING)
+    await accept_handover(tmp_path, RUNNING)
 
 
 @pytest.mark.parametrize(
@@ -67,4 +67,4 @@ async def test_a_process_that_reads_less_does_not_take_over(
     tmp_path: Path, records: dict[str, bytes], message: str
 ) -> None:
     with pytest.raises(HandoverFailed, match=message):
-        await take_over(tmp_path, records)
+        await accept_handover(tmp_path, records)

@@ -9,7 +9,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Takeover
+from smartgw.control.handover import IncomingHandover
 from smartgw.features.apps.moves.api import MovesApi
 from smartgw.features.apps.moves.doubt import MoveWatcher
 from smartgw.features.apps.moves.problems import MOVE_UNFINISHED
@@ -59,7 +59,7 @@ class MovesFeature(Feature):
 
     def started(self) -> None:
         self._watcher.start()
-        # During a handover, the marker belongs to the previous process until `take_over`.
+        # During a handover, the marker belongs to the previous process until `accept_handover`.
         if not predecessor.holds_locks():
             self._mark_running()
 
@@ -105,8 +105,8 @@ class MovesFeature(Feature):
     def handover_state(self) -> Mapping[str, Any]:
         return {"processes": self._reporter.processes()}
 
-    async def take_over(self, takeover: Takeover) -> None:
-        self._reporter.succeed(takeover.state.get("processes", [_UNKNOWN_PROCESS]))
+    async def accept_handover(self, incoming: IncomingHandover) -> None:
+        self._reporter.succeed(incoming.state.get("processes", [_UNKNOWN_PROCESS]))
         self._mark_running()
 
     async def release_files(self) -> None:

@@ -48,12 +48,12 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.changes.api.deletions import (
     Deletions,
+    adoption_advice,
     assignments_for_apply,
     assignments_for_rollback,
     find_orphans,
     may_have_changed_zones,
     stale_keys,
-    takeover_advice,
 )
 from smartgw.features.changes.api.document import (
     AppliedChange,
@@ -427,7 +427,7 @@ class ApplyApi(Endpoints, tag="changes"):
             document = document.without(orphans)
             orphans = []
         assignments = assignments_for_apply(document, desired, manager, rollout=is_rollout)
-        advice = takeover_advice(desired, inventories, assignments, manager)
+        advice = adoption_advice(desired, inventories, assignments, manager)
         if body.prune and not managed:
             advice.append(f'manager "{manager.name}" had no records, so there is nothing to prune')
         # Remove stale keys only if something else is being written, so that reapplying an unchanged

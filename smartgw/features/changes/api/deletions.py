@@ -138,7 +138,7 @@ def stale_keys(desired: ConfigState, inventories: Inventories, manager: Manager)
         yield from keys
 
 
-def takeover_advice(
+def adoption_advice(
     desired: ConfigState, inventories: Inventories, assignments: Assignments, manager: Manager
 ) -> list[str]:
     """Return a notice for each manager that loses records to this change."""

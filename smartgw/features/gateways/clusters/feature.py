@@ -7,7 +7,7 @@ from typing import Any
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, Tag
-from smartgw.control.handover import HandoverFailed, Takeover
+from smartgw.control.handover import HandoverFailed, IncomingHandover
 from smartgw.control.health.heartbeat import MAX_REACHED
 from smartgw.control.health.outages import Outage
 from smartgw.features.gateways.clusters.api import ClustersApi
@@ -87,13 +87,13 @@ class ClustersFeature(Feature):
     def handover_state(self) -> Mapping[str, Any]:
         return {"directory": self.directory.view.clusters is not None}
 
-    async def take_over(self, takeover: Takeover) -> None:
+    async def accept_handover(self, incoming: IncomingHandover) -> None:
         """Refuse to take over if the running generation has the directory but this one does not.
 
         Without the directory, this generation would reject connections from other clusters that the
         running generation still accepts.
         """
-        if takeover.state.get("directory") is True and self.directory.view.clusters is None:
+        if incoming.state.get("directory") is True and self.directory.view.clusters is None:
             for fault in self.directory.faults():
                 raise HandoverFailed(
                     0,

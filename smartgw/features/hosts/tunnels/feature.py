@@ -8,7 +8,7 @@ from typing import Any
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
-from smartgw.control.handover import Takeover
+from smartgw.control.handover import IncomingHandover
 from smartgw.features.apps.queries import REASSIGNED
 from smartgw.features.hosts.data.extension import HANDOVER_BEGAN
 from smartgw.features.hosts.feature import HostsFeature
@@ -98,21 +98,21 @@ class TunnelsFeature(Feature):
     async def release_sockets(self) -> None:
         self.service.hand_over(self._successors)
 
-    def expect_takeover(self) -> None:
-        # Hosts connect only after the takeover, so readiness must not wait for them.
-        self.service.readiness.expect_takeover()
+    def expect_handover(self) -> None:
+        # Hosts connect only after the handover, so readiness must not wait for them.
+        self.service.readiness.expect_handover()
 
-    async def take_over(self, takeover: Takeover) -> None:
+    async def accept_handover(self, incoming: IncomingHandover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
-        await takeover.sync(
+        await incoming.sync(
             {
                 "replicas": [
                     [replica.replica_id, replica.url] for replica in own_replicas(self.context)
                 ]
             }
         )
-        self.service.expect(takeover.state)
-        if not (takeover.state.get("dialled") or takeover.state.get("agents")):
+        self.service.expect(incoming.state)
+        if not (incoming.state.get("dialled") or incoming.state.get("agents")):
             return
         plane = self.context.data_plane
         with contextlib.suppress(TimeoutError):

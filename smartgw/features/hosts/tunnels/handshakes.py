@@ -196,7 +196,7 @@ class TunnelAdmission:
             text = f"rejected a tunnel from {claims.host_id}: {detail}; raise the open file limit"
             self._rate_limited_log(logging.WARNING, "share", text)
             return RefusedTunnel(HandshakeReason.OVERLOADED, detail)
-        takeover = self._hosts.add_tunnel(
+        process_number = self._hosts.add_tunnel(
             (pending.replica_id, pending.number), handshake, grant, time.monotonic(), pending.client
         )
         reported = ReportedPins(
@@ -210,7 +210,7 @@ class TunnelAdmission:
         return AdmittedTunnel(
             claims.host_id,
             description.key,
-            takeover,
+            process_number,
             description.weight,
             handshake.resets,
             description.http2,

@@ -22,8 +22,8 @@ class TunnelReadiness:
     """Compares the connected hosts with those of the last run and of sibling gateways.
 
     Attributes:
-        is_successor: this gateway replaces a running one, so hosts connect only after the takeover.
-        has_taken_over: that takeover has happened.
+        is_successor: this gateway replaces a running one, so hosts connect only after the handover.
+        has_taken_over: that handover has happened.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class TunnelReadiness:
         """Start the period in which the gateway waits for hosts to connect."""
         self._started_at = self._complete_at = time.monotonic()
 
-    def expect_takeover(self) -> None:
+    def expect_handover(self) -> None:
         """Note that this gateway is about to replace a running one."""
         self.is_successor = True
 
@@ -52,7 +52,7 @@ class TunnelReadiness:
     def can_serve(self) -> bool:
         """Return whether tunneled hosts give the gateway something to serve without NATS."""
         if self.is_successor and not self.has_taken_over:
-            # Hosts reconnect only after the takeover. With NATS, it waits for discovery instead.
+            # Hosts reconnect only after the handover. With NATS, it waits for discovery instead.
             return self._state.tunneled_before > 0 and not self._gateway.nats_client.connected
         return any(record.state is HostState.HEALTHY for record in self._hosts.records())
 

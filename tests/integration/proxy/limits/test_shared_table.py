@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.base.clock import SECOND
-from smartgw.control.handover import Takeover
+from smartgw.control.handover import IncomingHandover
 from smartgw.control.limit_table import open_limit_table
 from smartgw.proxy.limits.shared_table import (
     BUCKETS,
@@ -166,7 +166,7 @@ def test_both_counts_apply_for_one_window_after_a_change(descriptor: int) -> Non
 
 
 async def test_redis_applies_for_a_full_window_after_a_slow_takeover(descriptor: int) -> None:
-    """The previous process counts in Redis until the takeover, however long the startup takes."""
+    """The previous process counts in Redis until the incoming, however long the startup takes."""
     clock = Clock()
     gateway = InProcessProxy(processes={"workers": 2}, redis=REDIS)
     limits = gateway.proxy.limits
@@ -175,12 +175,12 @@ async def test_redis_applies_for_a_full_window_after_a_slow_takeover(descriptor:
         limits.selector.set_alone(False)
         limits.selector.set_alone(True)
         clock.now += 2 * SPAN.length
-        limits.selector.take_over()
+        limits.selector.accept_handover()
         assert table.is_switching(clock.now + SPAN.length)
     clock.now += 2 * SPAN.length
     with closing(SharedTable(descriptor, SPAN, clock)) as inherited:
         limits.selector.share(inherited, reports_callers=False)
-        limits.selector.take_over()
+        limits.selector.accept_handover()
         assert not inherited.is_switching(clock.now)
 
 
@@ -196,8 +196,8 @@ def test_each_window_length_has_its_own_counts(descriptor: int) -> None:
 def test_only_a_compatible_table_is_inherited() -> None:
     def open_table(previous: int | None, cluster: str) -> int:
         changes = {"processes": {"workers": 2}, "redis": REDIS, "cluster": cluster}
-        takeover = cast("Takeover", Mock(limit_table=previous))
-        descriptor = open_limit_table(Settings.model_validate(SETTINGS | changes), takeover)
+        incoming = cast("IncomingHandover", Mock(limit_table=previous))
+        descriptor = open_limit_table(Settings.model_validate(SETTINGS | changes), incoming)
         assert descriptor is not None
         return descriptor
 

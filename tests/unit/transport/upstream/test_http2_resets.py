@@ -58,7 +58,7 @@ class Wire:
         listener.handler.counters.http2_floods = 0
         listener.hand_over.return_value = self.transport
         self.client = TunnelHttp2Client(
-            listener, Mock(), Mock(resets=resets, takeover=1), WindowBudget(), b"{}", 100
+            listener, Mock(), Mock(resets=resets, process_number=1), WindowBudget(), b"{}", 100
         )
         self.exchange_data()
         return self.client
