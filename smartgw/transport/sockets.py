@@ -18,6 +18,12 @@ def reset_on_close(transport: BufferedWriter) -> None:
         system.reset_on_close(sock)
 
 
+def stop_receiving(transport: BufferedWriter) -> None:
+    """Have the kernel drop further data, because an aborted socket stays open for a moment."""
+    with contextlib.suppress(OSError, AttributeError, ValueError):
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+
+
 # ioctl_tcp(7): SIOCOUTQ, the bytes that the other side has not acknowledged yet.
 _SIOCOUTQ = 0x5411
 

@@ -33,7 +33,13 @@ from smartgw.transport.exchange import (
     placeholder_request,
 )
 from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
-from smartgw.transport.sockets import has_hung_up, has_unread, reset_on_close, unsent
+from smartgw.transport.sockets import (
+    has_hung_up,
+    has_unread,
+    reset_on_close,
+    stop_receiving,
+    unsent,
+)
 from smartgw.transport.timeouts import TimedDownstream
 from smartgw.transport.upgrade import UpgradeRelay
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
@@ -62,6 +68,8 @@ _HTTP2_PREFACE_TIMEOUT = 1.0
 # Pipelined bytes to buffer during an exchange. Anything beyond that stays in the socket.
 _MAX_PIPELINED: Final = 65_536
 # A rejected client is drained for at most this many linger periods, even if it keeps sending.
+_MAX_PIPELINED_REFUSED: Final = 8_192
+"""The same limit behind a request that was refused for lack of memory."""
 _LINGER_ROUNDS = 6
 _FIRST_REQUEST_SECONDS: Final = 2.0
 
@@ -344,9 +352,10 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _throttle_pipelined(self, pipelined: bytes) -> None:
         """Handle the requests behind one that was refused because of load."""
-        if self._handler.shedding and len(pipelined) > _MAX_PIPELINED:
+        if self._handler.shedding and len(pipelined) > _MAX_PIPELINED_REFUSED:
             # The kernel would go on receiving them, into a buffer that grows with each read.
             self._listener.count_closed()
+            stop_receiving(self.transport)
             reset_on_close(self.transport)
             self.abort()
         else:

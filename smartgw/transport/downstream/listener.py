@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 _MEMORY_INTERVAL = 0.1
 _MEMORY_NEAR_INTERVAL = 0.02
 _MEMORY_IDLE_INTERVAL = 2.0
+_BURST_SECONDS = 1.0
+"""How long an overdue memory check counts as a sign of a burst."""
 # Batches use extra descriptors, and cannot stop exactly at the limit.
 _BATCH_HEADROOM = 32 * ACCEPT_BATCH_SIZE
 # Grace period for in-flight requests from a cluster that was removed from the directory.
@@ -206,7 +208,7 @@ class Listener(BaseListener):
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
-        self._memory_overdue_at = 0.0
+        self._memory_overdue_at = self._burst_until = 0.0
         self._closed_sockets = ClosedSockets(
             self, descriptors.auxiliary_file_limit(), self.is_memory_scarce
         )
@@ -532,22 +534,29 @@ class Listener(BaseListener):
         high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
         if high:
             self._reclaimer.step(now)  # try to free unused memory
-        # Sockets fill much faster than the heap, so a container cannot wait for a round.
-        is_container_full = self._socket_memory is not None and is_urgent(used, pressure.limit)
-        self.handler.shedding = pressure.critical or is_container_full
+        self.handler.shedding = pressure.critical or self._is_container_full(used)
         if high and not was_high:
             _log.warning("Memory usage is near the limit; rejecting new connections with 503")
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
 
     def check_overdue_memory(self) -> None:
-        """Refuse requests until the next check, if a long event loop iteration has filled memory.
+        """Start refusing requests if a long event loop iteration has filled memory.
 
         Call this when a socket's buffer is full. A thousand connections that become readable at
         once can fill a container with such buffers before any timer runs.
         """
-        if self._socket_memory is not None and time.monotonic() >= self._memory_overdue_at:
-            self.handler.shedding |= is_excessive(self._memory_used(), self.pressure.limit)
+        if self._socket_memory is not None and (now := time.monotonic()) >= self._memory_overdue_at:
+            self._burst_until = now + _BURST_SECONDS
+            self.handler.shedding |= self._is_container_full(self._memory_used())
+
+    def _is_container_full(self, used: int) -> bool:
+        """Return whether to refuse requests early, because sockets fill faster than the heap."""
+        if self._socket_memory is None:
+            return False
+        is_burst = time.monotonic() < self._burst_until
+        limit = self.pressure.limit
+        return is_urgent(used, limit) or (is_burst and is_excessive(used, limit))
 
     def _memory_used(self) -> int:
         self._memory_overdue_at = time.monotonic() + 2 * _MEMORY_NEAR_INTERVAL
