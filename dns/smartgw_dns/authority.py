@@ -6,7 +6,10 @@ once a new record is known to exist. Names in the gateway's own zones are answer
 
 import asyncio
 import logging
+import secrets
+import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -33,6 +36,8 @@ MAX_DELEGATIONS: Final = 8
 """Maximum number of delegations followed below the registered domain."""
 MAX_PACED_SERVERS: Final = 10_000
 LOCAL_SERVER_NAME: Final = "this gateway"
+_BROKEN_SECONDS: Final = 300.0
+"""How long a broken resolver is tried last."""
 _PAYLOAD = 1_232
 _NO_FLAGS: Final = dns.flags.Flag(0)
 _QUERY_ERRORS = (dns.exception.DNSException, OSError, TimeoutError, EOFError, ValueError)
@@ -70,8 +75,8 @@ class NameServerClient:
         self._permitted = permitted
         self._port = port
         self.resolvers = list(resolvers)
-        self._last_working: tuple[str, int] | None = None
-        self._last_resolved = dns.name.root, dns.rdatatype.NS
+        self._broken_until: dict[tuple[str, int], float] = {}
+        self._last_resolved = dns.name.root
         self._was_working = True
         self._next_query_at: dict[str, float] = {}
 
@@ -142,11 +147,10 @@ class NameServerClient:
     async def has_working_resolver(self) -> bool:
         """Return whether a failed lookup says anything about its name.
 
-        A resolver that cannot reach the root zone still counts, as long as it resolves some name.
+        A resolver in a private network counts too, as long as it still resolves some zone.
         """
-        questions = {(dns.name.root, dns.rdatatype.NS), self._last_resolved}
-        replies = await asyncio.gather(*(self._recurse(*each, dns.flags.CD) for each in questions))
-        is_working = any(map(_is_resolved, replies))
+        replies = await asyncio.gather(*map(self._works, self._current_resolvers()))
+        is_working = any(replies)
         if self._was_working and not is_working:
             addresses = ", ".join(host for host, _ in self._current_resolvers()) or "none is set"
             _log.warning("no DNS resolver answers (%s), so no domain can be checked", addresses)
@@ -233,26 +237,44 @@ class NameServerClient:
     ) -> dns.message.Message | None:
         """Return the answer of the first resolver that works, or else a reply with an error.
 
-        dnspython's resolver does not remember which server has worked, so a silent one would delay
+        dnspython's resolver does not remember which server is broken, so a silent one would delay
         each of a check's many lookups. It also skips a server that has rejected a signature.
         """
         failure = None
-        for resolver in self._current_resolvers():
+        resolvers = self._current_resolvers()
+        for resolver in resolvers:
             reply = await _ask_resolver(resolver, name, rdtype, flags)
             if _is_resolved(reply):
-                self._last_working = resolver
-                self._last_resolved = name, rdtype
+                self._last_resolved = name
                 return reply
-            is_validated = reply is not None and not flags & dns.flags.CD
-            if is_validated and await _rejects_signature(resolver, name, rdtype):
-                return reply  # another resolver might not check it
             failure = failure or reply
+            if resolver == resolvers[-1]:
+                break
+            # Only a resolver that fails for all names loses its place, or any domain could make
+            # all checks use one that does not validate signatures.
+            if not await self._works(resolver):
+                self._broken_until[resolver] = time.monotonic() + _BROKEN_SECONDS
+            elif reply is not None and not flags & dns.flags.CD:
+                unchecked = await _ask_resolver(resolver, name, rdtype, dns.flags.CD)
+                if _is_resolved(unchecked):
+                    return reply  # it has rejected the signatures, which the next one might not
         return failure
+
+    async def _works(self, resolver: tuple[str, int]) -> bool:
+        """Return whether a resolver answers for a name that it cannot have in its cache."""
+        label = secrets.token_hex(8)
+        names = [dns.name.from_text(f"{label}.com")]
+        with suppress(dns.name.NameTooLong):
+            names.append(dns.name.from_text(label, self._last_resolved))
+        queries = (_ask_resolver(resolver, name, dns.rdatatype.A) for name in names)
+        return any(map(_is_resolved, await asyncio.gather(*queries)))
 
     def _current_resolvers(self) -> list[tuple[str, int]]:
         """Return the resolvers in the order in which to try them."""
         resolvers = self.resolvers or _system_resolvers()
-        return sorted(resolvers, key=lambda resolver: resolver != self._last_working)
+        now = time.monotonic()
+        self._broken_until = {key: at for key, at in self._broken_until.items() if at > now}
+        return sorted(resolvers, key=self._broken_until.__contains__)
 
 
 def _system_resolvers() -> list[tuple[str, int]]:
@@ -280,16 +302,6 @@ def _is_resolved(reply: dns.message.Message | None) -> bool:
     if reply is None or reply.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
         return False
     return bool(reply.answer or reply.flags & (dns.flags.RA | dns.flags.AA))
-
-
-async def _rejects_signature(
-    resolver: tuple[str, int], name: dns.name.Name, rdtype: dns.rdatatype.RdataType
-) -> bool:
-    """Return whether a resolver that has failed a name objects only to that name's signatures."""
-    unchecked = await _ask_resolver(resolver, name, rdtype, dns.flags.CD)
-    if not _is_resolved(unchecked):
-        return False
-    return _is_resolved(await _ask_resolver(resolver, dns.name.root, dns.rdatatype.NS))
 
 
 async def _exchange(

@@ -20,7 +20,7 @@ from smartgw.features.apps.deleted import marker_for
 from smartgw.features.apps.records import App
 from smartgw.features.gateways.takeover import TakeoverPlan
 from smartgw.routing.app_config import AppConfig
-from smartgw.routing.clusters.forward_tokens import ForwardToken, TokenKind
+from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.placement import (
     STEPS_PER_MOVE,
     is_behind,
@@ -28,6 +28,7 @@ from smartgw.routing.clusters.placement import (
     write_refusal,
 )
 from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.telemetry.labels import TokenKind
 from smartgw_hosts.ownership.clusters import ClusterList, ClusterState, DirectoryCluster, owner
 
 CLUSTERS: Final = "abc"

@@ -65,6 +65,8 @@ async def wait_for_url(args: argparse.Namespace) -> None:
                 has_announced = True
                 _say(args, f"Waiting for a certificate for {hostname}.")
             await asyncio.sleep(_URL_POLL_SECONDS)
+    if has_announced:
+        _say(args, "The gateway has stopped answering, so the certificate may not exist yet.")
 
 
 def _say(args: argparse.Namespace, text: str) -> None:

@@ -44,7 +44,7 @@ from smartgw_hosts.sidecar.options import (
 )
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider, parse_header_file
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, check_shutdown_timeout
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, check_shutdown_timeout, spawn
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
 EXAMPLES = """\
@@ -291,11 +291,14 @@ def _run(args: argparse.Namespace) -> int:
                 _require_free_port(args.listen)
             return service.install(args)
         with asyncio.Runner(loop_factory=system.new_event_loop) as runner:
-            runner.run(_serve(sidecar, agent, args))
+            new_address = runner.run(_serve(sidecar, agent, args))
     except OSError as error:
         reason = error.strerror or str(error)
         raise CommandError(f"cannot listen on {args.listen.authority}: {reason}") from None
-    return 0
+    if new_address is None:
+        return 0
+    args.announce = new_address
+    return _run(args)
 
 
 def _require_free_port(listen: Address) -> None:
@@ -304,12 +307,14 @@ def _require_free_port(listen: Address) -> None:
     socket.create_server((listen.host, listen.port), family=family).close()
 
 
-async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -> None:
+async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -> str | None:
     """Listen and announce the host. On shutdown, withdraw it and drain in-flight requests.
+
+    Returns:
+        The URL to announce instead, if the machine's address has changed.
 
     Raises:
         OSError: The sidecar could not start.
-        Replaced: The machine's address has changed.
     """
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
@@ -320,14 +325,16 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -
                 apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
                 text = "host for %s: listening on %s, forwarding to %s, announced as %s"
                 _log.info(text, apps, args.listen.authority, args.to, agent.description.address)
-                report = asyncio.create_task(_report_when_verified(sidecar, agent, args))
+                reports: set[asyncio.Task[None]] = set()
+                spawn(reports, _report_when_verified(sidecar, agent, args))
                 try:
                     if args.detects_address:
-                        await token.watch_address(args)
+                        return await token.next_address(args)
                     await asyncio.Event().wait()
                 finally:
-                    await cancel_and_wait(report)
+                    await cancel_and_wait(*reports)
                     _log.info("shutting down: waiting for in-flight requests to finish")
+    return None
 
 
 async def _first_check_in(renewal: Renewal) -> None:

@@ -322,8 +322,8 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
         elif enrolled.app_url and not enrolled.app_refusal and not _wait_until_serving(service):
             fix = f"see: journalctl -u {service.name}"
             print_error("smartgw host", f"warning: the service has not connected yet; {fix}")
-    if enrolled.app_url:
-        asyncio.run(access.wait_for_url(args))
+        elif enrolled.app_url:
+            asyncio.run(access.wait_for_url(args))
     if args.json:
         result = access.started_json(args, enrolled.app_url, enrolled.app_access)
         print(json.dumps({**result, "unit": service.name}))

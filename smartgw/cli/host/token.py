@@ -29,7 +29,7 @@ _log = logging.getLogger("smartgw.host")
 
 
 class Replaced(Exception):
-    """The host must start over, because its join token or its machine's address has changed."""
+    """The file that `--join-file` names contains a new token."""
 
 
 def read_file(args: argparse.Namespace) -> JoinToken:
@@ -125,17 +125,17 @@ def route_to_gateways(token: JoinToken, listen: Address) -> str | None:
     return None
 
 
-async def watch_address(args: argparse.Namespace) -> None:
-    """Raise Replaced once the machine has another address than `route_to_gateways` has found."""
+async def next_address(args: argparse.Namespace) -> str:
+    """Wait until the machine has lost the announced address, and return its new URL."""
     announced = parse_address(args.announce)
     while True:
         await asyncio.sleep(_ADDRESS_POLL_SECONDS)
         if _is_assigned(announced.host):
             continue
         current = await asyncio.to_thread(route_to_gateways, args.join, args.listen)
-        if current not in (None, args.announce):
+        if current is not None and current != args.announce:
             _log.warning("this machine has lost %s; announcing %s", announced.host, current)
-            raise Replaced
+            return current
 
 
 def _is_assigned(ip: str) -> bool:

@@ -247,6 +247,12 @@ class HostsFeature(Feature):
         await self.registrar.stop()
         await self._expiry.stop()
 
+    def _may_stop(self, app_id: str) -> bool:
+        """Return whether an app is temporary, suspended or retired."""
+        apps = self.context.apps
+        is_inactive = apps.tenant(app_id) is not None and not apps.is_active(app_id)
+        return is_inactive or apps.is_temporary(app_id)
+
     def findings(self) -> Iterable[Finding]:
         context = self.context
         yield from outage_findings(context.nats_client, self.monitor.healthy)
@@ -274,6 +280,7 @@ class HostsFeature(Feature):
         await slices.run(self.monitor.forget_apps(context.apps.expects_hosts))
         faults = list(self.registrar.findings())
         faults += self.monitor.faults(
+            may_stop=self._may_stop,
             skewed=discovery.clock_skew.status_records((), now),
             duplicates=[
                 *discovery.duplicates.confirmed(now),

@@ -142,6 +142,7 @@ class HostMonitor:
         skewed: Sequence[HostRecord],
         duplicates: Iterable[Duplicate] = (),
         is_down: Callable[[str], bool] = lambda app_id: False,
+        may_stop: Callable[[str], bool] = lambda app_id: False,
     ) -> Iterator[Finding]:
         """Yield findings about hosts. The status feature reports what they mean for apps.
 
@@ -149,6 +150,7 @@ class HostMonitor:
             skewed: hosts whose messages are ignored because of clock skew.
             duplicates: hosts that run twice.
             is_down: returns whether an app is reported as down because of this cluster's hosts.
+            may_stop: returns whether nobody would miss an app's hosts.
         """
         for entry in duplicates:
             facts: dict[str, object] = {
@@ -170,7 +172,7 @@ class HostMonitor:
                 continue
             if record.reason in _UNTRUSTED:
                 untrusted[record.reason].append(record)
-            elif _is_lost(record):
+            elif _is_lost(record) and not (record.apps and all(map(may_stop, record.apps))):
                 is_covered = record.apps and all(map(is_down, record.apps))
                 (covered if is_covered else lost).append(record)
         for reason, records in sorted(untrusted.items()):

@@ -67,9 +67,9 @@ _HTTP2_PREFACE_TIMEOUT = 1.0
 """How long to wait for the byte after the preface before rejecting the request as HTTP/1."""
 # Pipelined bytes to buffer during an exchange. Anything beyond that stays in the socket.
 _MAX_PIPELINED: Final = 65_536
-# A rejected client is drained for at most this many linger periods, even if it keeps sending.
 _MAX_PIPELINED_REFUSED: Final = 8_192
 """The same limit behind a request that was refused for lack of memory."""
+# A rejected client is drained for at most this many linger periods, even if it keeps sending.
 _LINGER_ROUNDS = 6
 _FIRST_REQUEST_SECONDS: Final = 2.0
 
@@ -874,7 +874,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if self._write_paused or self._closing or self.exchange is not None:
             return
         if self._must_await_turn and self._buffer:
-            self._await_turn(self._buffer)
+            self._throttle_pipelined(self._buffer)
             return
         if self.paused:
             self._resume()

@@ -556,7 +556,8 @@ class Listener(BaseListener):
             return False
         is_burst = time.monotonic() < self._burst_until
         limit = self.pressure.limit
-        return is_urgent(used, limit) or (is_burst and is_excessive(used, limit))
+        is_full = is_urgent(used, limit) or (is_burst and is_excessive(used, limit))
+        return is_full and self._socket_memory.used() > limit // 4
 
     def _memory_used(self) -> int:
         self._memory_overdue_at = time.monotonic() + 2 * _MEMORY_NEAR_INTERVAL

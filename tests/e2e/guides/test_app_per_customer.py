@@ -45,7 +45,11 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
         wait_until(lambda: "app_suspended" in operator.get(DOMAIN))
         operator.run(guide.next("resume"))
         operator.wait_until_served({DOMAIN: "apps-1"})
-        operator.run(guide.next("apps delete"))
+        (token_id,) = re.findall(r"join token (join-\w+)", operator.run(guide.next("apps delete")))
+        revocation = guide.next("tokens revoke")
+        assert "c1001-blue" in operator.run(
+            replace(revocation, line=revocation.line.replace("JOIN_ID", token_id))
+        )
         operator.run(guide.next("tenants delete"))
 
     # The former customer's host is still running, and their DNS record still exists.

@@ -117,3 +117,7 @@ def publish_previews(operator: Operator, guide: Guide) -> None:
     assert "pr-42" in operator.run(listing)
     assert "port 3000" in operator.run(preview)
     assert "pr-42" not in operator.run(listing)
+
+    operator.type("ci-1", "smartgw apps create staging")
+    assert operator["ci-1"].start("bash preview.sh staging 3000 true").process.wait(60) != 0
+    assert "staging" in operator.type("ci-1", "smartgw apps list")

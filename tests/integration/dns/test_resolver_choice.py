@@ -109,3 +109,11 @@ async def test_an_order_blames_the_domain_only_if_the_resolver_works(
 ) -> None:
     preflight = PreflightChecks(client_of(start(handler)), lambda _: None, lambda: 80)
     assert (await preflight.check_http(NAME, "token", "answer")).startswith(f"{blamed}: ")
+
+
+async def test_one_domain_cannot_demote_a_resolver(start: Start) -> None:
+    first = start(failing(dns.rcode.SERVFAIL, is_for_the_domain))
+    client = client_of(first, start(respond_with_loopback))
+    assert await client.addresses(NAME)
+    await client.resolve("other.example.net", "A")
+    assert "other.example.net. IN A" in first.queries
