@@ -249,9 +249,9 @@ class HostsFeature(Feature):
 
     def _may_stop(self, app_id: str) -> bool:
         """Return whether an app is temporary, suspended or retired."""
-        apps = self.context.apps
-        is_inactive = apps.tenant(app_id) is not None and not apps.is_active(app_id)
-        return is_inactive or apps.is_temporary(app_id)
+        reason = self.context.extensions.statuses.app(app_id).reason
+        is_inactive = reason in ("tenant_suspended", "app_suspended", "app_retired")
+        return is_inactive or self.context.apps.is_temporary(app_id)
 
     def findings(self) -> Iterable[Finding]:
         context = self.context

@@ -1,6 +1,7 @@
 """Follows the guide to an app for each customer, with the example backend's real packages."""
 
 import re
+import time
 from dataclasses import replace
 
 from tests.support.api.generated_client import GENERATOR
@@ -14,6 +15,8 @@ pytestmark = EXTERNAL_MARKS
 
 BACKEND = "infra/examples/onboarding/backend.py"
 DOMAIN = "shop.example.org"
+REPORT_SECONDS = 15
+"""How long it takes until a lost host would be reported."""
 HOSTNAME = "acme.apps.example.com"
 
 
@@ -43,13 +46,21 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
 
         operator.run(guide.next("suspend"))
         wait_until(lambda: "app_suspended" in operator.get(DOMAIN))
+        operator["apps-1"].run("ss -Hltnp sport = :9000 | grep -oP 'pid=\\K\\d+' | xargs kill -9")
+        operator.repeat(Command("smartgw hosts", "gw-1"), "unhealthy")
+        time.sleep(REPORT_SECONDS)
+        assert_no_alert(operator)
+        operator.start(host)
+        operator.repeat(Command("smartgw hosts", "gw-1"), " healthy")
         operator.run(guide.next("resume"))
         operator.wait_until_served({DOMAIN: "apps-1"})
-        (token_id,) = re.findall(r"join token (join-\w+)", operator.run(guide.next("apps delete")))
+        operator.run(guide.next("suspend"))
+        (token_id,) = re.findall(r"(join-\w+) .*acme", operator.run(guide.next("smartgw tokens")))
         revocation = guide.next("tokens revoke")
         assert "c1001-blue" in operator.run(
             replace(revocation, line=revocation.line.replace("JOIN_ID", token_id))
         )
+        operator.run(guide.next("apps delete"))
         operator.run(guide.next("tenants delete"))
 
     # The former customer's host is still running, and their DNS record still exists.
@@ -62,7 +73,12 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
     assert {operator.get(HOSTNAME) for _ in range(20)} == {"apps-2"}
     assert operator.get(DOMAIN) not in ("apps-1", "apps-2")
     assert "acme" not in operator.type("backend", "smartgw apps list --label customer=c1001")
-    assert "critical" not in operator.type("gw-1", "smartgw status")
+    assert_no_alert(operator)
+
+
+def assert_no_alert(operator: Operator) -> None:
+    status = operator.type("gw-1", "smartgw status")
+    assert not re.search(r"problems\.md#(app|hosts?)_", status), status
 
 
 def start_backend(operator: Operator, guide: Guide, api_token: str) -> Job:
