@@ -300,6 +300,7 @@ class JetStreamStore:
         await wait_at_most(self._view.updated, seconds)
 
     async def sync(self) -> None:
+        await self._writer.wait_for_restart()
         if self.fault:
             raise StateUnavailable(self.fault)
         try:
@@ -374,7 +375,7 @@ class JetStreamStore:
                     key_lock,
                 ):
                     await self._writer.wait_for_pause()
-                    stored = await change(progress)
+                    stored = await self._across_restart(change, progress)
         except (Conflict, NameTaken):
             self._counters["conflicts"] += 1
             raise
@@ -397,6 +398,18 @@ class JetStreamStore:
         self._write_error = ""
         self._is_storage_suspect = False
         return stored
+
+    async def _across_restart(
+        self, change: Callable[[WriteProgress], Awaitable[T]], progress: WriteProgress
+    ) -> T:
+        """Run a change, and repeat it if a restart of NATS interrupts it before it is sent."""
+        try:
+            return await change(progress)
+        except (StateUnavailable, WatchInterrupted, NatsUnavailable):
+            if progress.sent or not self._writer.may_be_restarting:
+                raise
+        await self._writer.wait_for_restart()
+        return await change(progress)
 
     async def _write(self, record: Record, expect: int | None, progress: WriteProgress) -> Stored:
         key, value = key_of(record), encode(record)

@@ -205,13 +205,17 @@ class BucketWriter:
             tolerate=jetstream.WRONG_SEQUENCE,
         )
 
-    async def wait_for_restart(self) -> None:
-        """If the bucket has only just become unavailable, give its server a moment to restart."""
+    @property
+    def may_be_restarting(self) -> bool:
+        """Whether the bucket has only just become unavailable."""
         follower = self._follower
-        if follower.lost_at is None:
-            return
-        deadline = follower.lost_at + RESTART_SECONDS
-        while follower.fault and time.monotonic() < deadline:  # noqa: ASYNC110
+        if not follower.fault or follower.lost_at is None:
+            return False
+        return time.monotonic() < follower.lost_at + RESTART_SECONDS
+
+    async def wait_for_restart(self) -> None:
+        """Give the bucket's server a moment to restart."""
+        while self.may_be_restarting:  # noqa: ASYNC110
             await asyncio.sleep(CONFLICT_RETRY_DELAY)
 
     async def wait_for_pause(self, own_pause: int = 0) -> None:

@@ -76,7 +76,9 @@ def follow_demo_tutorial(demo: Demo) -> None:
         run("kill -9")
         repeat("/echo", "X-Failover-Cluster: east")
         run("/counter", "HTTP/1.1 502 .*X-Smartgw-Request-Sent: none")
-        repeat("smartgw status", "Read-only apps: chat, shop")
+        repeat(
+            "smartgw status", "(served from east, north). Apps that are down: docs. Changes still"
+        )
         _check_transcript(read("tutorials/demo.md").partition("## 9.")[2], outputs[-1])
         run("kill -USR1")
         repeat("/counter", '"count": 3')

@@ -128,11 +128,11 @@ def _invite_gateway(args: argparse.Namespace) -> int:
         f"Run this as root on the new machine, which joins cluster {result['cluster']} unless you "
         "add --cluster NAME. A machine that was removed returns to its own cluster.",
         f"It admits {plural(args.uses, 'machines')} until {result['expires']}."
-        + _dns_hint(result, command),
+        + _dns_hint(result, command)
+        + f" Joining opens {_ports(result)} on the gateways. Close them to strangers, and allow "
+        f"them and the peer port between the gateways. For the rules, see {_FIREWALL_GUIDE}.",
         "Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "
         f"smartgw tokens revoke {result['token_id']}",
-        f"Joining opens {_ports(result)} on the gateways. Close them to strangers, and allow "
-        f"them and the peer port between the gateways. For the rules, see {_FIREWALL_GUIDE}.",
     ]
     return _print_line(args, result, command, notes)
 
@@ -216,8 +216,8 @@ def _token(args: argparse.Namespace) -> int:
         " ".join(line.strip() for line in access),
     ]
     if result["internal_ports"] and not args.agent:
-        notes.append(
-            f"If the host uses NATS (--listen or the SDK), the gateways open {_ports(result)}. "
+        notes[0] += (
+            f" If the host uses NATS (--listen or the SDK), the gateways open {_ports(result)}. "
             "In their firewalls, allow it only from such hosts and from other gateways."
         )
     return _print_line(args, result, command, notes)

@@ -57,9 +57,8 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
         operator.run(guide.next("suspend"))
         (token_id,) = re.findall(r"(join-\w+) .*acme", operator.run(guide.next("smartgw tokens")))
         revocation = guide.next("tokens revoke")
-        assert "c1001-blue" in operator.run(
-            replace(revocation, line=revocation.line.replace("JOIN_ID", token_id))
-        )
+        operator.run(replace(revocation, line=revocation.line.replace("JOIN_ID", token_id)))
+        operator.repeat(Command("smartgw hosts", "gw-1"), "not_enrolled")
         operator.run(guide.next("apps delete"))
         operator.run(guide.next("tenants delete"))
 

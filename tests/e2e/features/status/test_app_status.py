@@ -53,7 +53,7 @@ def test_writes_need_a_host_in_the_owner_cluster(federation: Federation) -> None
     app = federation.app("c2")
     expect(federation, app, "pending", "no_hosts")
     federation.host("c1", app)
-    assert "reads fail over to c1" in expect(federation, app, "down", "no_hosts_in_owner")
+    assert "reads fail over to c1" in expect(federation, app, "read_only", "no_hosts_in_owner")
     federation.host("c2", app)
     expect(federation, app, "live")
 
@@ -109,12 +109,12 @@ def test_more_apps_than_fit_in_a_report(federation: Federation) -> None:
 
 
 @pytest.mark.slow
-def test_an_app_is_down_with_its_owner_although_reads_fail_over(tmp_path: Path) -> None:
+def test_an_app_is_read_only_without_its_owner(tmp_path: Path) -> None:
     with Federation(tmp_path, ("c1", "c2")) as federation:
         app = federation.host("c2", federation.app("c2")).app
         federation.host("c1", app)
         expect(federation, app, "live")
         federation.gateways["c2"].stop()
-        status = expect_at(federation.gateways["c1"], app, "down", "owner_unreachable")
+        status = expect_at(federation.gateways["c1"], app, "read_only", "owner_unreachable")
         assert "reads fail over to c1" in status["message"]
         assert federation.gateways["c1"].request(Federation.hostname(app)).status == 200

@@ -112,13 +112,13 @@ def world() -> Iterator[World]:
 
 
 def wait_for_outage(world: World) -> None:
-    """Request an app without hosts of each tenant, until one problem names both."""
+    """Request an app without hosts of each tenant, until both are reported."""
 
     def is_reported() -> bool:
         for app in ("shop", "shop-down", HIDDEN, f"{HIDDEN}-down"):
             world.platform.gateway.request(f"{app}.{BASE_DOMAIN}")
         problems = world.get("problems", OPERATOR)["problems"]
-        return any(f"shop-down, {HIDDEN}-down" in problem["effect"] for problem in problems)
+        return {"shop-down", f"{HIDDEN}-down"} <= {each["subject"]["name"] for each in problems}
 
     wait_until(is_reported)
 
