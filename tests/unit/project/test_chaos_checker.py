@@ -355,3 +355,11 @@ def test_planted_bugs_still_apply(name: str) -> None:
     compile(bug.apply((REPO / bug.path).read_text()), bug.path, "exec")
     assert schedule.one_at_a_time(1, [bug.step])
     assert bug.check in checker.check(History())
+
+
+@pytest.mark.parametrize(("resolved_at", "violations"), [(105, 1), (115, 0)])
+def test_a_problem_is_not_resolved_while_its_fault_lasts(resolved_at: int, violations: int) -> None:
+    down = Problem("machine_down", "gw-2: Machine gw-2 is down.")
+    statuses = [Status(100, "gw-1", [down]), Status(resolved_at, "gw-1", [], resolved=[down])]
+    history = History(events=[fault("power-loss", "gw-2")], statuses=statuses)
+    assert len(checker.check(history)["recoveries"].violations) == violations
