@@ -21,6 +21,7 @@ A probe is a request with which a gateway checks that a hostname leads to this i
 move of the app to another cluster waits for it.
 """
 
+import os
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -52,6 +53,7 @@ from smartgw.proxy.readmission import AdmittedRequest
 from smartgw.proxy.response_headers import ResponseHeaders, is_identified
 from smartgw.proxy.selection import Selector
 from smartgw.proxy.targets import Targets
+from smartgw.proxy.trace_environment import collector_url
 from smartgw.routing import cors
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
@@ -193,7 +195,7 @@ class Proxy(ExchangeHandler):
     def _apply_settings(self, settings: "Settings") -> None:
         """Apply the settings that do not belong to a filter."""
         proxy = settings.proxy
-        traced = settings.traces.url is not None
+        traced = collector_url(settings.traces.url, os.environ) is not None
         # The salt headers keep callers apart in a model server's caches. Only the gateway may set
         # them, so they are removed from incoming requests.
         salt_headers = proxy.cache_salt_header, proxy.media_salt_header

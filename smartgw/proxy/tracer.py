@@ -1,34 +1,28 @@
-"""Samples requests for tracing and exports their spans to a collector."""
+"""Samples requests for tracing, and passes the finished ones to the exporter."""
 
 import asyncio
-import json
 import logging
+import os
 import random
-import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from smartgw.base.http_client import new_session
-from smartgw.proxy.log_line import TARGET, Entry
-from smartgw.telemetry.traces import Trace, attributes, parse_traceparent
-from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import BackgroundService
+from smartgw.proxy.log_line import Entry
+from smartgw.proxy.trace_environment import ignored_variables
+from smartgw.telemetry.traces import Trace, parse_traceparent
 
 if TYPE_CHECKING:
+    from smartgw.proxy.trace_exporter import TraceExporter
     from smartgw.settings.gateway import Settings
 
-MAX_QUEUED_TRACES: Final = 2_048
-"""Maximum requests queued for export. When the queue is full, the oldest are dropped."""
-EXPORT_BATCH_SIZE: Final = 256
-EXPORT_INTERVAL_SECONDS: Final = 2.0
-"""Seconds between exports to the collector."""
-TIMEOUT: Final = 10.0
+MAX_EARLY_TRACES: Final = 512
+"""Maximum requests that are kept while the exporter loads. The oldest are dropped."""
 
 _log = logging.getLogger(__name__)
 
 
-class Tracer(BackgroundService):
-    """Exports spans over OTLP/HTTP. Created only if `traces.url` is set."""
+class Tracer:
+    """Traces a sample of the requests. Created when tracing is first turned on."""
 
     def __init__(self, settings: "Settings") -> None:
         self._resource = {
@@ -36,20 +30,24 @@ class Tracer(BackgroundService):
             "service.namespace": settings.cluster,
             "service.instance.id": settings.gateway,
         }
-        self._waiting: deque[tuple[Trace, Entry]] = deque(maxlen=MAX_QUEUED_TRACES)
-        self._resolver = CachingResolver()
-        self.configure(settings)
+        self._url: str | None = None
+        self._sample_rate = 0.0
+        self._exporter: TraceExporter | None = None
+        self._early: deque[tuple[Trace, Entry]] = deque(maxlen=MAX_EARLY_TRACES)
+        self._loading = asyncio.create_task(self._load(), name="traces")
 
-    def configure(self, settings: "Settings") -> None:
-        """Apply the collector's URL and the sample rate."""
-        self._url = settings.traces.url or ""
-        self._sample_rate = settings.traces.sample_rate
-        if not self._url:
-            self._waiting.clear()
+    def configure(self, url: str | None, sample_rate: float) -> None:
+        """Apply the collector's URL, which is None while tracing is off, and the sample rate."""
+        self._url = url
+        self._sample_rate = sample_rate
+        if self._exporter is not None:
+            self._exporter.set_url(url)
 
-    def start(self) -> None:
-        """Start exporting in the background."""
-        self._task = asyncio.create_task(self._run(), name="traces")
+    async def stop(self) -> None:
+        """Export the remaining spans, if the collector accepts them promptly."""
+        await self._loading
+        if self._exporter is not None:
+            await asyncio.to_thread(self._exporter.close)
 
     def sample(self, traceparent: bytes | None, *, forwarded: bool) -> Trace | None:
         """Return the request's trace, or None if it is not sampled.
@@ -67,64 +65,26 @@ class Tracer(BackgroundService):
 
     def finish(self, trace: Trace, entry: Entry) -> None:
         """Queue the spans of a finished request for export."""
-        self._waiting.append((trace, entry))
+        if self._exporter is None:
+            self._early.append((trace, entry))
+        else:
+            self._exporter.add(trace, entry)
 
-    async def _run(self) -> None:
-        # Imported lazily, because workers need no HTTP client unless tracing is enabled.
-        import aiohttp
+    async def _load(self) -> None:
+        for warning in ignored_variables(os.environ):
+            _log.warning("%s", warning)
+        try:
+            # Importing the SDK takes too long to do on the event loop.
+            exporter = await asyncio.to_thread(self._create_exporter)
+        except Exception as error:  # tracing must not keep the gateway from serving
+            _log.error("cannot export traces, because OpenTelemetry failed to start: %s", error)
+            return
+        exporter.set_url(self._url)
+        self._exporter = exporter
+        while self._early:
+            exporter.add(*self._early.popleft())
 
-        timeout = aiohttp.ClientTimeout(total=TIMEOUT)
-        failing = False
-        async with new_session(self._resolver.resolve, timeout=timeout) as session:
-            while True:
-                await asyncio.sleep(
-                    EXPORT_INTERVAL_SECONDS
-                    if failing or len(self._waiting) < EXPORT_BATCH_SIZE
-                    else 0
-                )
-                if not self._waiting:
-                    continue
-                try:
-                    body, headers = self._body(), {"Content-Type": "application/json"}
-                    async with session.post(self._url, data=body, headers=headers) as response:
-                        response.raise_for_status()
-                except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                    if not failing:
-                        _log.warning(
-                            "failed to export traces to %s, dropping spans: %s",
-                            self._url,
-                            error or "no answer",
-                        )
-                    failing = True
-                except Exception:  # one bad trace must not stop all later exports
-                    if not failing:
-                        _log.exception("unexpected error while exporting traces, dropping spans")
-                    failing = True
-                else:
-                    failing = False
+    def _create_exporter(self) -> "TraceExporter":
+        from smartgw.proxy.trace_exporter import TraceExporter
 
-    def _body(self) -> bytes:
-        offset = time.time() - time.monotonic()
-        spans: list[Any] = []
-        for _ in range(min(len(self._waiting), EXPORT_BATCH_SIZE)):
-            trace, entry = self._waiting.popleft()
-            started, duration = entry[:2]
-            spans += trace.spans(started, started + duration, _span_attributes(entry), offset)
-        resource = {"attributes": attributes(self._resource)}
-        scope_spans = [{"scope": {"name": "smartgw"}, "spans": spans}]
-        return json.dumps(
-            {"resourceSpans": [{"resource": resource, "scopeSpans": scope_spans}]}
-        ).encode()
-
-
-def _span_attributes(entry: Entry) -> dict[str, Any]:
-    """Return a request's span attributes, limited to data that the access log includes."""
-    return {
-        "http.request.method": entry[3].decode("latin-1"),
-        "server.address": entry[4].decode("latin-1"),
-        "url.path": entry[TARGET].partition(b"?")[0].decode("latin-1"),
-        "http.response.status_code": entry[7],
-        "smartgw.request_id": entry[10].decode("latin-1"),
-        "smartgw.app": entry[11],
-        "error.type": entry[13],
-    }
+        return TraceExporter(self._resource)

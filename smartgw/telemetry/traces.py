@@ -1,10 +1,7 @@
-"""Builds the spans of a request: a server span, and a client span per attempt.
-
-Follows W3C Trace Context and the JSON encoding of OTLP.
-"""
+"""Reads and propagates the trace context of a request, following W3C Trace Context."""
 
 import re
-from typing import Any, Final
+from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
 
@@ -13,7 +10,6 @@ _HEADER_PREFIX: Final = b"traceparent:"
 _PARENT: Final = re.compile(
     rb"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?"
 )
-_SERVER, _CLIENT, _FAILED = 2, 3, 2
 
 
 class Trace:
@@ -35,82 +31,16 @@ class Trace:
 
     def with_traceparent(self, request: RequestHead) -> RequestHead:
         """Return the request with a traceparent header that refers to the current attempt."""
-        span = self._id(len(self.attempts))
+        span = self.span_id(len(self.attempts))
         lines = [
             line for line in request.lines if line[: len(_HEADER_PREFIX)].lower() != _HEADER_PREFIX
         ]
-        lines.append(f"traceparent: 00-{self.trace_id}-{span}-01".encode())
+        lines.append(f"traceparent: 00-{self.trace_id}-{span:016x}-01".encode())
         return request.copy(request.method, request.target, request.authority, lines)
 
-    def spans(
-        self, started: float, ended: float, facts: dict[str, Any], offset: float
-    ) -> list[Any]:
-        """Return the spans in OTLP format.
-
-        Args:
-            started, ended: The request's start and end, as monotonic times.
-            facts: The request's span attributes.
-            offset: The difference between Unix time and monotonic time.
-        """
-        method = facts["http.request.method"]
-        failed = facts["http.response.status_code"] >= 500
-        spans = [
-            self._span(
-                number=0,
-                parent=self.parent,
-                kind=_SERVER,
-                name=method,
-                started=started,
-                ended=ended,
-                facts=facts,
-                offset=offset,
-            )
-        ]
-        # Each attempt ends when the next one starts. A rejected request has no attempts.
-        ends = [*(start for start, _ in self.attempts), ended][1:]
-        for number, ((start, target), end) in enumerate(zip(self.attempts, ends, strict=True), 1):
-            attempt_attributes = {"server.address": target}
-            server_span_id = self._id(0)
-            spans.append(
-                self._span(
-                    number,
-                    parent=server_span_id,
-                    kind=_CLIENT,
-                    name=method,
-                    started=start,
-                    ended=end,
-                    facts=attempt_attributes,
-                    offset=offset,
-                )
-            )
-        if failed:
-            spans[0]["status"] = {"code": _FAILED}
-        return spans
-
-    def _span(
-        self,
-        number: int,
-        parent: str,
-        kind: int,
-        name: str,
-        started: float,
-        ended: float,
-        facts: dict[str, Any],
-        offset: float,
-    ) -> dict[str, Any]:
-        return {
-            "traceId": self.trace_id,
-            "spanId": self._id(number),
-            "parentSpanId": parent,
-            "name": name,
-            "kind": kind,
-            "startTimeUnixNano": str(int((started + offset) * 1e9)),
-            "endTimeUnixNano": str(int((ended + offset) * 1e9)),
-            "attributes": attributes(facts),
-        }
-
-    def _id(self, number: int) -> str:
-        return f"{(self.span + number) % 2**64:016x}"
+    def span_id(self, number: int) -> int:
+        """Return the id of an attempt's span, counting from 1, or of the server span for 0."""
+        return (self.span + number) % 2**64
 
 
 def parse_traceparent(value: bytes) -> tuple[str, str, bool] | None:
@@ -119,15 +49,3 @@ def parse_traceparent(value: bytes) -> tuple[str, str, bool] | None:
     if match is None:
         return None
     return match[1].decode(), match[2].decode(), bool(int(match[3], 16) & 1)
-
-
-def attributes(facts: dict[str, Any]) -> list[dict[str, Any]]:
-    """Convert attributes to OTLP format, omitting empty values."""
-    return [
-        {
-            "key": key,
-            "value": {"intValue": str(value)} if isinstance(value, int) else {"stringValue": value},
-        }
-        for key, value in facts.items()
-        if value
-    ]

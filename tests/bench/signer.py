@@ -231,8 +231,8 @@ class HostGroup:
             writer.write(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n")
             text = (await reader.read()).decode()
             writer.close()
-        match = re.search(rf"^{re.escape(name)} (\d+)", text, re.MULTILINE)
-        return 0 if match is None else int(match[1])
+        match = re.search(rf"^{re.escape(name)} (\S+)", text, re.MULTILINE)
+        return 0 if match is None else int(float(match[1]))
 
 
 def group_enrollments(cluster: str, count: int) -> list[Enrollment]:

@@ -22,8 +22,8 @@ class ScrapedMetric:
 
 
 @cache
-def exposition() -> tuple[ScrapedMetric, ...]:
-    """Return every metric in scrape order.
+def scrape() -> str:
+    """Return `/metrics` followed by `/metrics/apps`.
 
     The scraped gateway has two workers, uses shared state, serves DNS zones and orders
     certificates.
@@ -55,6 +55,12 @@ def exposition() -> tuple[ScrapedMetric, ...]:
     finally:
         cluster.stop()
         nats.stop()
+    return text
+
+
+def exposition() -> tuple[ScrapedMetric, ...]:
+    """Return every metric in scrape order."""
+    text = scrape()
     found = []
     for name, help_text in re.findall(r"^# HELP (\S+) (.*)$", text, re.MULTILINE):
         kind = re.search(rf"^# TYPE {name} (\w+)$", text, re.MULTILINE)

@@ -69,8 +69,8 @@ DOES_IO = _patterns("""
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
     smartgw.proxy: access_log api_responses app_rules chooser explain filters hooks https
-        local_reply proxy readmission response_headers router selection targets tracer upstreams
-        waiting worker write_fence
+        local_reply proxy readmission response_headers router selection targets trace_exporter
+        tracer upstreams waiting worker write_fence
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters counter deferred filter meter redis_client
         redis_connection redis_counter redis_discovery selector shared_counters shared_table

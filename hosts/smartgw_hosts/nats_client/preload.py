@@ -1,7 +1,8 @@
 """Imports nats-py without its WebSocket transport."""
 
 import importlib
-import sys
+
+from smartgw_hosts.imports import hidden_package
 
 
 def import_nats_without_websockets() -> None:
@@ -10,10 +11,5 @@ def import_nats_without_websockets() -> None:
     This affects every NATS client in the process, so only our own commands call it. An app that
     uses the SDK may need that transport.
     """
-    if "aiohttp" in sys.modules:
-        return
-    sys.modules["aiohttp"] = None  # type: ignore[assignment]  # makes the import fail
-    try:
+    with hidden_package("aiohttp"):
         importlib.import_module("nats")
-    finally:
-        del sys.modules["aiohttp"]

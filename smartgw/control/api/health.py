@@ -29,7 +29,7 @@ from smartgw.control.health.heartbeat import (
     merge_duplicates,
 )
 from smartgw.control.health.tenant_problems import tenant_problems
-from smartgw.telemetry import metrics
+from smartgw.telemetry import exposition, metrics
 from smartgw.telemetry.metrics import Family
 
 
@@ -235,8 +235,8 @@ class HealthApi(Endpoints, tag="health"):
         await self._gateway.data_plane.refresh()
         families = [*self._common_families(), *self._gateway.health.metrics()]
         return web.Response(
-            body=metrics.render(families).encode("utf-8"),
-            headers={"Content-Type": metrics.CONTENT_TYPE},
+            body=exposition.render(families),
+            headers={"Content-Type": exposition.CONTENT_TYPE},
         )
 
     @endpoint("GET", "/api/v3/status", Status, name="status", tag="gateway", relayed=True)

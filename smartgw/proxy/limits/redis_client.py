@@ -8,15 +8,18 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from redis import exceptions
-from redis.asyncio import Connection, ConnectionPool, Redis
-from redis.asyncio.retry import Retry
-from redis.backoff import NoBackoff
-from redis.cluster import parse_cluster_slots
-from redis.crc import key_slot
-
 from smartgw.proxy.limits.redis_connection import MAX_REPLY_BYTES, StoreError, error_from_reply
 from smartgw.telemetry.counters import StoreFault
+from smartgw_hosts.imports import hidden_package
+
+# The package would load the OpenTelemetry SDK, which takes 2.4 MiB, for metrics that we don't use.
+with hidden_package("opentelemetry"):
+    from redis import exceptions
+    from redis.asyncio import Connection, ConnectionPool, Redis
+    from redis.asyncio.retry import Retry
+    from redis.backoff import NoBackoff
+    from redis.cluster import parse_cluster_slots
+    from redis.crc import key_slot
 
 _PARSER_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 """What the package's parsers raise if a reply has the wrong shape."""

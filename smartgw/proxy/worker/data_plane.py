@@ -5,6 +5,7 @@ It runs in a worker (`main.py`) or in the control process, and gets its state th
 
 import asyncio
 import importlib
+import os
 import secrets
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,6 +21,8 @@ from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.shared_table import SharedTable
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.proxy import Proxy
+from smartgw.proxy.trace_environment import collector_url
+from smartgw.proxy.tracer import Tracer
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.avoided_hosts import Avoidance, find_avoided
 from smartgw.proxy.worker.drain import DrainStep
@@ -50,7 +53,6 @@ from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.handshake import REPLICA_ID_BYTES
 
 if TYPE_CHECKING:
-    from smartgw.proxy.tracer import Tracer
     from smartgw.transport.downstream.certificates import ServerCertificates
 
 _SHARED_RESULTS_PER_SECOND = 50
@@ -387,16 +389,13 @@ class LocalDataPlane:
         return await self.control.call(topics.ISSUER_KEYS, (issuer, kid))
 
     def _configure_tracing(self) -> None:
-        is_enabled = self.settings.traces.url is not None
-        if self._tracer is not None:
-            self._tracer.configure(self.settings)
-        elif is_enabled:
-            # Imported lazily, because most gateways do not use tracing.
-            from smartgw.proxy.tracer import Tracer
-
+        traces = self.settings.traces
+        url = collector_url(traces.url, os.environ)
+        if url is not None and self._tracer is None:
             self._tracer = Tracer(self.settings)
-            self._tracer.start()
-        self.proxy.filters.set_tracer(self._tracer if is_enabled else None)
+        if self._tracer is not None:
+            self._tracer.configure(url, traces.sample_rate)
+        self.proxy.filters.set_tracer(None if url is None else self._tracer)
 
     def _set_siblings(self, siblings: SiblingTable) -> None:
         self.links.siblings = siblings

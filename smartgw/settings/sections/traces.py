@@ -18,7 +18,8 @@ class TracesConfig(Section):
         examples=["http://127.0.0.1:4318/v1/traces"],
         description=(
             "The collector's OTLP/HTTP endpoint. Spans include hostnames and paths but not query "
-            "strings. If unset, `traceparent` is forwarded unchanged."
+            "strings. The variable `OTEL_EXPORTER_OTLP_ENDPOINT` overrides it on one machine. If "
+            "neither is set, `traceparent` is forwarded unchanged."
         ),
     )
     sample_rate: float = Field(

@@ -19,10 +19,13 @@ PRIVATE_ADDRESS = "10.0.0.11"
 SHOP = "shop.apps.example.com"
 COLLECTOR = """
 from aiohttp import web
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 async def export(request):
-    print(await request.json())
-    return web.json_response({})
+    for group in ExportTraceServiceRequest.FromString(await request.read()).resource_spans:
+        values = [attribute.value.string_value for attribute in group.resource.attributes]
+        print(values, [span.trace_id.hex() for span in group.scope_spans[0].spans])
+    return web.Response()
 
 app = web.Application()
 app.router.add_post("/v1/traces", export)

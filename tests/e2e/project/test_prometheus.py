@@ -18,6 +18,7 @@ from smartgw.client.client import send_api_request as ask_api
 from tests.support.api import issuer
 from tests.support.api_keys import register
 from tests.support.budget_gateway import CHAT, model
+from tests.support.exposition import scrape
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
 from tests.support.paths import REPO
@@ -97,6 +98,10 @@ def values(
                 variable["name"],
                 prometheus.call_api(f"label/{found[2]}/values", **{"match[]": found[1]}),
             )
+
+
+def test_promtool_accepts_every_metric() -> None:
+    subprocess.run(["promtool", "check", "metrics"], input=scrape(), text=True, check=True)
 
 
 def test_alerts_fire() -> None:

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-CONTROL_PLANE = {"acme", "aiohttp", "dns", "smartgw.app"}
-OPTIONAL = {"jwt", "lexicon", "publicsuffixlist", "yaml"}
+CONTROL_PLANE = {"acme", "aiohttp", "dns", "prometheus_client", "smartgw.app"}
+OPTIONAL = {"jwt", "lexicon", "opentelemetry", "publicsuffixlist", "yaml"}
 
 
 @pytest.mark.parametrize(

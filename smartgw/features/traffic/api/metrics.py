@@ -14,12 +14,10 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.features.traffic.app_counts import AppCounts, AppTotals, CallLabels
-from smartgw.telemetry import metrics
+from smartgw.telemetry import exposition
 from smartgw.telemetry.counters import Histogram
 from smartgw.telemetry.metrics import Family, Labels
 from smartgw.telemetry.model_counts import ModelHistograms, ModelLabels
-
-LINES_PER_BATCH: Final = 500
 
 
 class AppMetricsApi(Endpoints, tag="health"):
@@ -42,18 +40,17 @@ class AppMetricsApi(Endpoints, tag="health"):
         scrape.
         """
         apps = self._counts
-        lines = []
+        batches = []
         families = chain(
             app_families(apps.read()),
             call_families(*apps.read_calls()),
             gen_ai_families(apps.models.series),
         )
-        for number, line in enumerate(metrics.lines(families), 1):
-            lines.append(f"{line}\n")
-            if number % LINES_PER_BATCH == 0:
-                await asyncio.sleep(0)
+        for batch in exposition.render_in_batches(families):
+            batches.append(batch)
+            await asyncio.sleep(0)
         return web.Response(
-            body="".join(lines).encode("utf-8"), headers={"Content-Type": metrics.CONTENT_TYPE}
+            body=b"".join(batches), headers={"Content-Type": exposition.CONTENT_TYPE}
         )
 
 

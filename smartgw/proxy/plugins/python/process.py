@@ -352,8 +352,9 @@ class PythonFiles:
 
     async def _run(self, name: str, process: PythonProcess) -> None:
         assert self._settings.dir is not None
-        # SMARTGW_ variables may contain secrets.
-        env = {key: value for key, value in os.environ.items() if not key.startswith("SMARTGW_")}
+        # These variables may contain secrets.
+        hidden = ("SMARTGW_", "OTEL_EXPORTER_")
+        env = {key: value for key, value in os.environ.items() if not key.startswith(hidden)}
         try:
             await self._loop.subprocess_exec(
                 lambda: process,

@@ -15,6 +15,7 @@ from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
 from tests.support.dns.zones import wire
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.generations import metric
 from tests.support.raw_http import RawResponse
 from tests.support.servers import Nats
 
@@ -75,8 +76,7 @@ def service(gateways: list[Gateway]) -> Iterator[Service]:
 
 def skipped(gateway: Gateway) -> int:
     """Return the number of records that the gateway cannot read."""
-    text = gateway.internal("/metrics")[1].decode()
-    return int(text.partition("\nsmartgw_state_unreadable_records ")[2].split("\n")[0])
+    return int(metric(gateway, "smartgw_state_unreadable_records"))
 
 
 def write_raw_record(cluster: Cluster, key: str, value: bytes) -> None:

@@ -462,7 +462,7 @@ def test_status_and_metrics_count_certificates(site: Site) -> None:
     assert status["states"]["missing"]
     assert 0 < status["seconds_left"] < 91 * 86_400
     metrics = site.gateways[0].internal("/metrics")[1].decode()
-    assert f'smartgw_certificates{{state="valid"}} {status["states"]["valid"]}\n' in metrics
+    assert f'smartgw_certificates{{state="valid"}} {status["states"]["valid"]}.0\n' in metrics
 
 
 def test_an_unused_certificate_is_deleted(site: Site) -> None:

@@ -125,8 +125,8 @@ def test_dig_options_are_supported(cluster: Cluster) -> None:
         assert ("COOKIE: " in output) == (options[0] not in ("+noedns", "+nocookie"))
     status, body = gateway.internal("/metrics")
     assert status == 200
-    assert b"smartgw_dns_zones 1\n" in body
-    assert b'smartgw_dns_responses_total{transport="tcp"} 1\n' in body
+    assert b"smartgw_dns_zones 1.0\n" in body
+    assert b'smartgw_dns_responses_total{transport="tcp"} 1.0\n' in body
 
 
 def test_zones_are_served_without_nats(nats_server: Nats, cluster: Cluster, tmp_path: Path) -> None:

@@ -81,10 +81,10 @@ class DirectoryScenario:
         """Return the number of requests forwarded between the gateways."""
         texts = [gateway.internal("/metrics")[1].decode() for gateway in self.gateways]
         counts = [
-            re.search(r"^smartgw_forward_tokens_accepted_total (\d+)", text, re.MULTILINE)
+            re.search(r"^smartgw_forward_tokens_accepted_total (\S+)", text, re.MULTILINE)
             for text in texts
         ]
-        return sum(int(count[1]) for count in counts if count is not None)
+        return sum(int(float(count[1])) for count in counts if count is not None)
 
     def wait_for(self, *modes: str) -> None:
         """Wait until every gateway is in one of these modes."""

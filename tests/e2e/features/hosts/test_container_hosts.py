@@ -11,7 +11,13 @@ import pytest
 
 from tests.support.container_agent import ScriptedAgent, container, scripted_agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
+from tests.support.generations import (
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    metric,
+)
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
 from tests.support.upstreams import Connection, Request, Script, Upstream, per_request, serve
@@ -101,8 +107,7 @@ def test_a_slow_container_leaves_streams_for_the_others(
         wait_until(lambda: len(slow.requests) - before == allowed)
         clients.append(stack.enter_context(gateway.downstream()))
         clients[-1].send(f"GET / HTTP/1.1\r\nHost: {slow_app}.{BASE_DOMAIN}\r\n\r\n".encode())
-        in_flight = b"\nsmartgw_requests_in_flight %d\n" % len(clients)
-        wait_until(lambda: in_flight in gateway.internal("/metrics")[1])
+        wait_until(lambda: metric(gateway, "smartgw_requests_in_flight") == len(clients))
         assert write(gateway, fast_app) == 200
         assert len(slow.requests) - before == allowed
         release.set()

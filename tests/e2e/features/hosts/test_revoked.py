@@ -11,6 +11,7 @@ import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
+from tests.support.generations import metric
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tunnel_hosts import AnyHost, MakeAnyHost, revoke
@@ -234,5 +235,4 @@ def test_revoked_host_gets_no_queued_requests(
 
 def in_flight(gateway: Gateway) -> int:
     """Return the number of in-flight requests."""
-    text = gateway.internal("/metrics")[1].decode()
-    return int(text.partition("\nsmartgw_requests_in_flight ")[2].split("\n")[0])
+    return int(metric(gateway, "smartgw_requests_in_flight"))

@@ -170,9 +170,9 @@ def test_calls_are_split_by_weight_and_counted_per_deployment(gateway: Gateway) 
     register(gateway, "split", {"models": {"m": deployments}})
 
     def metrics() -> dict[str, int]:
-        line = r'smartgw_upstream_requests_total\{app="split",route="m",upstream="(\w+)"\} (\d+)'
+        line = r'smartgw_upstream_requests_total\{app="split",route="m",upstream="(\w+)"\} (\S+)'
         text = gateway.internal("/metrics/apps")[1].decode()
-        return {name: int(count) for name, count in re.findall(line, text)}
+        return {name: int(float(count)) for name, count in re.findall(line, text)}
 
     metrics()  # counting starts at the first scrape
     served: Counter[str] = Counter()

@@ -32,7 +32,7 @@ def test_expired_certificates_are_one_critical_problem(tmp_path: Path) -> None:
                 call(gateway, "PUT", f"apps/{tenant}", {"tenant": tenant})
             operator = gateway.operator_token()
             wait_until(lambda: "critical: A new certificate is needed for 2" in messages(operator))
-            assert b'"down",reason="certificate_expired"}' in gateway.internal("/metrics")[1]
+            assert b'reason="certificate_expired",state="down"}' in gateway.internal("/metrics")[1]
 
             created = call(gateway, "POST", "tokens", {"name": "acme", "tenant": "acme"})
             seen = messages(created["token"])

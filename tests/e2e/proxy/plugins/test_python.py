@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
-import re
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from smartgw.proxy.plugins.python.circuit import CIRCUIT_SECONDS, MAX_FAILURES, Circuit
 from tests.support.gateway import wait_until
+from tests.support.generations import metric
 from tests.support.paths import REPO
 from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
 from tests.support.servers import WAIT_TIMEOUT
@@ -96,6 +97,19 @@ def test_the_memory_limit_is_configurable(
     assert plugged.gateway.request(plugged.app([python(name)]).hostname).status == status
 
 
+@pytest.mark.extended
+def test_a_plugin_does_not_inherit_the_collector_credentials(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "authorization=s3cret")
+    with PluginGateway(tmp_path) as plugged:
+        (plugged.plugin_dir / "peek.py").write_text(
+            "import os\ndef before_request(request):\n"
+            " return request.answer(409 if 's3cret' in str(os.environ) else 201)"
+        )
+        assert plugged.gateway.request(plugged.app([python("peek")]).hostname).status == 201
+
+
 def test_changed_plugin_file_is_reloaded(plugged: PluginGateway) -> None:
     """A change to a plugin file takes effect without a restart."""
     file = plugged.plugin_dir / "news.py"
@@ -167,8 +181,7 @@ def test_disconnected_clients_free_their_queue_slots(plugged: PluginGateway) -> 
 
 def in_flight(plugged: PluginGateway) -> int:
     """Return the number of in-flight requests."""
-    text = plugged.gateway.internal("/metrics")[1].decode()
-    return int(next(re.finditer(r"^smartgw_requests_in_flight\S* (\d+)", text, re.MULTILINE))[1])
+    return int(metric(plugged.gateway, "smartgw_requests_in_flight"))
 
 
 def test_plugin_response_without_a_body(plugged: PluginGateway) -> None:

@@ -37,7 +37,7 @@ def counter_value(gateway: Gateway, name: str) -> int:
     """Return the value of a counter metric."""
     for line in gateway.internal("/metrics")[1].decode().splitlines():
         if line.startswith(f"{name} "):
-            return int(line.partition(" ")[2])
+            return int(float(line.partition(" ")[2]))
     raise AssertionError(name)
 
 

@@ -17,6 +17,7 @@ from hpack import NeverIndexedHeaderTuple
 
 from smartgw_hosts.token_bucket import TokenBucket
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
+from tests.support.generations import metric
 from tests.support.http2 import Http2Client
 from tests.support.http2_hosts import Http2HostConnection, http2_script
 from tests.support.servers import WAIT_TIMEOUT
@@ -106,7 +107,7 @@ def test_unsent_request_is_retried(gateway: Gateway, make_host: MakeHost) -> Non
             host.respond(event.stream_id)
 
     def in_flight() -> bool:
-        return b"\nsmartgw_requests_in_flight 2\n" in gateway.internal("/metrics")[1]
+        return metric(gateway, "smartgw_requests_in_flight") == 2
 
     windows = {h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30}
     host = make_host(http2_script(behavior, windows), http2=True)

@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.federation import Federation
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.generations import metric
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
@@ -102,7 +103,7 @@ def open_stream(stack: ExitStack, gateway: Gateway, request: bytes, number: int 
 def capacity_counter(gateway: Gateway, event: str, limit: str) -> int:
     prefix = f'smartgw_capacity_{event}_total{{limit="{limit}"}} '
     lines = gateway.internal("/metrics")[1].decode().splitlines()
-    return sum(int(line.removeprefix(prefix)) for line in lines if line.startswith(prefix))
+    return int(sum(float(line.removeprefix(prefix)) for line in lines if line.startswith(prefix)))
 
 
 def assert_limit_is_reported(
@@ -154,9 +155,7 @@ def test_a_host_holds_5000_websockets(cluster: Cluster, app_port: int, kind: str
         for number in range(5_000):
             assert open_stream(stack, gateway, handshake, number) == 101
         assert {gateway.request(hostname).body for _ in range(100)} == {b"page"}
-        wait_until(
-            lambda: b"\nsmartgw_upgraded_connections 5000\n" in gateway.internal("/metrics")[1]
-        )
+        wait_until(lambda: metric(gateway, "smartgw_upgraded_connections") == 5000)
         assert "limit_reached" not in gateway.problems()
 
 
@@ -179,7 +178,7 @@ def test_full_tunnel_reports_its_limit(cluster: Cluster, gateway: Gateway) -> No
         for _ in range(LIMIT):
             assert open_stream(stack, gateway, get(host.hostname, "/events")) == 200
         ended.set()
-        wait_until(lambda: b"\nsmartgw_requests_in_flight 0\n" in gateway.internal("/metrics")[1])
+        wait_until(lambda: metric(gateway, "smartgw_requests_in_flight") == 0)
         for _ in range(LIMIT):
             stack.enter_context(gateway.downstream()).send(get(host.hostname, "/"))
         wait_until(lambda: len(host.upstream.requests) == 2 * LIMIT)

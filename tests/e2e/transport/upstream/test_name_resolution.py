@@ -136,7 +136,7 @@ def _metric(gateway: Gateway, name: str) -> int:
     status, body = gateway.internal("/metrics")
     assert status == 200
     lines = [line for line in body.decode().splitlines() if line.startswith(f"{name} ")]
-    return int(lines[0].split()[1])
+    return int(float(lines[0].split()[1]))
 
 
 def _proof_count(gateway: Gateway) -> int:

@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from tests.support.gateway import Gateway, Host, MakeHost, wait_until
+from tests.support.generations import metric
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
 
@@ -150,7 +151,7 @@ def open_websockets(gateway: Gateway, hosts: Sequence[Host], count: int) -> list
         counts = [
             websocket_count(host) - previous for host, previous in zip(hosts, before, strict=True)
         ]
-    wait_until(lambda: b"\nsmartgw_upgraded_connections 0\n" in gateway.internal("/metrics")[1])
+    wait_until(lambda: metric(gateway, "smartgw_upgraded_connections") == 0)
     return counts
 
 

@@ -110,10 +110,10 @@ async def test_metrics_are_prometheus_text(api: Api) -> None:
     assert status == 200
     assert headers["Content-Type"].startswith("text/plain; version=0.0.4")
     lines = text.splitlines()
-    assert "smartgw_requests_total 3" in lines
-    assert "smartgw_ready 1" in lines
-    assert 'smartgw_hosts{state="healthy"} 1' in lines
-    assert 'smartgw_hosts{state="provisional"} 0' in lines
+    assert "smartgw_requests_total 3.0" in lines
+    assert "smartgw_ready 1.0" in lines
+    assert 'smartgw_hosts{state="healthy"} 1.0' in lines
+    assert 'smartgw_hosts{state="provisional"} 0.0' in lines
 
 
 async def test_a_host_is_shown_in_full(api: Api) -> None:

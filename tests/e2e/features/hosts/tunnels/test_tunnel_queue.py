@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.container_agent import container, scripted_agent
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.generations import metric
 from tests.support.raw_http import Downstream
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.state_stores import BUCKET
@@ -37,8 +38,7 @@ def gateway() -> Iterator[Gateway]:
 
 
 def in_flight(gateway: Gateway) -> int:
-    metrics = gateway.internal("/metrics")[1]
-    return int(metrics.partition(b"\nsmartgw_requests_in_flight ")[2].split()[0])
+    return int(metric(gateway, "smartgw_requests_in_flight"))
 
 
 class FullHost:
@@ -125,7 +125,7 @@ def test_waiting_is_preferred_to_a_host_that_keeps_failing(full: FullHost) -> No
 
     def queued() -> int:
         lines = full.gateway.internal("/metrics")[1].splitlines()
-        return sum(int(line.split()[-1]) for line in lines if line.startswith(DELAYED))
+        return int(sum(float(line.split()[-1]) for line in lines if line.startswith(DELAYED)))
 
     before = queued()
     # The failing host still gets a few requests, so that it can recover.

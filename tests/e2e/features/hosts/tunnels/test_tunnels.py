@@ -20,6 +20,7 @@ from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.generations import metric
 from tests.support.http2 import Http2Client
 from tests.support.servers import WAIT_TIMEOUT, Nats
 from tests.support.shared_state import SecretReference
@@ -288,7 +289,7 @@ def test_aborted_websocket_handshake_releases_the_connection(
     """The client's connection stops counting against the limits."""
 
     def connections() -> int:
-        return int(gateway.internal("/metrics")[1].split(b"\nsmartgw_connections ")[1].split()[0])
+        return int(metric(gateway, "smartgw_connections"))
 
     def behavior(connection: Connection, request: Request) -> None:
         assert ended.wait(WAIT_TIMEOUT)
@@ -334,7 +335,7 @@ def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
     try:
         with tunneled_host(cluster, gateway) as host:
             assert gateway.request(host.hostname).status == 200
-        wait_until(lambda: b"\nsmartgw_tunnels 0\n" in gateway.internal("/metrics")[1])
+        wait_until(lambda: metric(gateway, "smartgw_tunnels") == 0)
         os.kill(gateway.pid, signal.SIGRTMIN)
         wait_until(lambda: "and no more" in gateway.log())
         assert "TunnelHttp2Client" not in gateway.log()

@@ -137,7 +137,8 @@ def _tunnels(gateway: Gateway) -> int:
 
 def _ended(gateway: Gateway) -> int:
     metrics = gateway.internal("/metrics")[1]
-    return sum(map(int, re.findall(rb"^smartgw_tunnels_closed_total\{.*\} (\d+)$", metrics, re.M)))
+    counts = re.findall(rb"^smartgw_tunnels_closed_total\{.*\} (\S+)$", metrics, re.M)
+    return int(sum(map(float, counts)))
 
 
 def test_cut_tunnels_fail_no_read_and_repeat_no_write(cluster: Cluster) -> None:

@@ -13,7 +13,7 @@ from smartgw.features.gateways.clusters import directory
 from smartgw.features.gateways.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.settings.sections.peers import PeersConfig
-from smartgw.telemetry.metrics import render
+from smartgw.telemetry.exposition import render
 from tests.support.directory_server import (
     ScriptedValidator,
     cluster_key,
@@ -123,7 +123,7 @@ async def test_the_grace_period_ends_even_if_a_validator_hangs() -> None:
             server.response = http_response(list_text("c1", "c2"))
             await until(lambda: follower.view.mode is Mode.FRESH)
             assert [view.mode.value for view in published] == ["fresh", "grace", "unknown", "fresh"]
-            text = render(follower.families())
+            text = render(follower.families()).decode()
             assert 'smartgw_directory_mode_transitions_total{mode="fresh"} 2' in text
             assert 'smartgw_directory_mode{mode="fresh"} 1' in text
             assert 'smartgw_directory_errors_total{reason="status"}' in text

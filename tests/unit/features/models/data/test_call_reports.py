@@ -24,7 +24,7 @@ from smartgw.features.models.usage import UsageKey, UsageReport, UsageSums, csv_
 from smartgw.features.traffic.api.metrics import gen_ai_families
 from smartgw.proxy.worker.channel import WorkerReport, encode
 from smartgw.routing.model_catalog import COST_SCALE
-from smartgw.telemetry import metrics
+from smartgw.telemetry import exposition
 from smartgw.telemetry.model_counts import (
     MAX_CLIENT_NAMES,
     MAX_LABEL_SETS,
@@ -203,15 +203,15 @@ def test_the_histograms_of_workers_add_up() -> None:
         period.add(pickle.loads(encode(WorkerReport({}, worker))[4:]).traffic)
     totals = ModelCounts(lambda _: "")
     totals.add(period.models, lambda _: True)
-    text = metrics.render(gen_ai_families(totals.series))
+    text = exposition.render(gen_ai_families(totals.series)).decode()
     labels = (
         'app="chat",deployment="",gen_ai_operation_name="chat",gen_ai_provider_name="openai",'
         'gen_ai_request_model="llama"'
     )
     for line in (
-        f'gen_ai_server_time_to_first_token_seconds_bucket{{{labels},le="0.25"}} 0',
-        f'gen_ai_server_time_to_first_token_seconds_bucket{{{labels},le="0.5"}} 2',
-        f'gen_ai_server_request_duration_seconds_bucket{{{labels},le="81.92"}} 2',
+        f'gen_ai_server_time_to_first_token_seconds_bucket{{{labels},le="0.25"}} 0.0',
+        f'gen_ai_server_time_to_first_token_seconds_bucket{{{labels},le="0.5"}} 2.0',
+        f'gen_ai_server_request_duration_seconds_bucket{{{labels},le="81.92"}} 2.0',
         f'gen_ai_client_token_usage_sum{{{labels},gen_ai_token_type="input"}} 14.0',
     ):
         assert f"{line}\n" in text
