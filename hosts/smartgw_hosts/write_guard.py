@@ -60,22 +60,26 @@ _log = logging.getLogger(__name__)
 class NotOwner(Exception):
     """The write must not be processed by this cluster.
 
-    `owner` is the cluster that owns the app, according to the cluster list with the given `epoch`.
-    For a pinned or moved app, `epoch` is the app's ownership epoch, and `owner` is this host's own
-    cluster if the app is moving away or the write has an older epoch.
+    Attributes:
+        owner: The cluster that owns the app. It is this host's own cluster if the app is moving
+            away, or if the write has an older ownership epoch.
+        epoch: The app's ownership epoch, if the app is pinned or has moved. Otherwise None.
+        directory_hash: The hash of the directory that names the owner, if `epoch` is None.
     """
 
-    def __init__(self, owner: str, epoch: str, reason: str = "") -> None:
-        super().__init__(
-            reason or f"cluster {owner} owns the app according to cluster list epoch {epoch}"
-        )
+    def __init__(
+        self, owner: str, reason: str, *, epoch: int | None = None, directory_hash: str = ""
+    ) -> None:
+        super().__init__(reason)
         self.owner = owner
         self.epoch = epoch
+        self.directory_hash = directory_hash
 
     @property
     def header(self) -> tuple[bytes, bytes]:
         """Return the response header by which gateways recognize this 421."""
-        return OWNER_HEADER, f"{self.owner}; epoch={self.epoch}".encode()
+        source = f"directory={self.directory_hash}" if self.epoch is None else f"epoch={self.epoch}"
+        return OWNER_HEADER, f"{self.owner}; {source}".encode()
 
     @property
     def body(self) -> bytes:
@@ -86,6 +90,7 @@ class NotOwner(Exception):
             "message": "This app is owned by another cluster. The request was not processed.",
             "owner": self.owner,
             "epoch": self.epoch,
+            "directory_hash": self.directory_hash or None,
         }
         return json.dumps({"error": error}).encode() + b"\n"
 
@@ -200,7 +205,7 @@ class Guard:
         if placement is not None:
             if reason := self._refusal(placement, routed_by):
                 self.counters["refused"] += 1
-                return NotOwner(placement.owner or self._cluster, str(placement.epoch), reason)
+                return NotOwner(placement.owner or self._cluster, reason, epoch=placement.epoch)
             if placement.owner is not None:
                 return Accept.SURE
         if self._standalone:
@@ -215,7 +220,8 @@ class Guard:
         if owner == self._cluster:
             return Accept.SURE
         self.counters["refused"] += 1
-        return NotOwner(owner, clusters.epoch)
+        reason = f"cluster {owner} owns the app according to directory {clusters.directory_hash}"
+        return NotOwner(owner, reason, directory_hash=clusters.directory_hash)
 
     def _refusal(self, placement: Placement, routed_by: Placement | None) -> str:
         if placement.moving:
@@ -435,7 +441,7 @@ class WriteGuard(BackgroundService):
         match answer:
             case FetchedList(clusters, age) if age < LIST_GRACE_SECONDS:
                 self._guard.update(clusters, time.monotonic(), age)
-                self._log_change(clusters.epoch, f"from {source}")
+                self._log_change(clusters.directory_hash, f"from {source}")
             case NoListReason.ALONE:
                 self._guard.set_standalone()
                 self._log_change(answer, "there is none, this cluster is the only one")

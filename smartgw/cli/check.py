@@ -101,8 +101,8 @@ def _check_clusters(settings: Settings) -> tuple[list[str], tuple[ConfigProblem,
     )
     lines = [
         (
-            f"  clusters   {peers.file}: {', '.join(cluster_list.voters) or 'none'}; epoch "
-            f"{cluster_list.epoch}"
+            f"  clusters   {peers.file}: {', '.join(cluster_list.voters) or 'none'}; hash "
+            f"{cluster_list.directory_hash}"
         )
     ]
     key = keyfile.load(seed).public_key

@@ -334,10 +334,16 @@ def _cluster_summary(peers: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the cluster directory."""
     states = Counter(cluster["state"] for cluster in peers["clusters"])
     yield ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none known"
-    yield f"{peers['mode']}, epoch {peers['epoch']}" if peers["epoch"] else peers["mode"]
+    yield (
+        f"{peers['mode']}, hash {peers['directory_hash']}"
+        if peers["directory_hash"]
+        else peers["mode"]
+    )
     if peers["mode"] == "grace":
         yield f"confirmed {duration(peers['age_seconds'])} ago"
-    disabled = [name for name in ("affinity", "failover") if peers["epoch"] and not peers[name]]
+    disabled = [
+        name for name in ("affinity", "failover") if peers["directory_hash"] and not peers[name]
+    ]
     yield from (f"{name} is off" for name in disabled)
 
 

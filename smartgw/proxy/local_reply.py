@@ -121,7 +121,7 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
     if reason is Reason.FORWARD_REFUSED and exchange.plan is None:
         # Report the rejection to the forwarding gateway, even though its token is invalid.
         lines += filter(
-            None, [forward_status.line(reason, answer.status, b"none", other_epoch=None)]
+            None, [forward_status.line(reason, answer.status, b"none", other_directory=None)]
         )
     if grpc_errors.media_type(request) is not None:
         lines += grpc_errors.status_lines(reason, answer, detail)
@@ -184,10 +184,12 @@ def add_forward_status(
 
     `view` is this gateway's cluster view.
     """
-    epoch = view.epoch
-    other_epoch = None if epoch == forward_token.epoch else epoch or "none"
+    directory_hash = view.directory_hash
+    other_directory = (
+        None if directory_hash == forward_token.directory_hash else directory_hash or "none"
+    )
     declined = exchange.call is not None and exchange.call.declined
-    if other_epoch is None and exchange.reason is None and not declined:
+    if other_directory is None and exchange.reason is None and not declined:
         return
     sent = _SENT_WORDS[exchange.sent]
     restarting = exchange.attempts is not None and exchange.attempts.restarting is not None
@@ -195,7 +197,7 @@ def add_forward_status(
         exchange.reason,
         exchange.status,
         sent,
-        other_epoch,
+        other_directory,
         declined=declined,
         restarting=restarting,
     )

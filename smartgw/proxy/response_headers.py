@@ -82,7 +82,10 @@ class ResponseHeaders:
         # The forwarding gateway adds the remaining headers. It needs a status from us only if our
         # cluster lists differ, or if the request is metered.
         view = exchange.view or self._targets.view
-        if view.epoch != exchange.forward_token.epoch or exchange.call is not None:
+        if (
+            view.directory_hash != exchange.forward_token.directory_hash
+            or exchange.call is not None
+        ):
             add_forward_status(exchange, exchange.forward_token, view, lines)
 
     def remove_host_limits(self, exchange: Exchange, head: ResponseHead) -> None:

@@ -566,11 +566,13 @@ class Router:
                 may_be_from_sidecar = head.status == 502 and bool(head.captured)
                 if may_be_from_sidecar and self._handle_app_failure(exchange, pool, head):
                     return False
-            # A host's write guard answers 421 if another cluster owns the app. Its header, with an
-            # epoch, tells that 421 from one that the app sent.
-            if head.status == 421 and b"epoch=" in head.captured.get(headers.GUARD, b""):
-                self._on_misdirected(exchange, guard_epoch(head.captured[headers.GUARD]))
-                return False
+            # A host's write guard answers 421 if another cluster owns the app. Its header tells
+            # that 421 from one that the app sent.
+            if head.status == 421:
+                host_epoch = guard_epoch(head.captured.get(headers.GUARD, b""))
+                if host_epoch is not None:
+                    self._on_misdirected(exchange, host_epoch)
+                    return False
             if plan is None:
                 return True
             self._chooser.end_attempt(exchange, AttemptOutcome.ANSWERED, peer_replied=True)
@@ -640,8 +642,8 @@ class Router:
         if report.restarting and attempts.restarting is None and exchange.to_peer is not _SIBLING:
             # The request may come back to wait for this peer's host if nothing else serves it.
             attempts.restarting = AttemptDestination(exchange)
-        if report.other_epoch:
-            self._counters.directory_epoch_mismatches += 1
+        if report.other_directory:
+            self._counters.directory_mismatches += 1
         if unsent and self._hold_refused_write(exchange, reason, _peer_epoch(exchange, report)):
             return False
 

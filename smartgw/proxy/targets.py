@@ -105,8 +105,8 @@ class Targets(TargetSource):
         if forward_token is not None:
             # A forwarded request is served in this cluster, within its remaining time.
             self._counters.peer_requests_received[forward_token.kind] += 1
-            if view.epoch != forward_token.epoch:
-                self._counters.directory_epoch_mismatches += 1
+            if view.directory_hash != forward_token.directory_hash:
+                self._counters.directory_mismatches += 1
             exchange.set_timeout(forward_token.remaining_ms / 1000)
             if vhost.app_id != forward_token.app_id:
                 # Another app's hosts serve the request, but the app that the client called is

@@ -192,8 +192,8 @@ class Counters:
     peer_requests_received: dict[TokenKind, int] = _labeled(
         "kind", TokenKind, "Requests forwarded to this gateway by peer clusters or siblings."
     )
-    directory_epoch_mismatches: int = _counter(
-        "Forwarded requests for which the two gateways had different directory epochs."
+    directory_mismatches: int = _counter(
+        "Forwarded requests for which the two gateways had different lists of clusters."
     )
     failovers: int = _counter("Requests served by a cluster other than the preferred one.")
     retries: int = _counter("Request retries.")

@@ -38,7 +38,7 @@ def sign(
     return TokenSigner(key, nonce).seal(
         token.kind,
         token.scheme,
-        token.epoch,
+        token.directory_hash,
         token.client,
         token.app_id,
         token.time_ms,
@@ -91,7 +91,7 @@ def token_fields(token: ForwardToken | TokenFault) -> dict[str, object] | TokenF
     """Return a forward token's fields by name, for comparing or copying it."""
     if isinstance(token, TokenFault):
         return token
-    names = ("sender", "audience", "kind", "client", "scheme", "app_id", "epoch", "hosts")
+    names = ("sender", "audience", "kind", "client", "scheme", "app_id", "directory_hash", "hosts")
     numbers = ("time_ms", "remaining_ms", "counter", "owner_epoch")
     return {name: getattr(token, name) for name in (*names, *numbers, "consumer", "inside")}
 
@@ -179,7 +179,7 @@ class Forwarder:
             client="203.0.113.9",
             scheme=b"https",
             app_id=app_id,
-            epoch="0123456789abcdef",
+            directory_hash="0123456789abcdef",
             time_ms=self.handshake.time_ms + int((time.monotonic() - self._created_at) * 1000),
             remaining_ms=20_000,
             counter=self.counter,

@@ -311,7 +311,7 @@ class Script:
         self.attempts[-1].may_have_run = False
         self.router.on_unprocessed(self.exchange)
 
-    def _misdirected(self, guard: bytes = b"c2; epoch=0123456789012345") -> None:
+    def _misdirected(self, guard: bytes = b"c2; directory=0123456789012345") -> None:
         self.attempts[-1].may_have_run = False
         self._respond(421, {headers.GUARD: guard})
 
@@ -369,7 +369,7 @@ def _exchange(scenario: Scenario) -> Exchange:
             client="192.0.2.1",
             scheme=b"http",
             app_id="shop",
-            epoch="0" * 16,
+            directory_hash="0" * 16,
             time_ms=0,
             remaining_ms=int(TIMEOUT * 1000),
             counter=1,

@@ -1,6 +1,6 @@
-"""The directory of clusters, its epoch and the owner cluster of an app.
+"""The directory of clusters, its hash and the owner cluster of an app.
 
-All gateways and hosts must get exactly the same owner and epoch, so their formulas are fixed.
+All gateways and hosts must get exactly the same owner and hash, so their formulas are fixed.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 from smartgw_hosts.protocol.ids import ANY_CLUSTER, ID_PATTERN, safe_repr
 from smartgw_hosts.protocol.strict_json import parse_object
 
-EPOCH_DIGITS = 16
+HASH_DIGITS = 16
 
 
 def owner(app_id: str, ids: Iterable[str]) -> str:
@@ -47,12 +47,12 @@ def sorted_ids(ids: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(set(ids), key=str.encode))
 
 
-def epoch(ids: Iterable[str]) -> str:
+def directory_hash(ids: Iterable[str]) -> str:
     """Return the first 16 hex digits of the SHA-256 of the sorted ids, joined by line feeds.
 
-    Lists with equal epochs give every app the same owner.
+    Lists with equal hashes give every app the same owner.
     """
-    return hashlib.sha256("\n".join(sorted_ids(ids)).encode()).hexdigest()[:EPOCH_DIGITS]
+    return hashlib.sha256("\n".join(sorted_ids(ids)).encode()).hexdigest()[:HASH_DIGITS]
 
 
 PATH: Final = "/api/v3/discovery/clusters"
@@ -68,7 +68,7 @@ _ID = re.compile(ID_PATTERN)
 _AGE = re.compile(r"[0-9]{1,9}")
 _URL = re.compile(r"(https?)://(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9.-]{1,253})(?::([0-9]{1,5}))?/?")
 _PORTS = {"http": 80, "https": 443}
-_LIST_FIELDS = ("epoch", "affinity", "failover", "clusters")
+_LIST_FIELDS = ("directory_hash", "affinity", "failover", "clusters")
 _CLUSTER_FIELDS = ("id", "gateways", "keys", "state")
 
 
@@ -88,7 +88,7 @@ class ClusterListReason(StrEnum):
     NOT_JSON = "not_json"
     MALFORMED = "malformed"
     DUPLICATE = "duplicate"
-    WRONG_EPOCH = "wrong_epoch"
+    WRONG_HASH = "wrong_hash"
 
 
 class ListRefused(ValueError):
@@ -145,14 +145,14 @@ class ClusterList:
     affinity: bool = True
     failover: bool = True
     voters: tuple[str, ...] = field(init=False, compare=False)
-    epoch: str = field(init=False, compare=False)
+    directory_hash: str = field(init=False, compare=False)
     _by_id: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
     _owners: dict[str, str] = field(init=False, compare=False, repr=False, default_factory=dict)
 
     def __post_init__(self) -> None:
         voters = sorted_ids(cluster.id for cluster in self.clusters if cluster.can_own_apps)
         object.__setattr__(self, "voters", voters)
-        object.__setattr__(self, "epoch", epoch(voters))
+        object.__setattr__(self, "directory_hash", directory_hash(voters))
         object.__setattr__(self, "_by_id", {cluster.id: cluster for cluster in self.clusters})
 
     def get(self, cluster_id: str) -> DirectoryCluster | None:
@@ -172,7 +172,7 @@ class ClusterList:
     def as_json(self) -> dict[str, Any]:
         """Return the list in the form of `GET /api/v3/discovery/clusters`, which `parse` reads."""
         return {
-            "epoch": self.epoch,
+            "directory_hash": self.directory_hash,
             "affinity": self.affinity,
             "failover": self.failover,
             "clusters": [
@@ -204,8 +204,9 @@ def parse_age(header: str | None) -> float:
 def parse(text: bytes, *, strict: bool = False) -> ClusterList:
     """Parse a cluster list. Any error rejects the entire list.
 
-    `affinity` and `failover` default to true. `epoch` is checked if present. With `strict`, unknown
-    fields are errors: in a file they are probably typos, whereas a server may simply be newer.
+    `affinity` and `failover` default to true. `directory_hash` is checked if present. With
+    `strict`, unknown fields are errors: in a file they are probably typos, whereas a server may
+    simply be newer.
 
     Raises:
         ListRefused: if the list is invalid.
@@ -241,10 +242,10 @@ def parse(text: bytes, *, strict: bool = False) -> ClusterList:
         _boolean(document, "affinity"),
         _boolean(document, "failover"),
     )
-    if document.get("epoch", result.epoch) != result.epoch:
+    if document.get("directory_hash", result.directory_hash) != result.directory_hash:
         raise ListRefused(
-            ClusterListReason.WRONG_EPOCH,
-            f"epoch: must be {result.epoch} for these clusters, or be left out",
+            ClusterListReason.WRONG_HASH,
+            f"directory_hash: must be {result.directory_hash} for these clusters, or be left out",
         )
     if (size := len(result.text())) > MAX_BYTES:
         # Serializing adds default values, and the result must still be accepted by other readers.

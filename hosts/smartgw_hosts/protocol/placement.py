@@ -60,7 +60,7 @@ class Notice:
 
     Attributes:
         generation: the generation of the sender's shared state. It orders notices, which epochs
-            cannot do, because the epoch starts over when an app is deleted and created again.
+            cannot do, because the epoch starts over once a deleted app has been forgotten.
         confirmed_age: how many seconds ago the sender last confirmed with NATS that it had every
             change, or None if it has not.
     """

@@ -42,8 +42,8 @@ def check_keys(directory: MachineDirectory, membership: Membership, record: Mach
 
 def repair_files(directory: MachineDirectory, membership: Membership, record: Machine) -> None:
     """Replace the damaged files that the machine can create again. Raises OSError."""
-    if receipts.repair_epochs(directory, record):
-        _log.warning("replaced the damaged file %s", directory.epochs)
+    if receipts.repair_milestones(directory, record):
+        _log.warning("replaced the damaged file %s", directory.milestones)
     if _is_damaged(directory.nats_operator_key):
         directory.deliver(directory.nats_operator_key, keyfile.content_of(os.urandom(SEED_BYTES)))
         _log.warning("replaced the damaged file %s", directory.nats_operator_key)

@@ -1,7 +1,8 @@
 """The response header that reports failures to the forwarding gateway.
 
 `x-smartgw-answer` says whether the error came from the gateway instead of the app, how much of the
-request was sent, and the gateway's epoch if it differs. Hosts and clients never see it.
+request was sent, and the hash of the gateway's directory if it differs. Hosts and clients never
+see it.
 """
 
 import re
@@ -11,7 +12,7 @@ from smartgw.base.errors import Reason
 
 _VALUE = re.compile(
     rb"(?:(?:failed=([a-z_]{1,40}); sent=(none|partial|full)(; restarting)?|(declined))(?:; |\Z))?"
-    rb"(?:epoch=([0-9a-f]{16}|none))?"
+    rb"(?:directory=([0-9a-f]{16}|none))?"
 )
 _FAILURE = (502, 503, 504)
 """Gateway error statuses that mean this cluster could not serve the request."""
@@ -26,19 +27,19 @@ class ForwardStatus:
     Attributes:
         failed: why the gateway could not serve the request, None for a response from the app.
         sent: how much of the request was sent to a host, as in `x-smartgw-request-sent`.
-        other_epoch: the gateway's cluster list has a different epoch than the sender's.
+        other_directory: the gateway's directory has a different hash than the sender's.
         declined: a model server declined the call at no cost, so it may go elsewhere.
         restarting: the gateway expects a host back soon, so the request may return to wait for it.
     """
 
     failed: Reason | None
     sent: bytes
-    other_epoch: bool
+    other_directory: bool
     declined: bool = False
     restarting: bool = False
 
 
-NO_FORWARD_STATUS = ForwardStatus(failed=None, sent=b"", other_epoch=False)
+NO_FORWARD_STATUS = ForwardStatus(failed=None, sent=b"", other_directory=False)
 _CLOSES_CONNECTION = b"failed=%b;" % Reason.FORWARD_REFUSED.value.encode()
 
 
@@ -46,7 +47,7 @@ def line(
     reason: Reason | None,
     status: int,
     sent: bytes,
-    other_epoch: str | None,
+    other_directory: str | None,
     *,
     declined: bool = False,
     restarting: bool = False,
@@ -55,7 +56,7 @@ def line(
 
     Args:
         reason: the reason for a gateway error response, or None.
-        other_epoch: our epoch if it differs from the sender's: 16 hex digits, or `none`.
+        other_directory: our directory's hash, or `none`, if it differs from the sender's.
         declined, restarting: see `ForwardStatus`.
     """
     parts = []
@@ -66,8 +67,8 @@ def line(
             parts.append(b"restarting")
     elif declined and reason is None:
         parts.append(b"declined")
-    if other_epoch is not None:
-        parts.append(b"epoch=" + other_epoch.encode())
+    if other_directory is not None:
+        parts.append(b"directory=" + other_directory.encode())
     return b"x-smartgw-answer: " + b"; ".join(parts) if parts else None
 
 
@@ -81,7 +82,7 @@ def parse(value: bytes | None, status: int) -> ForwardStatus:
     match = None if value is None else _VALUE.fullmatch(value)
     if match is None:
         return NO_FORWARD_STATUS
-    name, sent, restarting, declined, epoch = match.groups()
+    name, sent, restarting, declined, directory_hash = match.groups()
     failed = None
     if name is not None:
         try:
@@ -91,7 +92,7 @@ def parse(value: bytes | None, status: int) -> ForwardStatus:
     return ForwardStatus(
         failed,
         sent or b"",
-        other_epoch=epoch is not None,
+        other_directory=directory_hash is not None,
         declined=declined is not None,
         restarting=restarting is not None,
     )

@@ -33,7 +33,7 @@ _VERSION: Final = 1
 _CONTEXT = b"smartgw/forward-key/v1"
 # BLAKE2 personalization strings that separate the uses of one key.
 _TOKEN_CONTEXT, _HANDSHAKE_CONTEXT = b"smartgw-forward", b"smartgw-peer"
-# Token layout: version and key id; fields that many requests share (kind, scheme, epoch);
+# Token layout: version and key id; fields that many requests share (kind, scheme, directory hash);
 # per-request numbers; and length-prefixed identities (client, audience, app, ownership epoch,
 # caller, and the version and region of the selected and excluded hosts).
 _KEY = Struct(">B8s")
@@ -94,7 +94,7 @@ class ForwardToken:
         sender, audience: ids of the forwarding cluster and the serving cluster.
         client: IP address of the original client, in canonical form.
         scheme: b"http" or b"https", as the client connected.
-        epoch: the sender's epoch, 16 hex digits.
+        directory_hash: the hash of the sender's directory, 16 hex digits.
         time_ms: the signing time in Unix milliseconds.
         remaining_ms: time left until the request's deadline.
         counter: the request's sequence number on its connection, starting at 1.
@@ -111,7 +111,7 @@ class ForwardToken:
         "client",
         "consumer",
         "counter",
-        "epoch",
+        "directory_hash",
         "hosts",
         "inside",
         "kind",
@@ -131,7 +131,7 @@ class ForwardToken:
         client: str,
         scheme: bytes,
         app_id: str,
-        epoch: str,
+        directory_hash: str,
         time_ms: int,
         remaining_ms: int,
         counter: int,
@@ -147,7 +147,7 @@ class ForwardToken:
         self.client = client
         self.scheme = scheme
         self.app_id = app_id
-        self.epoch = epoch
+        self.directory_hash = directory_hash
         self.time_ms = time_ms
         self.remaining_ms = remaining_ms
         self.counter = counter
@@ -297,7 +297,7 @@ class TokenSigner:
         self,
         kind: TokenKind,
         scheme: bytes,
-        epoch: str,
+        directory_hash: str,
         client: str,
         app_id: str,
         time_ms: int,
@@ -320,7 +320,7 @@ class TokenSigner:
             raise ValueError("forward token: the counter or remaining time is out of bounds")
         key = self._key
         metadata, destination = _encoded(
-            key.key_id, kind, scheme, epoch, key.receiver, app_id, policy
+            key.key_id, kind, scheme, directory_hash, key.receiver, app_id, policy
         )
         fields = b"%b%b%b%b%b%b" % (
             metadata,
@@ -389,7 +389,7 @@ def verify(
         client,
         template.scheme,
         template.app_id,
-        template.epoch,
+        template.directory_hash,
         time_ms,
         remaining_ms,
         counter,
@@ -420,7 +420,7 @@ def _decoded(value: bytes) -> bytes | None:
     return raw if len(value) == (len(raw) + 2) // 3 * 4 else None
 
 
-# Callers, apps and epochs repeat, and encoding them is the most expensive step. Client addresses
+# Callers, apps and hashes repeat, and encoding them is the most expensive step. Client addresses
 # stay out of these caches, because there are too many of them.
 
 
@@ -429,13 +429,15 @@ def _encoded(
     key: bytes,
     kind: TokenKind,
     scheme: bytes,
-    epoch: str,
+    directory_hash: str,
     audience: str,
     app_id: str,
     policy: str | None,
 ) -> tuple[bytes, bytes]:
     """Return the parts of a token before and after its numbers and client address."""
-    metadata = _METADATA.pack(_KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(epoch))
+    metadata = _METADATA.pack(
+        _KIND_CODES[kind], _SCHEME_CODES[scheme], bytes.fromhex(directory_hash)
+    )
     receiver = audience.encode()
     # No app ID contains a control character.
     app = (app_id if policy is None else f"{app_id}\0{policy}").encode()
@@ -539,7 +541,7 @@ def _glob(text: bytes) -> Glob | None:
 @lru_cache(maxsize=4_096)
 def _template(raw: bytes) -> ForwardToken | None:
     """Decode a token without its numbers, client and tag. Return None if it is malformed."""
-    kind, scheme, epoch = _METADATA.unpack_from(raw, _METADATA_OFFSET)
+    kind, scheme, directory_hash = _METADATA.unpack_from(raw, _METADATA_OFFSET)
     if kind not in _KINDS or scheme not in _SCHEMES:
         return None
     start = _NUMBERS_OFFSET
@@ -566,7 +568,7 @@ def _template(raw: bytes) -> ForwardToken | None:
         client="",
         scheme=_SCHEMES[scheme],
         app_id=app_id,
-        epoch=epoch.hex(),
+        directory_hash=directory_hash.hex(),
         time_ms=0,
         remaining_ms=0,
         counter=0,

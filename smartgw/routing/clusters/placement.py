@@ -16,8 +16,7 @@ DRAIN_SECONDS: Final = 5.0
 """How long a move lets running writes finish before it ends them."""
 MOVE_SECONDS: Final = 2 * DRAIN_SECONDS
 """The time allowed for a move itself: its drain, and the confirmations of both of its steps."""
-_OWNERSHIP_EPOCH: Final = re.compile(rb"; epoch=([0-9]{1,10})\Z")
-"""The epoch of a cluster list does not match, because it has 16 digits."""
+_GUARD_REFUSAL: Final = re.compile(rb"; (?:epoch=([0-9]{1,10})|directory=[0-9a-f]+)\Z")
 
 
 class DrainedApp(NamedTuple):
@@ -32,10 +31,15 @@ class DrainedApp(NamedTuple):
     ended_writes: int
 
 
-def guard_epoch(header_value: bytes) -> int:
-    """Return the ownership epoch in a write guard's 421, or 0 if it refers to the cluster list."""
-    match = _OWNERSHIP_EPOCH.search(header_value)
-    return 0 if match is None else int(match[1])
+def guard_epoch(header_value: bytes) -> int | None:
+    """Parse the `x-smartgw-owner` header of a 421 response.
+
+    Returns:
+        The ownership epoch that the write guard knows, 0 if the guard took the owner from the
+        directory, or None if the response is not a write guard's.
+    """
+    match = _GUARD_REFUSAL.search(header_value)
+    return None if match is None else int(match[1] or 0)
 
 
 def is_behind(config: AppConfig, epoch: int | None) -> bool:

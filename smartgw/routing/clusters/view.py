@@ -48,7 +48,7 @@ class ClusterView:
         clusters: the active list, or None.
         keys: the peers' public keys by id, which are retained when the list expires.
         peers: the other listed clusters, excluding those marked as gone.
-        epoch: the epoch of the active list, or None.
+        directory_hash: the hash of the active list, or None.
     """
 
     mode: Mode
@@ -56,13 +56,15 @@ class ClusterView:
     clusters: ClusterList | None = None
     keys: Keys = field(default_factory=dict)
     peers: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
-    epoch: str | None = field(init=False, compare=False, repr=False)
+    directory_hash: str | None = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         listed = () if self.clusters is None else self.clusters.clusters
         peers = {c.id: c for c in listed if c.can_own_apps and c.id != self.own_id}
         object.__setattr__(self, "peers", peers)
-        object.__setattr__(self, "epoch", None if self.clusters is None else self.clusters.epoch)
+        object.__setattr__(
+            self, "directory_hash", None if self.clusters is None else self.clusters.directory_hash
+        )
 
     def owner(self, app_id: str, pinned: str | None = None) -> str | None:
         """Return an app's effective owner: a cluster id, "any", or None if it is unknown.

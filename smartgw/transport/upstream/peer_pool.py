@@ -133,8 +133,8 @@ class PeerHandshake(ForwardSigner):
         assert target is not None, "a request must be routed before it is forwarded"
         assert kind is not None, "the router must set the forwarding reason"
         assert view is not None, "peer connections require a cluster directory"
-        epoch = view.epoch
-        assert epoch is not None, "peer connections require a cluster directory"
+        directory_hash = view.directory_hash
+        assert directory_hash is not None, "peer connections require a cluster directory"
         now = self._loop.time()
         remaining_ms = int((exchange.response_deadline - now) * 1000)
         self._counter += 1
@@ -143,7 +143,7 @@ class PeerHandshake(ForwardSigner):
         token = signer.seal(
             kind,
             scheme or exchange.downstream.client_address.caller_scheme(request),
-            epoch,
+            directory_hash,
             exchange.client,
             target.app_id,
             int(now * 1000) + self._offset_ms,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_hosts.ownership.clusters import epoch, owner
+from smartgw_hosts.ownership.clusters import directory_hash, owner
 from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
 from tests.support.raw_http import Downstream, RawResponse
 from tests.support.raw_peer import entry, write_list
@@ -140,14 +140,14 @@ def two_clusters(shared_clusters: TwoClusters) -> TwoClusters:
 def has_cluster_list(gateway: Gateway, ids: Sequence[str]) -> bool:
     """Return whether the gateway's list contains these clusters."""
     status, body = gateway.internal("/api/v3/discovery/clusters")
-    return status == 200 and json.loads(body)["epoch"] == epoch(ids)
+    return status == 200 and json.loads(body)["directory_hash"] == directory_hash(ids)
 
 
 def test_host_rejects_writes_based_on_its_gateways_list(two_clusters: TwoClusters) -> None:
     """A host outside the owner cluster responds with 421 and does not run the write."""
     answer = two_clusters.hosts["c1"].write()
     assert answer.status == 421
-    assert answer.header("x-smartgw-owner") == f"c2; epoch={epoch(IDS)}"
+    assert answer.header("x-smartgw-owner") == f"c2; directory={directory_hash(IDS)}"
     assert two_clusters.hosts["c2"].write().status == 200
     assert two_clusters.take_writes() == ["c2"]
 

@@ -23,7 +23,7 @@ TOGETHER = {
         "bucket_indexes",
         "applied_options",
         "host_notes",
-        "epochs",
+        "milestones",
     ),
     "copies": ("gateway_copies", "gateway_notes", "counters", "host_keys"),
     "setup": ("membership", "keys", "settings", "hosts", "nats_journal"),

@@ -26,8 +26,8 @@ def receipt(machine: InstalledMachine) -> str:
     return "" if record is None else receipts.receipt_of(record)
 
 
-def has_current_epoch(machine: InstalledMachine, *, machines: int) -> bool:
-    """Return whether the machine has published the epoch in which this many are active."""
+def has_current_milestone(machine: InstalledMachine, *, machines: int) -> bool:
+    """Return whether the machine has published the milestone in which this many are active."""
     membership = machine.membership
     record = membership.machine(machine.id)
     assert record is not None
@@ -104,7 +104,7 @@ def test_a_disk_catches_up_unless_it_predates_a_rotation(machines: list[Installe
     token = first.invite("--uses", "2")
     second.set_up("join", token)
     third.set_up("join", token)
-    wait_until(lambda: has_current_epoch(second, machines=3))
+    wait_until(lambda: has_current_milestone(second, machines=3))
     snapshot = take_snapshot(second)
     first.api.put("/api/v3/apps/shop?wait=30", {})
     boot_from(second, snapshot)

@@ -120,7 +120,7 @@ def test_the_cluster_list_is_validated(file: Path, capsys: pytest.CaptureFixture
     cluster_file.write_bytes(list_text(entry("eu-1", 1, keys=[key.text]), "us-1"))
     code, out = check()
     assert code == 0
-    assert f"{cluster_file}: eu-1, us-1; epoch " in out
+    assert f"{cluster_file}: eu-1, us-1; hash " in out
     assert "WARNING" not in out
     cluster_file.write_bytes(list_text("eu-1", "us-1"))
     code, out = check()

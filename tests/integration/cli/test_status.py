@@ -206,14 +206,14 @@ def test_an_unreachable_gateway_fails_with_a_hint(
     [
         (
             {"mode": "fresh", "states": ["active", "draining", "active"]},
-            "clusters  2 active, 1 draining · fresh, epoch ac4a",
+            "clusters  2 active, 1 draining · fresh, hash ac4a",
         ),
         (
             {"mode": "grace", "states": ["active"], "age_seconds": 12.3, "affinity": False},
-            "clusters  1 active · grace, epoch ac4a · confirmed 12 s ago · affinity is off",
+            "clusters  1 active · grace, hash ac4a · confirmed 12 s ago · affinity is off",
         ),
         (
-            {"mode": "unknown", "states": [], "epoch": None, "failover": False},
+            {"mode": "unknown", "states": [], "directory_hash": None, "failover": False},
             "clusters  none known · unknown",
         ),
         ({"mode": "none", "states": []}, None),
@@ -223,7 +223,12 @@ def test_the_clusters_are_shown(peers: dict[str, Any], line: str | None) -> None
     """The mode of the directory is shown in status."""
     states = peers.pop("states")
     clusters = [{"id": f"c{n}", "state": state} for n, state in enumerate(states)]
-    section = {"epoch": "ac4a", "affinity": True, "failover": True, "clusters": clusters} | peers
+    section = {
+        "directory_hash": "ac4a",
+        "affinity": True,
+        "failover": True,
+        "clusters": clusters,
+    } | peers
     matching_lines = [
         text for text in status.gateway_details({"peers": section}) if text.startswith("clusters")
     ]

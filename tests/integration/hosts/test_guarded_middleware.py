@@ -15,7 +15,7 @@ from pytest_aiohttp import AiohttpClient
 
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
-from smartgw_hosts.ownership.clusters import epoch, owner
+from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.write_guard import NotOwner, WriteGuard
 from tests.support.directory_server import http_response, list_text, validator
@@ -34,7 +34,7 @@ Client = TestClient[web.Request, web.Application]
 IDS = ("c1", "c2", "c3")
 LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")
 REMOTE_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c2")
-OWNER_HEADER = f"c2; epoch={epoch(IDS)}"
+OWNER_HEADER = f"c2; directory={directory_hash(IDS)}"
 
 
 @asynccontextmanager
@@ -65,7 +65,11 @@ def assert_refused(status: int, owner_header: str | None, body: bytes) -> None:
     """Assert that the response is the guard's 421."""
     assert (status, owner_header) == (421, OWNER_HEADER)
     error = json.loads(body)["error"]
-    assert (error["reason"], error["owner"], error["epoch"]) == ("not_owner", "c2", epoch(IDS))
+    assert (error["reason"], error["owner"], error["directory_hash"]) == (
+        "not_owner",
+        "c2",
+        directory_hash(IDS),
+    )
 
 
 # ---- ASGI ----
@@ -111,7 +115,7 @@ class Asgi:
 
 
 async def test_asgi_refuses_a_write() -> None:
-    """By default the SDK returns 421 with the owner and epoch, without calling the app."""
+    """By default the SDK returns 421 with the owner and directory, without calling the app."""
     async with agent() as source:
         server = Asgi(source)
         status, fields, body = await server.request(REMOTE_APP)
@@ -169,7 +173,7 @@ async def test_the_guard_can_be_called_directly() -> None:
         assert source.guard.check(LOCAL_APP)
         with pytest.raises(NotOwner) as exc_info:
             source.guard.check(REMOTE_APP)
-        assert (exc_info.value.owner, exc_info.value.epoch) == ("c2", epoch(IDS))
+        assert (exc_info.value.owner, exc_info.value.directory_hash) == ("c2", directory_hash(IDS))
     async with agent(listed=False) as source:
         assert source.owner_of(REMOTE_APP) is None
         assert not source.guard.check(REMOTE_APP)
@@ -221,7 +225,7 @@ async def send_request(
 
 
 async def test_aiohttp_refuses_a_write(aiohttp_client: AiohttpClient) -> None:
-    """By default the SDK returns 421 with the owner and epoch, without calling the app."""
+    """By default the SDK returns 421 with the owner and directory, without calling the app."""
     async with agent() as source:
         app, handled = guarded_app(source)
         client = await aiohttp_client(app)

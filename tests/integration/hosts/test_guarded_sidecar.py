@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from smartgw_hosts.ownership.clusters import epoch, owner
+from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.protocol import challenge
 from tests.support.directory_server import LiveValidator, http_response, list_text
 from tests.support.gateway import wait_until
@@ -20,7 +20,7 @@ from tests.support.upstreams import Script, Upstream, respond_raw, serve
 IDS = ("c1", "c2", "c3")
 LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")
 REMOTE_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c2")
-OWNER_HEADER = f"c2; epoch={epoch(IDS)}"
+OWNER_HEADER = f"c2; directory={directory_hash(IDS)}"
 
 
 @pytest.fixture(scope="module")
@@ -67,13 +67,13 @@ def assert_refused(response: RawResponse) -> None:
     assert (response.status, response.header("x-smartgw-owner")) == (421, OWNER_HEADER)
     error = json.loads(response.body)["error"]
     assert (error["status"], error["reason"]) == (421, "not_owner")
-    assert (error["owner"], error["epoch"]) == ("c2", epoch(IDS))
+    assert (error["owner"], error["directory_hash"]) == ("c2", directory_hash(IDS))
     assert response.header("cache-control") == "no-store"
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "MKCOL", "post"])
 def test_a_write_is_refused(gateway: LiveValidator, method: str) -> None:
-    """A non-owner returns the SDK's 421 with the owner and epoch, without calling the app."""
+    """A non-owner returns the SDK's 421 with the owner and directory, without calling the app."""
     with guarded_sidecar(gateway) as (app, running):
         assert_refused(send_request(running, head(REMOTE_APP, method, length=2), b"{}"))
         assert send_request(running, head(LOCAL_APP, method, length=2), b"{}").status == 200

@@ -12,7 +12,7 @@ import pytest
 
 from smartgw_hosts import write_guard
 from smartgw_hosts import write_guard as rules
-from smartgw_hosts.ownership.clusters import epoch, owner
+from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
 from tests.support.directory_server import http_response, list_text, validator
 from tests.support.servers import WAIT_TIMEOUT, free_port
@@ -212,12 +212,11 @@ async def test_log_messages_are_rate_limited(caplog: pytest.LogCaptureFixture) -
     assert [line.partition(gateway.url)[0] for line in lines] == [
         "no list of clusters from ",
         "a write for 'x\\n' was processed without knowing which cluster owns the app",
-        f"list of clusters {epoch(IDS)}: from ",
+        f"list of clusters {directory_hash(IDS)}: from ",
         (
-            f"a write for '{REMOTE_APP}' was refused: cluster c2 owns the app according to cluster "
-            "list epoch "
-        )
-        + epoch(IDS),
+            f"a write for '{REMOTE_APP}' was refused: cluster c2 owns the app according to "
+            f"directory {directory_hash(IDS)}"
+        ),
     ]
 
 

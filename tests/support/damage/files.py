@@ -47,7 +47,7 @@ KINDS = {
         "managed/initial-settings.json",
         "managed/set-options.json",
     ),
-    "epochs": ("managed/epochs.json",),
+    "milestones": ("managed/milestones.json",),
     "host_notes": ("keys/host-*.seed.*",),
     "host_keys": ("keys/host-*.seed", "keys/host-*.token"),
     "hosts": ("managed/app-*.json",),

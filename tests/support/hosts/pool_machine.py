@@ -65,7 +65,7 @@ class IssuedChallenge:
     """A Verify action, and the number of times its host had become unhealthy by then."""
 
     verify: Verify
-    health_epoch: int
+    health_round: int
 
 
 class PoolMachine(RuleBasedStateMachine):
@@ -86,7 +86,7 @@ class PoolMachine(RuleBasedStateMachine):
         self.last_heard_at: dict[str, float] = {}
         self.ready: dict[str, bool] = {}
         self.proven: dict[str, tuple[str, bytes]] = {}
-        self.health_epochs = dict.fromkeys(IDS, 0)
+        self.health_rounds = dict.fromkeys(IDS, 0)
         self.disconnected_since: float | None = None
         self.held_until = 0.0
 
@@ -104,7 +104,7 @@ class PoolMachine(RuleBasedStateMachine):
             if isinstance(action, Verify):
                 assert action.ticket not in self.issued
                 self.issued[action.ticket] = IssuedChallenge(
-                    action, self.health_epochs[action.host_id]
+                    action, self.health_rounds[action.host_id]
                 )
         return actions
 
@@ -137,7 +137,7 @@ class PoolMachine(RuleBasedStateMachine):
             and not after.reason.startswith("verification")
         )
         if lost or (after is not None and (after.boot, after.key) != (before.boot, before.key)):
-            self.health_epochs[host_id] += 1
+            self.health_rounds[host_id] += 1
 
     def check_actions(
         self,
@@ -310,7 +310,7 @@ class PoolMachine(RuleBasedStateMachine):
         counts = (
             before is not None
             and ticket not in self.answered
-            and issued.health_epoch == self.health_epochs[host_id]
+            and issued.health_round == self.health_rounds[host_id]
             and address in (before.address, before.pending_address)
         )
         # Once a new address is announced, challenges in flight to the old address are ignored.

@@ -17,7 +17,7 @@ from smartgw_hosts.ownership.clusters import (
     DirectoryCluster,
     GatewayAddress,
     ListRefused,
-    epoch,
+    directory_hash,
     owner,
     parse,
 )
@@ -50,7 +50,7 @@ def parse_error(data: bytes, *, by_hand: bool = False) -> ListRefused:
 
 
 def test_all_cluster_fields_are_parsed() -> None:
-    """A cluster list has IDs, gateway URLs, public keys, states, switches and an epoch."""
+    """A cluster list has IDs, gateway URLs, public keys, states, switches and a hash."""
     urls = ["http://[2001:DB8::1]:80/", "http://GW.example-1"]
     found = parse(
         text(
@@ -87,10 +87,10 @@ def test_all_cluster_fields_are_parsed() -> None:
 
 
 def test_owners_are_those_of_active_and_draining_clusters() -> None:
-    """S is the ids listed as active or draining; the epoch is over the same ids."""
+    """S is the ids listed as active or draining; the hash is over the same ids."""
     found = parse(text(entry("b", 1, state="draining"), entry("c", 2, state="gone"), entry("a", 3)))
     assert found.voters == ("a", "b")
-    assert found.epoch == epoch(["a", "b"])
+    assert found.directory_hash == directory_hash(["a", "b"])
     for number in range(50):
         for _ in range(2):
             assert found.owner(f"app-{number}") == owner(f"app-{number}", ["a", "b"])
@@ -150,8 +150,8 @@ def test_serialized_list_round_trips(
         ),
         (text(entry("a", 1), affinity="yes"), ClusterListReason.MALFORMED),
         (text(entry("a", 1), failover=None), ClusterListReason.MALFORMED),
-        (text(entry("a", 1), epoch="0" * 16), ClusterListReason.WRONG_EPOCH),
-        (text(entry("a", 1), epoch=7), ClusterListReason.WRONG_EPOCH),
+        (text(entry("a", 1), directory_hash="0" * 16), ClusterListReason.WRONG_HASH),
+        (text(entry("a", 1), directory_hash=7), ClusterListReason.WRONG_HASH),
         (text(entry("a", 1), entry("a", 2)), ClusterListReason.DUPLICATE),
         (text(entry("a", 1), entry("b", 1, keys=[key(2).text])), ClusterListReason.DUPLICATE),
         (text(entry("a", 1), entry("b", 2, keys=[key(1).text])), ClusterListReason.DUPLICATE),

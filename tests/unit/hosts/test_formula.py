@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_hosts.ownership.clusters import epoch, owner, owner_index, sorted_ids
+from smartgw_hosts.ownership.clusters import directory_hash, owner, owner_index, sorted_ids
 from tests.support.paths import DATA_DIR
 
 CASES: dict[str, Any] = json.loads((DATA_DIR / "owner.json").read_text())
@@ -45,11 +45,11 @@ def test_owners_are_spread_evenly() -> None:
 
 @given(st.text(st.characters(exclude_categories=["Cs"])), IDS, st.randoms())
 def test_the_order_of_the_list_changes_nothing(app_id: str, ids: list[str], random: Any) -> None:
-    """Order and duplicates affect neither the owners nor the epoch."""
+    """Order and duplicates affect neither the owners nor the directory hash."""
     shuffled = [*ids, ids[0]]
     random.shuffle(shuffled)
     assert owner(app_id, shuffled) == owner(app_id, ids)
-    assert epoch(shuffled) == epoch(ids)
+    assert directory_hash(shuffled) == directory_hash(ids)
     assert owner(app_id, ids) in ids
 
 
@@ -60,11 +60,11 @@ def test_ids_sort_as_their_bytes_do(ids: list[str]) -> None:
     assert encoded == sorted({text.encode() for text in ids})
 
 
-def test_epoch_is_a_hash_of_the_ids() -> None:
-    """The epoch is the first 16 hex digits of sha256 over the sorted ids joined by `\\n`."""
-    assert epoch(["b", "a"]) == hashlib.sha256(b"a\nb").hexdigest()[:16]
-    assert epoch([]) == "e3b0c44298fc1c14"
-    assert epoch(["a", "b"]) != epoch(["a", "b", "c"])
+def test_directory_hash_covers_the_ids() -> None:
+    """The hash is the first 16 hex digits of sha256 over the sorted ids joined by `\\n`."""
+    assert directory_hash(["b", "a"]) == hashlib.sha256(b"a\nb").hexdigest()[:16]
+    assert directory_hash([]) == "e3b0c44298fc1c14"
+    assert directory_hash(["a", "b"]) != directory_hash(["a", "b", "c"])
 
 
 def test_undefined_owner_is_an_error() -> None:

@@ -58,19 +58,22 @@ def test_owner_accepts_the_write() -> None:
 
 
 def test_a_write_for_another_cluster() -> None:
-    """A non-owner returns 421 with the owner and epoch, marked as an SDK response."""
+    """A non-owner returns 421 with the owner and directory, marked as an SDK response."""
     clusters = cluster_list(*IDS)
     guard = make_guard(clusters)
     refused = guard.check(REMOTE_APP, 100.0)
     assert isinstance(refused, NotOwner)
-    assert (refused.owner, refused.epoch) == (owner(REMOTE_APP, IDS), clusters.epoch)
+    assert (refused.owner, refused.directory_hash) == (
+        owner(REMOTE_APP, IDS),
+        clusters.directory_hash,
+    )
     assert refused.header == (
         b"x-smartgw-owner",
-        f"{refused.owner}; epoch={refused.epoch}".encode(),
+        f"{refused.owner}; directory={refused.directory_hash}".encode(),
     )
     error = json.loads(refused.body)["error"]
     assert (error["status"], error["reason"]) == (421, "not_owner")
-    assert (error["owner"], error["epoch"]) == (refused.owner, refused.epoch)
+    assert (error["owner"], error["directory_hash"]) == (refused.owner, refused.directory_hash)
     assert guard.counters == {"refused": 1, "unsure": 0}
 
 

@@ -43,11 +43,11 @@ def test_a_changed_membership_is_refused(directory: MachineDirectory) -> None:
         directory.load()
 
 
-def test_damaged_epochs_do_not_make_a_disk_outdated(directory: MachineDirectory) -> None:
+def test_damaged_milestones_do_not_make_a_disk_outdated(directory: MachineDirectory) -> None:
     _, membership = load_machine(directory)
     (record,) = membership.machines
-    assert not receipts.repair_epochs(directory, record)
-    directory.epochs.write_text('[[1, "changed"]]')
+    assert not receipts.repair_milestones(directory, record)
+    directory.milestones.write_text('[[1, "changed"]]')
     assert receipts.confirm_outdated(directory, receipts.receipt_of(record))
     repair_files(directory, membership, record)
     assert receipts.confirm_outdated(directory, receipts.receipt_of(record)) is None

@@ -45,11 +45,11 @@ class ListedCluster(Model):
 class ClusterListing(Model):
     """The clusters, sorted by id, and their common settings."""
 
-    epoch: str = Field(
+    directory_hash: str = Field(
         pattern="^[0-9a-f]{16}$",
         examples=["ac4a0bb3c8d2bca3"],
         description=(
-            "A hash of the active and draining cluster IDs. Lists with the same epoch assign the "
+            "A hash of the active and draining cluster IDs. Lists with the same hash assign the "
             "same owners."
         ),
     )
@@ -81,7 +81,7 @@ class AppOwner(Model):
     moving: bool = Field(
         examples=[False], description="Whether a move to another owner has paused the app's writes."
     )
-    epoch: str | None = Field(examples=["ac4a0bb3c8d2bca3"])
+    directory_hash: str | None = Field(examples=["ac4a0bb3c8d2bca3"])
     mode: Literal["none", "fresh", "grace", "unknown"] = Field(examples=["fresh"])
 
 
@@ -148,7 +148,7 @@ class ClustersApi(Endpoints, tag="discovery"):
                 owner=view.owner(app_id, pinned),
                 pinned=pinned is not None,
                 moving=placement is not None and placement.moving,
-                epoch=view.epoch,
+                directory_hash=view.directory_hash,
                 mode=view.mode.value,
             )
         )

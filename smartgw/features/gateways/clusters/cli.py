@@ -13,7 +13,7 @@ from smartgw.client.output import abbreviate, listing, plural, print_error, prin
 from smartgw.client.parser import Command, argument, argument_type, check_cluster
 from smartgw.client.suggest import did_you_mean
 from smartgw.features.gateways.clusters.forecast import moves, share
-from smartgw_hosts.ownership.clusters import PATH, epoch, owner, sorted_ids
+from smartgw_hosts.ownership.clusters import PATH, directory_hash, owner, sorted_ids
 
 EXAMPLES = """\
 The list of clusters comes from a running gateway, unless you pass --clusters to work offline. A
@@ -51,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     moving = {app for app, found in placements.items() if found.get("moving")}
     owners = {app: pins.get(app) or owner(app, clusters) for app in apps}
     result = {
-        "epoch": epoch(clusters),
+        "directory_hash": directory_hash(clusters),
         "clusters": list(clusters),
         "mode": mode,
         "owners": [
@@ -122,8 +122,8 @@ def _print_forecast(
     stranded = sorted(app for app, cluster in pins.items() if cluster in {*before} - {*after})
     moved_share = share(before, after)
     result = {
-        "before": {"clusters": list(before), "epoch": epoch(before)},
-        "after": {"clusters": list(after), "epoch": epoch(after)},
+        "before": {"clusters": list(before), "directory_hash": directory_hash(before)},
+        "after": {"clusters": list(after), "directory_hash": directory_hash(after)},
         "share": round(moved_share, 6),
         "known": len(apps),
         "pinned": len(pins),
@@ -154,7 +154,7 @@ def _print_forecast(
 
 
 def _describe_clusters(ids: Sequence[str]) -> str:
-    return f"{plural(len(ids), 'clusters')}: {abbreviate(ids, 8)} · epoch {epoch(ids)}"
+    return f"{plural(len(ids), 'clusters')}: {abbreviate(ids, 8)} · hash {directory_hash(ids)}"
 
 
 # ---- input ----

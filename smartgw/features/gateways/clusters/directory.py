@@ -250,7 +250,7 @@ class DirectoryFollower:
         refused = {} if directory is None else directory.counters
         return {
             "mode": view.mode.value,
-            "epoch": view.epoch,
+            "directory_hash": view.directory_hash,
             "affinity": view.affinity,
             "failover": view.failover,
             "source": self._source or None,
@@ -396,10 +396,13 @@ class DirectoryFollower:
         self._changed(view)
         if view.mode is not self.view.mode:
             self._mode_transitions[view.mode] += 1
-        if view.epoch != self.view.epoch:
+        if view.directory_hash != self.view.directory_hash:
             count = 0 if view.clusters is None else len(view.clusters.voters)
             _log.info(
-                "clusters: %d active or draining, epoch %s, %s", count, view.epoch, view.mode.value
+                "clusters: %d active or draining, hash %s, %s",
+                count,
+                view.directory_hash,
+                view.mode.value,
             )
         self.view = view
 

@@ -80,9 +80,9 @@ class MachineDirectory:
         return self.managed / "removal-notices.json"
 
     @property
-    def epochs(self) -> Path:
+    def milestones(self) -> Path:
         """The changes of machines and keys that this disk has seen. See the module `receipts`."""
-        return self.managed / "epochs.json"
+        return self.managed / "milestones.json"
 
     @property
     def supervisor_lock(self) -> Path:

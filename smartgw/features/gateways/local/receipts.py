@@ -3,10 +3,10 @@
 An old disk may know none of the current machines or keys, so it cannot authenticate anyone else.
 It can always authenticate itself, with a key that never leaves it and is never rotated:
 
-- Whenever the machines or the keys change, a machine records a new *epoch* on its disk, and then
-  publishes a *receipt* for that epoch in its record. A genuine receipt for an epoch that the disk
-  lacks proves that the disk is outdated, whoever presents it. Receipts cannot be forged, and
-  replaying one has no effect on a current disk.
+- Whenever the machines or the keys change, a machine records a new *milestone* on its disk, and
+  then publishes a *receipt* for that milestone in its record. A genuine receipt for a milestone
+  that the disk lacks proves that the disk is outdated, whoever presents it. Receipts cannot be
+  forged, and replaying one has no effect on a current disk.
 - A receipt contains the hash of a *confirmation*, which the machine reveals only when it stops. The
   other machines can therefore tell why it is down without trusting the messenger.
 - A machine that is challenged at its own address shows whether it is another instance.
@@ -32,9 +32,9 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.files import write_atomic
 
 STEP: Final = "disk"
-MAX_EPOCHS: Final = 256
+MAX_MILESTONES: Final = 256
 _RECEIPT: Final = re.compile(r"([1-9][0-9]{0,17}) ([0-9a-f]{32}) ([0-9a-f]{32})")
-"""The epoch's number, its fingerprint, and the hash of its confirmation."""
+"""The milestone's number, its fingerprint, and the hash of its confirmation."""
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _CONFIRMATION_SECONDS: Final = 60.0
 """How long a confirmation is kept in any case, because a stopped machine is not missed at once."""
@@ -47,7 +47,7 @@ def receipt_of(machine: Machine) -> str:
 
 
 def fingerprint_of(membership: Membership, local: Machine) -> str:
-    """Return a hash of everything whose change begins a new epoch."""
+    """Return a hash of everything whose change begins a new milestone."""
     machines = [(machine.id, machine.joined_at, machine.state) for machine in membership.machines]
     rotations = [(entry.id, entry.number, entry.phase) for entry in membership.rotations]
     # A copy that takes over at another address makes the original outdated.
@@ -55,29 +55,29 @@ def fingerprint_of(membership: Membership, local: Machine) -> str:
 
 
 def issue(directory: MachineDirectory, membership: Membership, local: Machine) -> str:
-    """Durably record the current epoch, and return its receipt."""
+    """Durably record the current milestone, and return its receipt."""
     fingerprint = fingerprint_of(membership, local)
-    epochs = _load_epochs(directory)
-    number = max(epochs, default=0)
-    if epochs.get(number) != fingerprint:
+    milestones = _load_milestones(directory)
+    number = max(milestones, default=0)
+    if milestones.get(number) != fingerprint:
         number += 1
-        epochs[number] = fingerprint
-        write_atomic(directory.epochs, json.dumps(sorted(epochs.items())[-MAX_EPOCHS:]))
+        milestones[number] = fingerprint
+        write_atomic(directory.milestones, json.dumps(sorted(milestones.items())[-MAX_MILESTONES:]))
     return f"{number} {fingerprint} {_digest(_confirmation(directory, number, fingerprint))}"
 
 
-def repair_epochs(directory: MachineDirectory, saved: Machine) -> bool:
-    """Rewrite damaged epochs from the machine's saved record, and return whether that was needed.
+def repair_milestones(directory: MachineDirectory, saved: Machine) -> bool:
+    """Rewrite damaged milestones from the machine's saved record. Return whether that was needed.
 
-    The record is on the same disk, so an outdated disk gains no epoch that it has not seen.
+    The record is on the same disk, so an outdated disk gains no milestone that it has not seen.
     """
     match = _RECEIPT.fullmatch(receipt_of(saved))
     known = {} if match is None else {int(match[1]): match[2]}
     with suppress(ValueError, TypeError):
-        epochs = _load_epochs(directory)
-        if known.items() <= epochs.items():
+        milestones = _load_milestones(directory)
+        if known.items() <= milestones.items():
             return False
-    write_atomic(directory.epochs, json.dumps(list(known.items())))
+    write_atomic(directory.milestones, json.dumps(list(known.items())))
     return True
 
 
@@ -86,9 +86,9 @@ def confirm_outdated(directory: MachineDirectory, receipt: str) -> str | None:
     if (match := _RECEIPT.fullmatch(receipt)) is None:
         return None
     number = int(match[1])
-    epochs = _load_epochs(directory)
-    # The numbers alone are not enough, because an old disk may have gone on to epochs of its own.
-    if number < min(epochs, default=0) or epochs.get(number) == match[2]:
+    milestones = _load_milestones(directory)
+    # The numbers alone are not enough, because an old disk may have reached milestones of its own.
+    if number < min(milestones, default=0) or milestones.get(number) == match[2]:
         return None
     confirmation = _confirmation(directory, number, match[2])
     return confirmation if hmac.compare_digest(_digest(confirmation), match[3]) else None
@@ -143,15 +143,15 @@ def _instance(directory: MachineDirectory) -> str:
     return _digest(f"{boot} {lock.st_dev} {lock.st_ino}")
 
 
-def _load_epochs(directory: MachineDirectory) -> dict[int, str]:
+def _load_milestones(directory: MachineDirectory) -> dict[int, str]:
     try:
-        return dict(json.loads(directory.epochs.read_bytes()))
+        return dict(json.loads(directory.milestones.read_bytes()))
     except FileNotFoundError:
         return {}
 
 
 def _confirmation(directory: MachineDirectory, number: int, fingerprint: str) -> str:
-    return _sign(directory, "epoch", str(number), fingerprint)
+    return _sign(directory, "milestone", str(number), fingerprint)
 
 
 def _confirmation_file(directory: MachineDirectory, machine_id: str) -> Path:

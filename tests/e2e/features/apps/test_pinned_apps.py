@@ -17,7 +17,7 @@ import pytest
 
 from smartgw.features.apps.records import App, app_key
 from smartgw.state.kinds import encode
-from smartgw_hosts.ownership.clusters import epoch, owner
+from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.placement import Notice, Placement
 from tests.support.container_agent import container, scripted_agent
@@ -76,7 +76,9 @@ class TwoClusters:
         entries = [entry(name, f"http://127.0.0.1:{ports[name]}") for name in ids]
         write_list(self._directory, *entries)
         for gateway in self.gateways:
-            wait_until(partial(_has_directory, gateway, epoch(ids), entries[-1]["gateways"]))
+            wait_until(
+                partial(_has_directory, gateway, directory_hash(ids), entries[-1]["gateways"])
+            )
 
     def app_hashed_to(self, cluster_id: str) -> str:
         """Return a new app ID that the formula gives to a cluster, and to c3 if that is added."""
@@ -103,7 +105,9 @@ def _get(gateway: Gateway, path: str) -> Any:
 
 def _has_directory(gateway: Gateway, expected: str, last_urls: object) -> bool:
     listed = _get(gateway, "/api/v3/discovery/clusters")
-    return bool(listed.get("epoch") == expected and listed["clusters"][-1]["gateways"] == last_urls)
+    return bool(
+        listed.get("directory_hash") == expected and listed["clusters"][-1]["gateways"] == last_urls
+    )
 
 
 def _has_epoch(gateway: Gateway, app: App) -> bool:

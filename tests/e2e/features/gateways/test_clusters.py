@@ -104,7 +104,10 @@ def test_gateway_serves_without_its_directory(clusters: list[Cluster], tmp_path:
         list_text(cluster_list_entry("c1", 1), cluster_list_entry("c2", 2, state="gone"))
     )
     wait_until(lambda: degraded(gateway) == [])
-    assert get_json(gateway, "/api/v3/status")[1]["peers"]["epoch"] == get_json(gateway)[1]["epoch"]
+    assert (
+        get_json(gateway, "/api/v3/status")[1]["peers"]["directory_hash"]
+        == get_json(gateway)[1]["directory_hash"]
+    )
     assert gateway.request(host.hostname).status == 200
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
-from smartgw_hosts.ownership.clusters import epoch, parse
+from smartgw_hosts.ownership.clusters import directory_hash, parse
 from tests.support import federation
 from tests.support.faulty_networks import (
     RESPONSE_TIMEOUT,
@@ -198,7 +198,7 @@ def test_gateway_hostnames_are_never_forwarded(mesh: FaultyFederation) -> None:
 
 
 @pytest.fixture(scope="module")
-def mesh_with_epoch_mismatch(
+def mesh_with_directory_mismatch(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[FaultyFederation]:
     """Clusters in which c2 uses a separate directory that does not list c2."""
@@ -229,33 +229,33 @@ def mesh_with_epoch_mismatch(
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_forward_takes_one_hop_despite_epoch_mismatch(
-    mesh_with_epoch_mismatch: FaultyFederation, method: str
+def test_forward_takes_one_hop_despite_directory_mismatch(
+    mesh_with_directory_mismatch: FaultyFederation, method: str
 ) -> None:
-    """The receiver serves the request despite an epoch mismatch, and both sides
+    """The receiver serves the request despite a directory mismatch, and both sides
     count it.
     """
-    app = mesh_with_epoch_mismatch.app("c2")
-    hosts = mesh_with_epoch_mismatch.start_hosts(app)
-    name = "smartgw_directory_epoch_mismatches_total"
-    before = [mesh_with_epoch_mismatch.metric(member, name) for member in ("c1", "c2")]
-    answer = mesh_with_epoch_mismatch.request("c1", app, "/hop", method)
+    app = mesh_with_directory_mismatch.app("c2")
+    hosts = mesh_with_directory_mismatch.start_hosts(app)
+    name = "smartgw_directory_mismatches_total"
+    before = [mesh_with_directory_mismatch.metric(member, name) for member in ("c1", "c2")]
+    answer = mesh_with_directory_mismatch.request("c1", app, "/hop", method)
     assert (answer.status, answer.header("x-host-of")) == (200, "c2")
     assert answer.header("x-smartgw-answer") == answer.header("x-failover-cluster") == ""
     assert [request_count(host, "/hop") for host in hosts.values()] == [0, 1, 0]
     assert hosts["c2"].upstream.requests[-1].header_values("via") == [b"1.1 c1", b"1.1 c2"]
-    after = [mesh_with_epoch_mismatch.metric(member, name) for member in ("c1", "c2")]
+    after = [mesh_with_directory_mismatch.metric(member, name) for member in ("c1", "c2")]
     assert [b - a for a, b in zip(before, after, strict=True)] == [1, 1]
 
 
 def test_unservable_forward_is_rejected_not_forwarded_again(
-    mesh_with_epoch_mismatch: FaultyFederation,
+    mesh_with_directory_mismatch: FaultyFederation,
 ) -> None:
     """A request with a forward token is served locally or rejected, never forwarded again."""
-    app = mesh_with_epoch_mismatch.app("c2")
-    hosts = mesh_with_epoch_mismatch.start_hosts(app, "c1", "c3")
-    mesh_with_epoch_mismatch.host("c2", app).upstream.kill()
-    answer = mesh_with_epoch_mismatch.request("c1", app, "/hop")
+    app = mesh_with_directory_mismatch.app("c2")
+    hosts = mesh_with_directory_mismatch.start_hosts(app, "c1", "c3")
+    mesh_with_directory_mismatch.host("c2", app).upstream.kill()
+    answer = mesh_with_directory_mismatch.request("c1", app, "/hop")
     assert answer.header("x-host-of") == "c1"
     assert [request_count(host, "/hop") for host in hosts.values()] == [1, 0]
 
@@ -370,7 +370,7 @@ def ownership_guard(name: str, owner: str, ids: tuple[str, ...]) -> Any:
         if request.method in ("GET", "HEAD", "OPTIONS"):
             connection.reply(name.encode(), "200 OK", f"X-Host-Of: {name}")
         else:
-            owner_header = f"X-Smartgw-Owner: {owner}; epoch={epoch(ids)}"
+            owner_header = f"X-Smartgw-Owner: {owner}; directory={directory_hash(ids)}"
             connection.reply(b"{}", "421 Misdirected Request", owner_header)
 
     return per_request(behavior)
@@ -412,7 +412,9 @@ def test_no_failover_while_waiting_for_newer_directory(mesh: FaultyFederation) -
 
     def respond_after_delay(connection: Connection, request: Request) -> None:
         time.sleep(RESPONSE_TIMEOUT * 0.35)
-        connection.reply(b"{}", "421 Misdirected Request", f"X-Smartgw-Owner: c2; epoch={'0' * 16}")
+        connection.reply(
+            b"{}", "421 Misdirected Request", f"X-Smartgw-Owner: c2; directory={'0' * 16}"
+        )
 
     mesh.host("c1", app, per_request(respond_after_delay))
     others = mesh.start_hosts(app, "c2", "c3")
@@ -429,7 +431,7 @@ def test_a_421_is_followed_within_the_same_deadline(mesh: FaultyFederation) -> N
     def respond_after_delay(connection: Connection, request: Request) -> None:
         connection.read_body(request)
         time.sleep(RESPONSE_TIMEOUT * 0.7)
-        owner_header = f"X-Smartgw-Owner: c2; epoch={epoch(('c1', 'c2', 'c3'))}"
+        owner_header = f"X-Smartgw-Owner: c2; directory={directory_hash(('c1', 'c2', 'c3'))}"
         connection.reply(b"{}", "421 Misdirected Request", owner_header)
 
     def never_respond(connection: Connection, request: Request) -> None:

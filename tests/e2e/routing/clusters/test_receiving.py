@@ -321,7 +321,7 @@ def test_token_is_bound_to_its_request(receiver: Receiver, altered_part: str) ->
 
 
 def test_flipping_any_token_bit_invalidates_it(receiver: Receiver) -> None:
-    """Flipping any bit of the client, audience, app, epoch, budget, counter or MAC invalidates
+    """Flipping any bit of the client, audience, app, directory, budget, counter or MAC invalidates
     it.
     """
     host = receiver.host

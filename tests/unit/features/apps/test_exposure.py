@@ -93,7 +93,7 @@ async def test_a_peer_reaches_a_deployed_app_only_through_a_catalog(
         client="192.0.2.1",
         scheme=b"https",
         app_id="gpu",
-        epoch="",
+        directory_hash="",
         time_ms=0,
         remaining_ms=30_000,
         counter=1,

@@ -34,7 +34,7 @@ def disk(tmp_path: Path) -> MachineDirectory:
     return new_disk(tmp_path / "disk")
 
 
-def test_only_a_disk_that_missed_an_epoch_is_outdated(disk: MachineDirectory) -> None:
+def test_only_a_disk_that_missed_a_milestone_is_outdated(disk: MachineDirectory) -> None:
     alone = issue(disk)
     snapshot = copy_of(disk)
     assert issue(disk, local=replace(LOCAL, version="2.0", progress=(("a", "b"),))) == alone
@@ -57,7 +57,7 @@ def test_a_copy_that_takes_over_outdates_the_original(disk: MachineDirectory) ->
 def test_forged_and_forgotten_receipts_prove_nothing(
     disk: MachineDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(receipts, "MAX_EPOCHS", 1)
+    monkeypatch.setattr(receipts, "MAX_MILESTONES", 1)
     forgotten = issue(disk)
     number, fingerprint, digest = issue(disk, OTHER).split()
     stranger = new_disk(tmp_path / "stranger")

@@ -187,7 +187,7 @@ def forwarded(
         client="192.0.2.1",
         scheme=b"http",
         app_id="shop",
-        epoch="0" * 16,
+        directory_hash="0" * 16,
         time_ms=0,
         remaining_ms=1_000,
         counter=1,

@@ -51,7 +51,7 @@ def test_nothing_is_known_before_the_first_list() -> None:
     view = directory().view
     assert view == ClusterView(Mode.UNKNOWN, "c1")
     assert view.owner("shop") is None
-    assert view.epoch is None
+    assert view.directory_hash is None
     assert (view.affinity, view.failover) == (False, False)
     assert view.peers == {}
 
@@ -67,7 +67,7 @@ def test_a_list_gives_owners_peers_and_keys() -> None:
     assert list(view.peers) == ["c2"]
     assert view.keys == {"c2": (key(2),)}
     assert (view.affinity, view.failover) == (False, True)
-    assert view.epoch == clusters.epoch
+    assert view.directory_hash == clusters.directory_hash
     assert view.endpoints == {("10.0.0.1", 80), ("10.0.0.2", 80), ("10.0.0.3", 80)}
     assert cluster_directory.due is None
 

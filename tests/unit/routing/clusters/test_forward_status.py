@@ -15,13 +15,13 @@ _NAME = b"x-smartgw-answer: "
     st.sampled_from((b"none", b"partial", b"full")),
     st.none() | st.sampled_from(("none", "0123456789abcdef")),
 )
-def test_failure_round_trips(reason: Reason, sent: bytes, epoch: str | None) -> None:
-    """A gateway's 502, 503 and 504 are tagged, as is a differing epoch."""
+def test_failure_round_trips(reason: Reason, sent: bytes, directory_hash: str | None) -> None:
+    """A gateway's 502, 503 and 504 are tagged, as is a differing directory."""
     status = ERROR_SPECS[reason].status
-    header = line(reason, status, sent, epoch)
+    header = line(reason, status, sent, directory_hash)
     assert header is not None
     assert parse(header.removeprefix(_NAME), status) == ForwardStatus(
-        reason, sent, epoch is not None
+        reason, sent, directory_hash is not None
     )
 
 
@@ -30,7 +30,9 @@ def test_other_responses_are_not_tagged(reason: Reason | None) -> None:
     """Other responses are not tagged."""
     status = 500 if reason is None else ERROR_SPECS[reason].status
     assert line(reason, status, b"none", None) is None
-    assert line(reason, status, b"none", "0123456789abcdef") == _NAME + b"epoch=0123456789abcdef"
+    assert (
+        line(reason, status, b"none", "0123456789abcdef") == _NAME + b"directory=0123456789abcdef"
+    )
 
 
 def test_the_apps_own_503_is_not_tagged() -> None:
@@ -54,7 +56,8 @@ def test_parsing_never_raises(value: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "value", [b"failed", b"failed=x", b"failed=x; sent=some", b"epoch=xyz", b"x; epoch=none", b";"]
+    "value",
+    [b"failed", b"failed=x", b"failed=x; sent=some", b"directory=xyz", b"x; directory=none", b";"],
 )
 def test_malformed_value_is_ignored(value: bytes) -> None:
     """Malformed value is ignored."""

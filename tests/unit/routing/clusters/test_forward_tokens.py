@@ -39,7 +39,7 @@ _TOKEN = ForwardToken(
     client="203.0.113.9",
     scheme=b"https",
     app_id="shop",
-    epoch="0123456789abcdef",
+    directory_hash="0123456789abcdef",
     time_ms=_NOW,
     remaining_ms=29_500,
     counter=7,
@@ -99,7 +99,7 @@ _tokens = st.builds(
     ),
     scheme=st.sampled_from((b"http", b"https")),
     app_id=st.text(st.characters(exclude_categories=("Cs", "Cc")), min_size=1, max_size=64),
-    epoch=st.binary(min_size=8, max_size=8).map(bytes.hex),
+    directory_hash=st.binary(min_size=8, max_size=8).map(bytes.hex),
     time_ms=st.integers(_NOW - MAX_AGE_MS, _NOW + MAX_AGE_MS),
     remaining_ms=st.integers(0, MAX_REMAINING_MS),
     counter=st.integers(7, MAX_COUNTER),
@@ -153,7 +153,7 @@ def reference_values(vector: dict[str, Any]) -> dict[str, str]:
             *(bytes([1]), key_id),
             *(bytes([("affinity", "failover").index(vector["kind"]) + 1]),),
             *(bytes([("http", "https").index(vector["scheme"]) + 1]),),
-            *(bytes.fromhex(vector["epoch"]), vector["time_ms"].to_bytes(8, "big")),
+            *(bytes.fromhex(vector["directory_hash"]), vector["time_ms"].to_bytes(8, "big")),
             *(vector["remaining_ms"].to_bytes(4, "big"), vector["counter"].to_bytes(8, "big")),
             *(bytes([len(client)]), client, bytes([len(audience)]), audience),
             *(len(app).to_bytes(2, "big"), app, no_owner_epoch, caller_bytes),
@@ -181,7 +181,7 @@ def test_a_vector(vector: dict[str, Any]) -> None:
     seeds = [bytes.fromhex(vector[name]) for name in ("sender_seed", "receiver_seed")]
     sender_identity, receiver_identity = (Identity.from_seed(seed) for seed in seeds)
     key = pair_key(*ends, sender_identity, receiver_identity.public_key, sending=True)
-    names = ("client", "app_id", "epoch", "time_ms", "remaining_ms", "counter")
+    names = ("client", "app_id", "directory_hash", "time_ms", "remaining_ms", "counter")
     version, region = [
         None if text == "*" else tuple(text.encode().split(b"*"))
         for text in vector.get("hosts", "**")
@@ -362,7 +362,7 @@ def test_wrong_audience_is_rejected_despite_a_valid_tag() -> None:
         altered_token(_TOKEN, remaining_ms=-1),
         altered_token(_TOKEN, remaining_ms=MAX_REMAINING_MS + 1),
         altered_token(_TOKEN, client="unix"),
-        altered_token(_TOKEN, epoch="xyz"),
+        altered_token(_TOKEN, directory_hash="xyz"),
     ],
 )
 def test_out_of_range_token_is_not_signed(token: ForwardToken) -> None:
@@ -480,7 +480,7 @@ def test_no_key_shows_its_secret() -> None:
 
 @given(_tokens, st.integers(0, (1 << 32) - 1))
 def test_ownership_epoch_is_carried(token: ForwardToken, owner_epoch: int) -> None:
-    """The epoch is authenticated with all other fields."""
+    """The directory hash is authenticated with all other fields."""
     token.owner_epoch = owner_epoch
     value = sign(_key(_SENDER, "c2"), token, *_REQUEST, _NONCE)
     assert base64.b64decode(value)[0] == 1

@@ -68,7 +68,7 @@ async def get_discovery(client: Client, path: str) -> tuple[int, dict[str, Any]]
 async def test_the_list_is_served_in_the_format_that_gateways_and_hosts_read(
     stub: Stub, client: Client
 ) -> None:
-    """Clusters are sorted by ID and have URLs, public keys, state, flags and the epoch."""
+    """Clusters are sorted by ID and have URLs, public keys, state, flags and the hash."""
     stub.list(list_text("c2", entry("c1", 7, state="draining"), failover=False), age=2.3)
     async with client.get("/api/v3/discovery/clusters") as response:
         data = await response.read()
@@ -77,7 +77,7 @@ async def test_the_list_is_served_in_the_format_that_gateways_and_hosts_read(
     assert stub.view.clusters is not None
     assert parse(data) == stub.view.clusters
     parsed = ClustersModel.model_validate_json(data)
-    assert parsed.epoch == stub.view.epoch
+    assert parsed.directory_hash == stub.view.directory_hash
     assert (parsed.affinity, parsed.failover) == (True, False)
     assert [(c.id, c.state) for c in parsed.clusters] == [("c1", "draining"), ("c2", "active")]
     stub.list(list_text("c2"), Mode.GRACE)
@@ -113,7 +113,7 @@ async def test_the_owner_of_an_app_is_returned(stub: Stub, client: Client) -> No
                 "owner": stub.view.clusters.owner(app),
                 "pinned": False,
                 "moving": False,
-                "epoch": stub.view.epoch,
+                "directory_hash": stub.view.directory_hash,
                 "mode": "fresh",
             }
 
@@ -128,7 +128,7 @@ async def test_an_owner_that_is_unknown_is_null(stub: Stub, client: Client) -> N
             "owner": None,
             "pinned": False,
             "moving": False,
-            "epoch": None,
+            "directory_hash": None,
             "mode": mode,
         }
 

@@ -45,7 +45,7 @@ def test_the_default_output_is_a_table(capsys: pytest.CaptureFixture[str]) -> No
     code, out, _ = run(capsys, "shop", "bl\x1b[2Jog", "--clusters", "c1, c2 ,c3")
     assert code == 0
     assert out.splitlines() == [
-        "3 clusters: c1, c2, c3 · epoch 389ebf709589e5d6",
+        "3 clusters: c1, c2, c3 · hash 389ebf709589e5d6",
         "",
         "APP       OWNER",
         "shop      c3",
@@ -166,7 +166,7 @@ def test_the_gateways_list_of_clusters_is_used(
     """An unresponsive gateway is reported, and the exit code is 1."""
     gateway.clusters("grace", c1="active", c2="gone", c3="draining")
     code, out, err = run(capsys, "shop")
-    assert out.startswith("2 clusters: c1, c3 · epoch ")
+    assert out.startswith("2 clusters: c1, c3 · hash ")
     assert " (grace)\n" in out
     assert (code, err) == (0, "")
     code, _, err = run(capsys, "shop", "--endpoint", "127.0.0.1:9")

@@ -86,7 +86,7 @@ async def test_a_missing_or_invalid_file_is_reported(tmp_path: Path) -> None:
     for text, reason in (
         (list_text("a", afinity=False), ClusterListReason.MALFORMED),
         (b" " * (MAX_BYTES + 1), ClusterListReason.TOO_LARGE),
-        (list_text("a", epoch="0" * 16), ClusterListReason.WRONG_EPOCH),
+        (list_text("a", directory_hash="0" * 16), ClusterListReason.WRONG_HASH),
     ):
         path.write_bytes(text)
         await source.read()
