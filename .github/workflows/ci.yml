@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Scheduled and manual runs execute every tier, and the long searches.
+  # Scheduled and manual runs execute every tier and the long searches, and measure coverage.
   schedule:
     - cron: "17 3 * * *"
   workflow_dispatch:
@@ -49,7 +49,12 @@ jobs:
         # The searches are split so that each job stays within GitHub's limit of six hours.
         options: >-
           ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[""]'
-          || '["--all", "--search --shard 1 2", "--search --shard 2 2"]') }}
+          || '["--all", "--search --shard 1 2", "--search --shard 2 2", "--coverage"]') }}
+        # Before Python 3.14, measuring branches slows the gateways down too much for their timeouts.
+        exclude:
+          - { python: "3.11", options: --coverage }
+          - { python: "3.12", options: --coverage }
+          - { python: "3.13", options: --coverage }
     # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep
     # BIND out of the tests' temporary directories. The image provides the python3 that ./run uses.
     container:
