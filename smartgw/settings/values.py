@@ -327,6 +327,10 @@ def _url(value: str, example: str) -> re.Match[str]:
 
 
 def _collector_url(value: str) -> str:
+    # Settings are shown and audited, so the message must not quote the value either.
+    if "@" in value or "?" in value:
+        fix = "pass credentials in the variable OTEL_EXPORTER_OTLP_HEADERS"
+        refuse("the URL must not contain a password or a query string", fix)
     _url(value, "http://127.0.0.1:4318/v1/traces")
     return value
 
