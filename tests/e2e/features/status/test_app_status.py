@@ -98,11 +98,9 @@ def test_more_apps_than_fit_in_a_report(federation: Federation) -> None:
 
     def is_reported() -> bool:
         problems = call(federation.gateways["c1"], "GET", "problems")["problems"]
-        return any(
-            "apps are down for the same reason" in problem["message"]
-            and f"smartgw-host@{hosts[0].host_id}" in problem["next_step"]
-            for problem in problems
-        )
+        restart = f"smartgw-host@{hosts[0].host_id}"
+        names_host = any(restart in problem["next_step"] for problem in problems)
+        return names_host and any("more apps" in problem["message"] for problem in problems)
 
     wait_until(is_reported, timeout=45)
     assert federation.metric("c1", 'smartgw_apps{state="down"}') >= len(apps)
