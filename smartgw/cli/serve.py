@@ -30,7 +30,7 @@ The file describes this machine, and SMARTGW_* environment variables override it
 
 SIGTERM or Ctrl-C starts a graceful shutdown, and a second signal stops the gateway immediately.
 SIGHUP reloads the configuration and reopens the access log. systemd socket activation is
-supported. If processes.handover_socket is set, a new gateway takes over from the running one.
+supported. If processes.handover_socket is set, the running gateway hands over to a new one.
 
 examples:
   smartgw serve --config /etc/smartgw/smartgw.toml

@@ -133,7 +133,7 @@ class Feature:
         """Return the reasons why the gateway is not ready for traffic yet."""
         return ()
 
-    def can_take_over(self) -> bool:
+    def is_ready_for_handover(self) -> bool:
         """Return whether the feature can serve everything that the previous process serves."""
         return True
 

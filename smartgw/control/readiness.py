@@ -144,6 +144,6 @@ class ReadinessTracker:
             return True
         return (
             self.complete
-            and all(feature.can_take_over() for feature in self._context.features)
+            and all(feature.is_ready_for_handover() for feature in self._context.features)
             and set(hosts) <= set(self._context.hosts.routed())
         )

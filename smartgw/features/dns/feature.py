@@ -98,7 +98,7 @@ class DnsFeature(Feature):
     async def wait_applied(self) -> None:
         await self.nameserver.zones.wait_applied()
 
-    def can_take_over(self) -> bool:
+    def is_ready_for_handover(self) -> bool:
         return self.nameserver.answering
 
     async def release_sockets(self) -> None:

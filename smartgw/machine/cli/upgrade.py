@@ -19,9 +19,9 @@ from smartgw.machine.supervisor.start import explain_missing_gateway, wait_until
 from smartgw.machine.supervisor.upgrade import UpgradeRequest
 
 EXAMPLES = """\
-`./install` runs this command for you when it installs a new version. A new gateway takes over the
-connections once it is ready; otherwise the running version keeps serving. The supervisor is
-upgraded next, and restarts NATS and Valkey if their binaries have changed.
+`./install` runs this command for you when it installs a new version. The connections are handed
+over to a new gateway once it is ready; otherwise the running version keeps serving. The supervisor
+is upgraded next, and restarts NATS and Valkey if their binaries have changed.
 
 Run the command yourself to apply the settings in smartgw.toml that need a restart. If
 smartgw.service is stopped or failing, it is started with this version.

@@ -305,7 +305,7 @@ class MovesApi(Endpoints, tag="apps"):
         return owner
 
     async def _check_move(self, app: App, body: MoveWrite) -> None:
-        """Raise ApiError unless the requested owner can take over the app."""
+        """Raise ApiError unless the requested owner can serve the app."""
         if body.to is not None:
             await self._check_target(app, body.to, force=body.force)
         elif (target := self._hashed_owner(app)) != app.owner:

@@ -99,7 +99,7 @@ class MovesFeature(Feature):
             if now - since >= UNFINISHED_SECONDS and (app := get_app(state, app_id))
         ]
 
-    def can_take_over(self) -> bool:
+    def is_ready_for_handover(self) -> bool:
         return not self._watcher.is_starting
 
     def handover_state(self) -> Mapping[str, Any]:
