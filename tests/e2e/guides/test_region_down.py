@@ -117,7 +117,7 @@ def take_over(operator: Operator, guide: Guide) -> None:
         operator.wait_until_served({SHOP: "shop-2"}, ("west-1",))
         wait_for_dns(operator, ("west-1",))
         follow_advice(operator, leaving=remove)
-        assert "JetStream" not in operator.repeat(status, '"shop"')
+        assert "JetStream" not in operator.repeat(status, "Read-only apps: shop")
 
     check_survivor()
     operator["west-1"].power_off()
