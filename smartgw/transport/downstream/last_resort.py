@@ -83,6 +83,11 @@ def is_urgent(used: int, limit: int) -> bool:
     return used > limit * _URGENT
 
 
+def is_much_in_sockets(in_sockets: int, limit: int) -> bool:
+    """Return whether socket buffers, rather than the heap, are what fills a container."""
+    return in_sockets > limit // 4
+
+
 def choose_victims(holders: Iterable[Holder], size: int) -> list[Holder]:
     """Return the holders to close in order to free `size` bytes, or as many as are unprotected.
 
@@ -134,40 +139,42 @@ class LastResort:
         self._next_round = 0.0
         self._next_log = 0.0
 
-    def excess(self, used: int, limit: int, now: float) -> int:
+    def excess(self, used: int, limit: int, now: float, in_sockets: int = 0) -> int:
         """Return how much to free now.
 
         That is everything above the target, but only once. A process often stays large after it
         has freed memory, and then reuses that memory. So later rounds respond only to growth,
-        unless the usage remains urgent.
+        unless the usage remains urgent, or `in_sockets`, its part in socket buffers, is large. The
+        kernel frees those at once, so the last round must have closed the wrong connections.
         """
         if not is_excessive(used, limit) or now < self._next_round:
             return 0
-        handled = 0 if self._needs_full_round(used, limit, now) else self._handled
+        handled = 0 if self._needs_full_round(used, limit, now, in_sockets) else self._handled
         return max(0, used - max(int(limit * _TARGET), handled))
 
-    def _needs_full_round(self, used: int, limit: int, now: float) -> bool:
+    def _needs_full_round(self, used: int, limit: int, now: float, in_sockets: int) -> bool:
         has_settled = now >= self._last_full_round + _SETTLE_SECONDS
-        return not self._handled or (is_urgent(used, limit) and has_settled)
+        must_shrink = is_urgent(used, limit) or is_much_in_sockets(in_sockets, limit)
+        return not self._handled or (must_shrink and has_settled)
 
     def is_freeing(self, now: float) -> bool:
         """Return whether closing connections may still be enough, so nobody else is refused."""
         return now < min(self._last_closed, self._urgent_since) + _GRACE_SECONDS
 
-    def step(self, used: int, limit: int, now: float) -> None:
+    def step(self, used: int, limit: int, now: float, in_sockets: int = 0) -> None:
         """Record the current usage, and close connections if it is excessive."""
         if self.refused:
             self.refused = {network: end for network, end in self.refused.items() if now < end}
         self._urgent_since = min(self._urgent_since, now) if is_urgent(used, limit) else math.inf
         if not is_excessive(used, limit):
             self._handled = 0
-        excess = self.excess(used, limit, now)
+        excess = self.excess(used, limit, now, in_sockets)
         if not excess:
             return
         started = time.perf_counter()
         victims = choose_victims(self._holders(), excess)
         self._next_round = now + _PAUSE_FACTOR * (time.perf_counter() - started)
-        if self._needs_full_round(used, limit, now):
+        if self._needs_full_round(used, limit, now, in_sockets):
             self._last_full_round = now
         self._handled = used
         if victims:

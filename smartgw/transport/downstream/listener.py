@@ -32,6 +32,7 @@ from smartgw.transport.downstream.last_resort import (
     Holder,
     LastResort,
     is_excessive,
+    is_much_in_sockets,
     is_urgent,
 )
 from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
@@ -524,13 +525,14 @@ class Listener(BaseListener):
         now = self.loop.time()
         last_resort = self._last_resort
         used = self._memory_used()
-        if last_resort.excess(used, pressure.limit, now):
+        in_sockets = self._used_by_sockets()
+        if last_resort.excess(used, pressure.limit, now, in_sockets):
             # Close nothing for memory that is already free, or that only garbage holds.
             self._reclaimer.step(now)
             memory.trim_heap()
             now = self.loop.time()
             used = self._memory_used()
-        last_resort.step(max(used, self._claimed_by_connections()), pressure.limit, now)
+        last_resort.step(max(used, self._claimed_by_connections()), pressure.limit, now, in_sockets)
         high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
         if high:
             self._reclaimer.step(now)  # try to free unused memory
@@ -557,12 +559,14 @@ class Listener(BaseListener):
         is_burst = time.monotonic() < self._burst_until
         limit = self.pressure.limit
         is_full = is_urgent(used, limit) or (is_burst and is_excessive(used, limit))
-        return is_full and self._socket_memory.used() > limit // 4
+        return is_full and is_much_in_sockets(self._socket_memory.used(), limit)
 
     def _memory_used(self) -> int:
         self._memory_overdue_at = time.monotonic() + 2 * _MEMORY_NEAR_INTERVAL
-        in_sockets = 0 if self._socket_memory is None else self._socket_memory.used()
-        return memory.used(self.pressure.limit) + in_sockets
+        return memory.used(self.pressure.limit) + self._used_by_sockets()
+
+    def _used_by_sockets(self) -> int:
+        return 0 if self._socket_memory is None else self._socket_memory.used()
 
     def _claimed_by_connections(self) -> int:
         """Return the part of the memory limit that the number of connections stands for.

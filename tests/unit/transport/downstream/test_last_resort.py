@@ -70,6 +70,16 @@ def test_usage_that_stays_high_is_answered_once_unless_it_is_urgent() -> None:
     assert found == [0, 100, 0, 10, 0, 200, 0, 200, 0, 100]
 
 
+def test_rounds_continue_while_socket_buffers_keep_usage_high() -> None:
+    """Decoys that free nothing must not park a container where each burst refuses everybody."""
+    rule = LastResort(lambda: holders("a", 900), lambda _: None)
+    used = 850 * CONNECTION_BYTES
+    rule.step(used, LIMIT, now=0.0, in_sockets=LIMIT // 2)
+    assert rule.excess(used, LIMIT, now=0.1, in_sockets=LIMIT // 2) == 0
+    assert rule.excess(used, LIMIT, now=0.3, in_sockets=LIMIT // 2) == 100 * CONNECTION_BYTES
+    assert rule.excess(used, LIMIT, now=0.3, in_sockets=LIMIT // 8) == 0
+
+
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
     rule = LastResort(lambda: holders("a", 900), lambda _: None)
     for number in range(3):
