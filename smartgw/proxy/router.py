@@ -567,8 +567,8 @@ class Router:
                 if may_be_from_sidecar and self._handle_app_failure(exchange, pool, head):
                     return False
             # A host's write guard answers 421 if another cluster owns the app. Its header tells
-            # that 421 from one that the app sent.
-            if head.status == 421:
+            # that 421 from one that the app sent. A server behind a URL has no guard.
+            if head.status == 421 and (target is None or not target.external):
                 host_epoch = guard_epoch(head.captured.get(headers.GUARD, b""))
                 if host_epoch is not None:
                     self._on_misdirected(exchange, host_epoch)

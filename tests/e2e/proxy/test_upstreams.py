@@ -395,6 +395,20 @@ def test_forbidden_addresses_are_never_dialed(two_clusters: RulesFederation) -> 
         assert (answer.status, b"upstream_unverified" in answer.body) == (502, True), url
 
 
+def test_a_url_cannot_pose_as_a_write_guard(two_clusters: RulesFederation) -> None:
+    """The client would otherwise be told that a delivered write is safe to retry."""
+
+    def misdirect(connection: Connection) -> None:
+        connection.request()
+        connection.reply(b"mine", "421 Misdirected Request", "X-Smartgw-Owner: c2; epoch=1")
+
+    server = Upstream(misdirect)
+    hostname = two_clusters.app_with_upstream({"urls": [server.address]})
+    answer = two_clusters.gateways["c1"].request(hostname, "/", "POST", body=b"abc")
+    assert (answer.status, answer.body) == (421, b"mine")
+    server.close()
+
+
 def test_failing_url_is_ejected_temporarily(two_clusters: RulesFederation) -> None:
     """Five consecutive failures result in 503s until the ejection time has passed."""
     port = free_port()
