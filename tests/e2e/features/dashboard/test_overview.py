@@ -422,7 +422,7 @@ async def test_apps_show_the_status_that_the_api_computes(
     catalog = {"models": {"llama": [{"id": "gpu", "app": server}]}}
     call(gateway, "PUT", f"apps/{app}-models", {"tenant": "acme", "catalog": catalog})
     async with open_as(user, chromium, gateway, f"apps/{app}") as dashboard:
-        await dashboard.wait_text("Down", ".app-header")
+        await dashboard.wait_text("Read-only", ".app-header")
         await dashboard.wait_text("Writes fail, and reads fail over to c1")
         await dashboard.assert_accessible()
         await dashboard.screenshot(tmp_path / f"app-down-{user}.png")
@@ -434,7 +434,7 @@ async def test_apps_show_the_status_that_the_api_computes(
         await dashboard.screenshot(tmp_path / f"app-catalog-{user}.png")
 
         await dashboard.go("apps")
-        await dashboard.wait_text("Down", "tbody tr")
+        await dashboard.wait_text("Read-only", "tbody tr")
         await dashboard.screenshot(tmp_path / f"apps-{user}.png")
 
         await dashboard.go("")

@@ -477,18 +477,18 @@ def test_owner_cluster_faults(platform: Platform, tenant: Tenant) -> None:
     _expect_all(sites, "live")
 
     primary.run("kill $(cat host.pid)")
-    _expect_all(sites, "down")
+    _expect_all(sites, "read_only")
     assert platform.visit(app.hostname).read == "ok"
     platform.start_host(primary)
     _expect_all(sites, "live")
 
     with _dropping(owner, "tcp dport 8443"), _dropping(platform.gateway, "tcp dport 8443"):
-        _expect_all(sites, "down", gateways=("gw-1",))
+        _expect_all(sites, "read_only", gateways=("gw-1",))
     _expect_all(sites, "live")
 
     owner.power_off()
     try:
-        _expect_all(sites, "down", gateways=("gw-1",))
+        _expect_all(sites, "read_only", gateways=("gw-1",))
         assert platform.visit(app.hostname).read == "ok"
     finally:
         owner.power_on()
