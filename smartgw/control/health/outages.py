@@ -17,6 +17,8 @@ handshakes in a row can fail while requests on the open connections succeed.
 _IN_FLIGHT_SECONDS: Final = 1.0
 _NOTICE_SECONDS: Final = 10.0
 """How much later than this gateway another one may notice that a cluster is down."""
+_RECENT_SECONDS: Final = HEARTBEAT_SECONDS + MISSING_SECONDS
+"""Once the last report is this old, the cluster has been gone for at least `MISSING_SECONDS`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +29,13 @@ class Outage:
         errors: Why its probes fail, by gateway URL.
         is_running: Its gateways still report over NATS, or answer another gateway, so only the path
             to them has failed.
+        is_recent: It reported a few seconds ago. NATS may not have noticed yet that it has lost its
+            quorum, and the cluster's machines cannot be removed yet.
     """
 
     errors: Mapping[str, str]
     is_running: bool
+    is_recent: bool = False
 
 
 def confirm_outage(
@@ -55,4 +60,6 @@ def confirm_outage(
     has_reported_since = reported_at > since + _IN_FLIGHT_SECONDS
     is_reporting = has_reported_since and now - reported_at < MISSING_SECONDS
     is_reached = reached_at > since + _NOTICE_SECONDS and now - reached_at < MISSING_SECONDS
-    return Outage(errors, is_running=is_reporting or is_reached)
+    is_running = is_reporting or is_reached
+    is_recent = not is_running and now - reported_at < _RECENT_SECONDS
+    return Outage(errors, is_running, is_recent)

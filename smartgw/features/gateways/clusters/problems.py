@@ -67,8 +67,11 @@ def outage_finding(facts: OutageFacts) -> Finding:
     names = summarize_names(sorted(facts.machines)) or "its gateways"
     causes = ", ".join(sorted(set(errors.values())))
     addresses = summarize_names(url.partition("://")[2] for url in errors)
-    changes = "Changes are blocked." if facts.lost_quorum else "Changes still work."
-    effects = [*_app_effects(facts.apps), changes]
+    effects = list(_app_effects(facts.apps))
+    if facts.lost_quorum:
+        effects.append("Changes are blocked.")
+    elif not facts.outage.is_recent:
+        effects.append("Changes still work.")
     if facts.outage.is_running:
         why = f"is running, but {facts.reporter} cannot reach {names} ({causes})"
         effects.insert(0, "Only the gateways that report this problem are affected.")
@@ -102,6 +105,9 @@ def _recovery_steps(facts: OutageFacts) -> Iterator[str]:
     """Yield the ways to continue without the cluster. They all lead to the same other cluster."""
     if facts.lost_quorum is not None:
         yield facts.lost_quorum.next
+        return
+    if facts.outage.is_recent:
+        yield "If it is not back in 20 seconds, check again for the way to continue without it."
         return
     target = facts.apps.target
     if target is None:

@@ -51,6 +51,20 @@ def test_no_change_is_suggested_without_a_quorum() -> None:
     assert "apps move" not in lost.next
 
 
+def test_nothing_is_promised_before_nats_can_have_noticed_the_loss() -> None:
+    def after(seconds: float) -> Problem:
+        outage = confirm_outage(
+            REFUSED, since=1.0, reported_at=0.0, now=seconds, was_confirmed=True
+        )
+        assert outage is not None
+        return problem(replace(LOST_WEST, outage=outage))
+
+    assert "Changes" not in after(19.0).effect
+    assert "smartgw" not in after(19.0).next
+    assert after(20.0).effect.endswith("Changes still work.")
+    assert LOST_WEST.removal in after(20.0).next
+
+
 def test_a_broken_link_names_both_ends_and_no_takeover() -> None:
     cut_off = problem(replace(LOST_WEST, outage=Outage(TIMEOUT, is_running=True)))
     assert "west is running, but gw-1 in cluster east cannot reach gw-3, gw-4" in cut_off.message
@@ -96,7 +110,7 @@ def test_what_failing_probes_mean(
     errors: dict[str, str], reported_at: int, now: int, is_running: bool | None
 ) -> None:
     outage = confirm_outage(errors, since=0, reported_at=reported_at, now=now, was_confirmed=False)
-    assert outage == (None if is_running is None else Outage(errors, is_running))
+    assert (outage and outage.is_running) == is_running
 
 
 def test_a_report_does_not_end_an_outage() -> None:
