@@ -18,11 +18,15 @@ from smartgw_hosts.protocol.challenge import (
     ChallengeResponder,
     Proof,
     Verdict,
+    refused_as_stale,
+    refused_as_untrusted,
+    refused_as_wrong_address,
     request,
     signed_bytes,
     verify_response,
 )
 from smartgw_hosts.protocol.identity import Identity, encode64
+from smartgw_hosts.protocol.placement import NOTICE_HEADER
 
 _ALICE = Identity.from_seed(b"a" * 32)
 _BOB = Identity.from_seed(b"b" * 32)
@@ -426,3 +430,67 @@ def test_invalid_challenge_cannot_be_constructed() -> None:
         replace(_CHALLENGE, address="ftp://h")
     with pytest.raises(ValueError, match="host id"):
         _responder(host_id="")
+
+
+_GATEWAY = Identity.from_seed(b"g" * 32)
+
+
+def _guarded_responder() -> ChallengeResponder:
+    responder = _responder()
+    responder.trusts = lambda key: key == _GATEWAY.public_key
+    return responder
+
+
+def _signed_body(sender: Identity, notice: str = "", **overrides: Any) -> bytes:
+    body = request(_CHALLENGE, notice, sender).partition(b"\r\n\r\n")[2]
+    return json.dumps(json.loads(body) | overrides).encode()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [_body(), _signed_body(_BOB), _signed_body(_BOB, signer=_GATEWAY.public_key.text)],
+    ids=["unsigned", "stranger", "forged"],
+)
+def test_a_host_refuses_a_sender_that_it_does_not_trust(body: bytes) -> None:
+    responder = _guarded_responder()
+    status, answer = send_challenge(responder, body)
+    assert status == 403
+    assert refused_as_untrusted(verify_response(_CHALLENGE, status, answer))
+    assert (responder.signed_at, responder.declined) == (None, json.loads(answer)["error"])
+    assert send_challenge(responder, _signed_body(_GATEWAY), now=7.0)[0] == 200
+    assert (responder.signed_at, responder.declined) == (7.0, "")
+
+
+def test_a_notice_is_sent_only_if_there_is_one_and_is_signed() -> None:
+    assert NOTICE_HEADER not in request(_CHALLENGE)
+    body = _signed_body(_GATEWAY, "ab", cluster_keys=None)
+    assert send_challenge(_guarded_responder(), body, headers=[(NOTICE_HEADER, b"a")])[0] == 403
+    assert send_challenge(_guarded_responder(), body, headers=[(NOTICE_HEADER, b"ab")])[0] == 200
+
+
+def test_a_gateway_tells_refusals_apart() -> None:
+    def kinds(verdict: Verdict) -> list[bool]:
+        checks = (refused_as_stale, refused_as_untrusted, refused_as_wrong_address)
+        return [check(verdict) for check in checks]
+
+    stale = verify_response(_CHALLENGE, *send_challenge(_responder(), now_ms=0))
+    assert kinds(stale) == [True, False, False]
+    moved = verify_response(_CHALLENGE, *send_challenge(_responder(addresses=[])))
+    assert kinds(moved) == [False, False, True]
+
+
+def test_a_host_reports_how_far_its_clock_is_from_the_gateways() -> None:
+    skews: list[tuple[str, float]] = []
+    responder = ChallengeResponder(
+        _ALICE, "h1", "eu", lambda: [_ADDRESS], lambda *skew: skews.append(skew)
+    )
+    assert responder.declined == ""
+    send_challenge(responder, now_ms=_NOW_MS + 45_000)
+    assert skews == [("gw1", -45.0)]
+
+
+def test_a_response_of_the_largest_size_is_read() -> None:
+    status, body = send_challenge(_responder())
+    assert verify_response(_CHALLENGE, status, body.ljust(4096)).ok
+    refusal = verify_response(_CHALLENGE, 403, b'{"error": "no"}'.ljust(4096))
+    assert refusal == Verdict(Proof.REFUSED, "status 403: no")

@@ -10,6 +10,7 @@ from smartgw_hosts.protocol.enrollment import (
     MAX_MULTI_WILDCARD_PATTERNS,
     Enrollment,
     check_patterns,
+    enrollment_command,
 )
 from smartgw_hosts.protocol.identity import Identity
 
@@ -111,3 +112,31 @@ def test_multi_wildcard_patterns_are_limited() -> None:
     assert check_patterns(("*a*",) * MAX_MULTI_WILDCARD_PATTERNS + ("a*",) * 500)
     with pytest.raises(ValueError, match="more than one"):
         check_patterns(("*a*",) * (MAX_MULTI_WILDCARD_PATTERNS + 1))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "app", "expected"),
+    [
+        ("a*b*b", "ab", False),
+        ("*a*b*", "aba", True),
+        ("xy*a*a*", "xya", False),
+        ("shop-*@acme", "shop-1", True),
+        ("team@*@acme", "team@shop", True),
+    ],
+)
+def test_each_part_of_a_pattern_matches_its_own_characters(
+    pattern: str, app: str, expected: bool
+) -> None:
+    assert Enrollment("h", _KEY, "eu", (pattern,)).allows(app) is expected
+
+
+def test_the_tenant_of_a_pattern_is_an_id_or_a_wildcard() -> None:
+    assert check_patterns(("shop-*@acme", "*@*"))
+    with pytest.raises(ValueError, match="the tenant after @"):
+        check_patterns(("shop-*@ac me",))
+
+
+def test_the_suggested_command_enrolls_exactly_the_announced_apps() -> None:
+    assert enrollment_command("h", _KEY, "eu", ["a b", "--force"]) == (
+        f"smartgw hosts enroll h --cluster eu --key {_KEY.text} --app 'a b' --app=--force"
+    )

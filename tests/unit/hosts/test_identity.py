@@ -184,3 +184,30 @@ def test_private_key_is_exported_in_the_standard_format() -> None:
     key = load_der_private_key(_ALICE.pkcs8(), None)
     assert isinstance(key, Ed25519PrivateKey)
     assert key.public_key().public_bytes_raw() == _ALICE.public_key.value
+
+
+def test_a_short_signature_cannot_borrow_bytes_from_the_message() -> None:
+    signature = _ALICE.sign(b"a", b"b")
+    key = _ALICE.public_key.value
+    assert valid_signature(key, b"a\0b", signature)
+    assert not valid_signature(key, signature[-1:] + b"a\0b", signature[:-1])
+
+
+def test_base64_keeps_every_character_but_the_padding() -> None:
+    data = bytes(range(256))
+    for start in range(len(data)):
+        for size in (1, 2, 3):
+            assert decode64(encode64(data[start : start + size])) == data[start : start + size]
+
+
+def test_only_two_identities_share_their_secret() -> None:
+    bob, eve = Identity.from_seed(b"b" * 32), Identity.from_seed(b"e" * 32)
+    secret = _ALICE.shared_secret(bob.public_key)
+    assert secret == bob.shared_secret(_ALICE.public_key)
+    assert secret != eve.shared_secret(_ALICE.public_key)
+
+
+def test_a_derived_secret_depends_on_the_identity_and_the_purpose() -> None:
+    bob = Identity.from_seed(b"b" * 32)
+    secrets = {_ALICE.secret(b"one"), _ALICE.secret(b"two"), bob.secret(b"one")}
+    assert [len(secret) for secret in secrets] == [32, 32, 32]

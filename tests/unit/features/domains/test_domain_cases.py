@@ -7,15 +7,20 @@ from smartgw.features.domains.proofs import (
     PROVEN,
     AliasCheck,
     DomainProof,
+    FileCheck,
     HttpAnswer,
     ProofFailure,
     ProofFinding,
     ProofVerdict,
+    combine_verdicts,
     decisive_finding,
     detect_misplaced,
+    evaluate_resolver,
     evaluate_servers,
     file_content,
+    possible_proofs,
     proof_file,
+    wrong_names,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
@@ -137,3 +142,139 @@ def test_original_proof_method_decides() -> None:
         DomainProof.CNAME,
         PROVEN,
     )
+
+
+def gone(reason: ProofFailure, seen: str = "") -> ProofFinding:
+    return ProofFinding(ProofVerdict.GONE, reason, seen)
+
+
+def unclear(reason: ProofFailure, seen: str = "") -> ProofFinding:
+    return ProofFinding(ProofVerdict.UNCLEAR, reason, seen)
+
+
+def test_a_wildcard_needs_a_proof_that_covers_all_of_its_names() -> None:
+    dns_only = (DomainProof.TXT, DomainProof.DELEGATION)
+    assert possible_proofs("*.example.com", shared=True) == dns_only
+    assert possible_proofs("example.com", shared=True) == tuple(DomainProof)
+    assert set(possible_proofs("example.com")) == set(DomainProof) - {DomainProof.SHARED}
+
+
+def test_a_misplaced_record_is_looked_for_only_within_the_zone() -> None:
+    assert wrong_names("example.com", "example.com", DomainProof.DELEGATION) == (
+        "_acme-challenge.example.com.example.com",
+        "example.com",
+    )
+
+
+@pytest.mark.parametrize("text", [VALUE, b'"' + VALUE + b'"', VALUE.replace(b"=", b" = ")])
+def test_a_misplaced_record_is_found_even_if_it_is_also_altered(text: bytes) -> None:
+    texts = {"example.com": [b"v=spf1 \xff"], "shop.example.com": [text]}
+    found = detect_misplaced(TOKEN, gone(ProofFailure.NOT_FOUND), texts)
+    assert found == gone(ProofFailure.WRONG_NAME, "shop.example.com")
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (VALUE + b"\n", gone(ProofFailure.ALTERED, f"{VALUE.decode()}\\n")),
+        (b"smartgw-verify=\xff", gone(ProofFailure.OTHER_VALUE, "smartgw-verify=\\ufffd")),
+        (VALUE + b"x" * 300, gone(ProofFailure.OTHER_VALUE, VALUE.decode().ljust(200, "x"))),
+    ],
+)
+def test_a_wrong_record_is_shown_escaped_and_truncated(text: bytes, expected: ProofFinding) -> None:
+    assert evaluate_servers(TOKEN, {"a": DnsAnswer(texts=(text,))}) == expected
+
+
+def test_the_servers_that_lack_the_record_are_named() -> None:
+    answers = {"c": DnsAnswer(), "b": DnsAnswer(texts=(VALUE,)), "a": DnsAnswer()}
+    assert evaluate_servers(TOKEN, answers) == unclear(ProofFailure.NOT_PROPAGATED, "a, c")
+
+
+@pytest.mark.parametrize(
+    ("rcode", "without_checks", "reason"),
+    [
+        ("SERVFAIL", "NXDOMAIN", ProofFailure.DNSSEC_BOGUS),
+        ("SERVFAIL", "SERVFAIL", ProofFailure.NO_ANSWER),
+        ("REFUSED", "NOERROR", ProofFailure.NO_ANSWER),
+    ],
+)
+def test_dnssec_is_blamed_only_if_the_name_resolves_without_it(
+    rcode: str, without_checks: str, reason: ProofFailure
+) -> None:
+    answer = DnsAnswer(rcode, without_checks=without_checks)
+    assert evaluate_resolver(TOKEN, answer) == unclear(reason, rcode)
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"),
+    [
+        ([DnsAnswer()], gone(ProofFailure.NOT_FOUND)),
+        ([DnsAnswer("REFUSED")], unclear(ProofFailure.NO_ANSWER, "example.com")),
+        ([DnsAnswer(target="cdn.test"), DnsAnswer()], gone(ProofFailure.OTHER_VALUE, "cdn.test")),
+        ([DnsAnswer(target="example.com")], gone(ProofFailure.LOOP, "example.com")),
+        (
+            [DnsAnswer(target=f"shop.{domain_cases.BASE}")],
+            gone(ProofFailure.SHARED_TARGET, f"shop.{domain_cases.BASE}"),
+        ),
+    ],
+)
+def test_a_failed_alias_names_where_the_chain_ended(
+    answers: list[DnsAnswer], expected: ProofFinding
+) -> None:
+    check = AliasCheck("example.com", [], domain_cases.RESERVED)
+    assert [check.feed({"a": answer}) for answer in answers][-1] == expected
+
+
+def test_the_file_is_fetched_from_the_domain_and_its_redirects() -> None:
+    check = proof_file("example.com", TOKEN, "shop")
+    assert check.url == f"http://example.com/.well-known/smartgw-challenge/{TOKEN}"
+    assert check.status == 0
+    assert check.feed(HttpAnswer(301, "https://example.com/files/a")) is None
+    assert check.feed(HttpAnswer(302, "b")) is None
+    assert check.url == "https://example.com/files/b"
+    assert check.feed(HttpAnswer(fault="reset")) == unclear(ProofFailure.HTTP_UNREACHABLE, "reset")
+    assert check.status == 302
+    assert FileCheck("example.com", "/a", "", port=5002).url == "http://example.com:5002/a"
+
+
+@pytest.mark.parametrize("location", ["/a b", "/a\r\nHost:other", "/\u00e9", "/\\other.example"])
+def test_a_redirect_that_could_alter_the_request_is_not_followed(location: str) -> None:
+    found = proof_file("example.com", TOKEN, "shop").feed(HttpAnswer(302, location))
+    escaped = location.encode("unicode_escape").decode()
+    assert found == gone(ProofFailure.HTTP_ANSWER, f"redirect to {escaped}")
+
+
+def test_a_redirect_that_cannot_be_parsed_is_not_followed() -> None:
+    location = "http://example.com:port/".ljust(300, "x")
+    found = proof_file("example.com", TOKEN, "shop").feed(HttpAnswer(302, location))
+    assert found == gone(ProofFailure.HTTP_ANSWER, f"redirect to {location[:200]}")
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (HttpAnswer(499), gone(ProofFailure.HTTP_ANSWER, "499")),
+        (HttpAnswer(500), unclear(ProofFailure.HTTP_UNREACHABLE, "500")),
+        (HttpAnswer(refused="10.0.0.1"), gone(ProofFailure.ADDRESS_REFUSED, "10.0.0.1")),
+        (HttpAnswer(200, body=file_content(TOKEN, "shop").encode().ljust(1_024)), PROVEN),
+        (
+            HttpAnswer(200, body=b"\n" + TOKEN.encode()),
+            gone(ProofFailure.HTTP_ANSWER, "200 with different content"),
+        ),
+        (
+            HttpAnswer(200, body=b"Welcome"),
+            gone(ProofFailure.HTTP_ANSWER, "200 with an unrelated page"),
+        ),
+    ],
+)
+def test_the_response_for_the_file_is_reported(answer: HttpAnswer, expected: ProofFinding) -> None:
+    assert proof_file("example.com", TOKEN, "shop").feed(answer) == expected
+
+
+def test_a_former_proof_that_was_not_checked_does_not_decide() -> None:
+    findings = {DomainProof.TXT: gone(ProofFailure.NOT_FOUND)}
+    assert decisive_finding(findings, DomainProof.FILE) == (DomainProof.TXT, *findings.values())
+
+
+def test_a_tie_between_clusters_proves_nothing() -> None:
+    assert combine_verdicts([ProofVerdict.PROVEN, ProofVerdict.GONE], 1) is ProofVerdict.UNCLEAR

@@ -1,13 +1,13 @@
 """Tests the lifecycle of domain claims under any order of events."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.domains import lifecycle
-from smartgw.features.domains.lifecycle import DAY, GRACE_SECONDS, ClaimLifecycle, ClaimState
+from smartgw.features.domains.lifecycle import DAY, GRACE_SECONDS, HOUR, ClaimLifecycle, ClaimState
 from smartgw.features.domains.proofs import DomainProof, ProofVerdict
 
 APPS = ("one", "two", "three")
@@ -174,3 +174,101 @@ def test_a_claim_of_any_age_is_soon_resumed(monkeypatch: pytest.MonkeyPatch) -> 
     assert due is not None
     assert now - lifecycle.MAX_BACKOFF_SECONDS <= due <= now
     assert len(calls) < 30
+
+
+def claim_in(state: ClaimState, since: float = 100.0) -> ClaimLifecycle:
+    return ClaimLifecycle(state, True, since, None, "token", proof=DomainProof.TXT)
+
+
+def test_mapping_a_proven_domain_serves_it_unless_another_app_holds_it() -> None:
+    proven = replace(claim_in(ClaimState.PROVEN), mapped=False)
+    assert lifecycle.request(proven, 200, "new", mapped=True) == claim_in(ClaimState.ACTIVE, 200)
+    held = lifecycle.request(proven, 200, "new", mapped=True, held=True)
+    assert held == claim_in(ClaimState.PROVEN)
+
+
+@pytest.mark.parametrize("verdict", [ProofVerdict.PROVEN, ProofVerdict.REACHABLE])
+@pytest.mark.parametrize(("state", "since"), [(ClaimState.ACTIVE, 100), (ClaimState.FAILING, 200)])
+def test_a_served_domain_is_active_after_a_good_check(
+    verdict: ProofVerdict, state: ClaimState, since: float
+) -> None:
+    expected = replace(claim_in(ClaimState.ACTIVE, since), next_check=200 + DAY)
+    assert lifecycle.apply_check(claim_in(state), 200, verdict) == expected
+
+
+def test_a_claim_remembers_how_it_was_proven() -> None:
+    """A file proof protects the domain less than a DNS proof does."""
+    pending = replace(claim_in(ClaimState.PENDING), failed_checks=3)
+    claim = lifecycle.apply_check(pending, 200, ProofVerdict.PROVEN, proof=DomainProof.FILE)
+    assert claim is not None
+    assert (claim.proof, claim.failed_checks) == (DomainProof.FILE, 0)
+
+
+@pytest.mark.parametrize("state", sorted(lifecycle.ENDED_STATES))
+def test_an_ended_claim_is_kept_unchanged_for_30_days(state: ClaimState) -> None:
+    claim = claim_in(state)
+    assert lifecycle.apply_check(claim, 99 + 30 * DAY, ProofVerdict.PROVEN) == claim
+    assert lifecycle.apply_check(claim, 100 + 30 * DAY, ProofVerdict.PROVEN) is None
+    assert lifecycle.resume(replace(claim, next_check=150), 200) == claim
+
+
+def test_the_last_check_of_a_moved_claim_is_when_it_can_be_deleted() -> None:
+    claim = lifecycle.apply_check(claim_in(ClaimState.MOVED), 30 * DAY, ProofVerdict.GONE)
+    assert claim is not None
+    assert claim.next_check == 100 + 30 * DAY
+
+
+@pytest.mark.parametrize(("state", "since"), [(ClaimState.ACTIVE, 200), (ClaimState.RELEASED, 100)])
+def test_only_deleting_the_app_invalidates_its_token(state: ClaimState, since: float) -> None:
+    released = claim_in(ClaimState.RELEASED, since)
+    assert lifecycle.release(claim_in(state), 200) == released
+    assert lifecycle.release(claim_in(state), 200, app_deleted=True) == replace(released, token="")
+
+
+def test_a_claim_that_loses_its_proof_gets_a_new_grace_period() -> None:
+    now = 10 * DAY
+    claim = replace(claim_in(ClaimState.PROVEN), failed_checks=1)
+    pending = replace(claim_in(ClaimState.PENDING, now), next_check=now + 90, failed_checks=2)
+    assert lifecycle.apply_check(claim, now, ProofVerdict.GONE) == pending
+
+
+def test_a_pending_claim_expires_only_on_a_clear_result() -> None:
+    claim, end = claim_in(ClaimState.PENDING), 100 + GRACE_SECONDS
+    assert lifecycle.apply_check(claim, end, ProofVerdict.GONE) == claim_in(ClaimState.EXPIRED, end)
+    waiting = lifecycle.apply_check(replace(claim, failed_checks=1), end, ProofVerdict.UNCLEAR)
+    assert waiting == replace(claim, next_check=end + 90, failed_checks=2)
+
+
+@pytest.mark.parametrize("age", [0, 4 * HOUR, 4 * HOUR + 30, 5 * HOUR, DAY, 3 * DAY])
+def test_a_restart_continues_the_backoff_of_a_pending_claim(age: int) -> None:
+    """Gateways that restart at different times agree with one that has kept running."""
+    running: ClaimLifecycle | None = replace(claim_in(ClaimState.PENDING), next_check=100)
+    resumed = lifecycle.resume(claim_in(ClaimState.PENDING), 100 + age)
+    for _ in range(resumed.failed_checks):
+        assert running is not None
+        running = lifecycle.apply_check(running, running.next_check or 0, ProofVerdict.GONE)
+    assert running is not None
+    assert resumed.next_check == pytest.approx(running.next_check)
+    assert age - 4 * HOUR <= (resumed.next_check or 0) - 100 <= age
+    assert (resumed.failed_checks > 0) == (age > 4 * HOUR)
+
+
+@pytest.mark.parametrize(
+    ("state", "interval"),
+    [(ClaimState.ACTIVE, DAY), (ClaimState.FAILING, HOUR), (ClaimState.MOVED, HOUR)],
+)
+@pytest.mark.parametrize(("intervals", "next_interval"), [(0, 1), (2, 2), (2.5, 3)])
+def test_a_restart_continues_the_regular_checks(
+    state: ClaimState, interval: int, intervals: float, next_interval: int
+) -> None:
+    claim = lifecycle.resume(claim_in(state), 100 + intervals * interval)
+    assert claim.next_check == 100 + next_interval * interval
+
+
+def test_a_proven_holder_gives_up_its_domain_only_if_its_own_tenant_names_it() -> None:
+    holder, proven = claim_in(ClaimState.ACTIVE), ProofVerdict.PROVEN
+    assert not lifecycle.should_move(holder, proven, named=True)
+    assert not lifecycle.should_move(holder, proven, same_tenant=True)
+    assert lifecycle.should_move(holder, proven, same_tenant=True, named=True)
+    assert lifecycle.should_move(holder, ProofVerdict.GONE)
+    assert not lifecycle.should_move(holder, ProofVerdict.GONE, vouched=True)

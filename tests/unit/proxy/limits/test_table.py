@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
-from smartgw.proxy.limits.table import MAX_OVERFLOW_WINDOWS, WindowTable
+from smartgw.proxy.limits.table import MAX_OVERFLOW_WINDOWS, TenantTables, WindowTable
 from smartgw.proxy.limits.window import Window
 
 MINUTE = Span.of(60)
@@ -100,3 +100,77 @@ def test_memory_per_caller() -> None:
     finally:
         tracemalloc.stop()
     assert size / len(keys) < 80 * (1 << 20) / 200_000
+
+
+def test_peeking_finds_the_window_that_a_key_was_charged_to() -> None:
+    table = WindowTable(MINUTE, 1)
+    assert table.peek("first") is None
+    own, shared = table.find("first", 0), table.find("second", 0)
+    assert (table.peek("first"), table.exclusive("first")) == (own, own)
+    assert (table.peek("second"), table.exclusive("second")) == (shared, None)
+    assert (len(table), table.overflows) == (2, 1)
+    table.evict_idle(MINUTE.length)
+    assert table.peek("first") is own
+
+
+def test_a_caller_stays_in_its_overflow_window_until_that_is_empty() -> None:
+    """A window of its own would give the caller a second allowance."""
+    table = WindowTable(MINUTE, 1)
+    charge(table, "idle", 0)
+    table.evict_idle(60 * SECOND)
+    assert charge(table, "late", 119 * SECOND, limit=1) == 0
+    table.evict_idle(120 * SECOND)
+    assert charge(table, "late", 121 * SECOND, limit=1) == 58 * SECOND
+    assert charge(table, "late", 179 * SECOND, limit=1) == 0
+    assert table.exclusive("late") is not None
+
+
+def test_overflow_windows_are_kept_while_they_can_hold_a_charge() -> None:
+    table = WindowTable(MINUTE, 1)
+    charge(table, "first", 0)
+    charge(table, "second", 0)
+    table.evict_idle(60 * SECOND)
+    assert len(table) == 2
+    table.evict_idle(120 * SECOND)
+    assert len(table) == 0
+
+
+def test_new_callers_free_idle_windows_without_the_timer() -> None:
+    table = WindowTable(MINUTE, 10)
+    for minute in range(10):
+        for caller in range(5 if minute % 3 == 0 else 1):
+            charge(table, (minute, caller), minute * MINUTE.length)
+    assert table.overflows == 0
+    assert len(table) <= 10
+
+
+def test_an_idle_tenant_gets_its_whole_quota_back_and_keeps_its_overflow_count() -> None:
+    tables = TenantTables(3)
+    available = tables.overflow_quota.available("acme")
+    for cycle in (1, 2):
+        start = cycle * 10 * MINUTE.length
+        for caller in range(4):
+            charge(tables.table("acme", MINUTE), caller, start)
+        assert tables.overflow_quota.available("acme") == available - MAX_OVERFLOW_WINDOWS
+        for minute in (1, 2):
+            tables.evict_idle(start + minute * MINUTE.length)
+        assert (len(tables), tables.overflows) == (0, cycle)
+        assert tables.quota.available("acme") == 3
+        assert tables.overflow_quota.available("acme") == available
+
+
+def test_only_the_table_without_a_tenant_outlives_its_windows() -> None:
+    tables = TenantTables(3)
+    platform, tenant = tables.table("", MINUTE), tables.table("acme", MINUTE)
+    tables.evict_idle(0)
+    assert tables.table("", MINUTE) is platform
+    assert tables.table("acme", MINUTE) is not tenant
+
+
+def test_tenants_share_one_eviction_budget() -> None:
+    tables = TenantTables(10_000)
+    for tenant, caller in itertools.product("ab", range(3_000)):
+        tables.table(tenant, MINUTE).find(caller, 0)
+    tables.evict_idle(60 * SECOND)
+    tables.evict_idle(120 * SECOND)
+    assert len(tables) == 1_000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+from copy import copy
 
 import pytest
 from hypothesis import given
@@ -314,3 +315,100 @@ def test_daily_quota_follows_utc() -> None:
     quota.settle(3 * DAY)
     assert quota.used == 0
     assert quota.day == 4
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_busy_window_matches_the_model(seed: int) -> None:
+    """Charges fall on the edges of cells, and some are too large for one packed entry."""
+    generator, span, limit = random.Random(seed), Span.of(60), 2_000
+    window, model, now = Window(), Model(span), 100 * span.length
+    for _ in range(150):
+        now += generator.choice([0, 1, span.step, span.cell - now % span.cell, 9 * SECOND])
+        units = generator.choice([1, 2, 255, 256, 510, 511, 800])
+        fits = model.used(now) + units <= limit
+        wait = window.charge(now, units, limit, span)
+        assert (wait == 0) == fits
+        if fits:
+            model.charges.append((now, units))
+        else:
+            assert copy(model).used(now + wait - 1) + units > limit
+            assert copy(model).used(now + wait) + units <= limit
+        assert window.used == model.used(now)
+        assert window.reset(now, limit, span) == (
+            model.stamp(model.charges[0][0]) + span.length - now
+        )
+
+
+def charged(*charges: tuple[float, int]) -> Window:
+    """Return a window with these charges, each given as its second and its units."""
+    window = Window()
+    for second, units in charges:
+        assert window.charge(EPOCH + round(second * SECOND), units, LIMIT, MINUTE) == 0
+    return window
+
+
+def used_at(window: Window, second: float) -> int:
+    window.settle(EPOCH + round(second * SECOND), MINUTE)
+    return window.used
+
+
+@pytest.mark.parametrize(
+    ("second", "units", "expected"),
+    [
+        (30, 1, [9, 7, 4, 1, 0]),
+        (30, 2, [8, 6, 3, 0, 0]),
+        (20, 1, [9, 8, 5, 2, 0]),
+        (10, 3, [7, 7, 5, 2, 0]),
+        (0, 8, [2, 2, 2, 2, 0]),
+        (0, 9, [1, 1, 1, 1, 0]),
+        (0, 99, [0, 0, 0, 0, 0]),
+    ],
+)
+def test_a_refund_takes_its_own_units_or_else_the_oldest(
+    second: int, units: int, expected: list[int]
+) -> None:
+    window = charged((0, 2), (10.1, 3), (20.2, 3), (30, 2))
+    window.refund(EPOCH + second * SECOND, units, MINUTE)
+    before = [used_at(copy(window), second) for second in (30, 70.09, 80.19, 89.99)]
+    after = [used_at(window, second) for second in (30, 60.01, 70.11, 80.21, 90)]
+    assert after == expected
+    assert before == expected[:4]
+
+
+def test_a_clock_that_steps_back_keeps_the_distances_between_charges() -> None:
+    window = charged((100, 1), (110, 2), (50, 3), (55, 4))
+    assert [used_at(window, second) for second in (99.9, 100.1, 109.9, 110.1, 115)] == [
+        10,
+        9,
+        9,
+        4,
+        0,
+    ]
+
+
+def test_nothing_waits_that_fits_or_is_free() -> None:
+    window = charged((0, 5))
+    assert window.wait(EPOCH, 1, 6, MINUTE) == 0
+    assert window.wait(EPOCH, 0, 1, MINUTE) == 0
+    assert window.wait(EPOCH, 5, 5, MINUTE) == MINUTE.length
+    assert Window().reset(EPOCH, 5, MINUTE) == 0
+
+
+@pytest.mark.parametrize(("limit", "seconds"), [(0, 60), (1, 70), (2, 60), (3, 60)])
+def test_reset_accounts_for_a_lowered_limit(limit: int, seconds: int) -> None:
+    reset = charged((0, 2), (10, 1)).reset(EPOCH, limit, MINUTE)
+    assert reset == pytest.approx(seconds * SECOND, abs=MINUTE.step)
+
+
+@pytest.mark.parametrize(("monthly", "days_left"), [(False, 1), (True, 19)])
+def test_a_quota_lasts_until_its_period_ends(monthly: bool, days_left: int) -> None:
+    now = 40 * DAY  # 10 February 1970
+    period, left = QuotaPeriod(monthly), days_left * DAY
+    period.settle(now)
+    assert period.reset(now) == 0
+    period.used = 5
+    assert [period.wait(now, units, 6) for units in (1, 2, 6, 7)] == [0, left, left, NEVER]
+    assert period.wait(now, 0, 1) == 0
+    assert period.reset(now) == left
+    assert not period.is_expired(now + left - 1)
+    assert period.is_expired(now + left)

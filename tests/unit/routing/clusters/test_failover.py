@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -614,3 +615,169 @@ def test_cached_owner_matches_the_requests_view() -> None:
     views = (THREE_CLUSTERS, THREE_CLUSTERS, no_affinity, THREE_CLUSTERS)
     assert [failover.owner(view, REMOTE_APP) for view in views] == ["c2", "c2", None, "c2"]
     assert [failover.owner(THREE_CLUSTERS, LOCAL_APP) for _ in range(2)] == [None, None]
+
+
+# ---- exact limits ----
+
+
+def fail(breaker: Breaker, now: float, app: str = "a") -> bool:
+    """Fail one request, and return whether that opened the circuit."""
+    return breaker.end(breaker.begin(now, app), now, app, AttemptOutcome.REFUSED, False)
+
+
+def open_circuit(breaker: Breaker, now: float = 0.0) -> Breaker:
+    assert [fail(breaker, now) for _ in range(5)] == [False] * 4 + [True]
+    return breaker
+
+
+def plan_for(failover: Failover | None = None, **options: Any) -> RetryPlan:
+    return RetryPlan(failover or Failover(), THREE_CLUSTERS, REMOTE_APP, **{"read": True} | options)
+
+
+def cluster_of(attempt: Attempt | None) -> str | None:
+    return None if attempt is None else attempt.cluster
+
+
+def test_the_delay_doubles_up_to_ten_seconds_and_starts_again_after_a_response() -> None:
+    breaker, now = Breaker(), 0.0
+    for _ in range(2):
+        open_circuit(breaker, now)
+        for delay in (1, 2, 4, 8, 10, 10):
+            now += delay
+            assert not breaker.admits(now - 0.01)
+            assert breaker.admits(now)
+            assert not fail(breaker, now)
+        assert not breaker.end(breaker.begin(now, "a"), now, "a", AttemptOutcome.ANSWERED, True)
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+def test_an_open_circuit_takes_four_requests_of_an_app_and_eight_in_all(was_used: bool) -> None:
+    breaker = open_circuit(Breaker())
+    if was_used:
+        for app in "aab":
+            breaker.end(breaker.begin(0, app), 0, app, None, False)
+    admitted = ""
+    for app in "aaaaabbbccc":
+        if breaker.admits_last_resort(app):
+            breaker.begin(0, app)
+            admitted += app
+    assert admitted == "aaaabbbc"
+
+
+def test_a_request_from_before_the_circuit_opened_does_not_end_a_probe() -> None:
+    breaker = Breaker()
+    old = breaker.begin(0, "a")
+    open_circuit(breaker)
+    breaker.begin(1, "a")
+    breaker.end(old, 1, "a", None, False)
+    assert not breaker.admits(1)
+
+
+def retries_allowed(budget: RetryBudget, now: float) -> int:
+    return sum(budget.take(now) for _ in range(300))
+
+
+@pytest.mark.parametrize(
+    ("now", "allowed"), [(0.5, 200), (1, 200), (9.9, 200), (10, 100), (11, 100)]
+)
+def test_a_fifth_of_the_last_ten_seconds_may_be_retried(now: float, allowed: int) -> None:
+    budget = RetryBudget()
+    for _ in range(1_000):
+        budget.count(0)
+    assert retries_allowed(budget, now) == allowed
+
+
+def test_a_spent_budget_still_allows_ten_retries_in_each_second() -> None:
+    budget = RetryBudget()
+    assert [retries_allowed(budget, now) for now in (5, 5.9, 6, 6.9, 7)] == [100, 0, 10, 0, 10]
+
+
+def test_a_request_counts_in_the_second_in_which_it_arrives() -> None:
+    budget = RetryBudget()
+    budget.count(0)
+    for _ in range(1_000):
+        budget.count(1)
+    assert retries_allowed(budget, 10) == 200
+
+
+def test_explaining_a_request_sees_open_circuits_but_changes_none() -> None:
+    failover = Failover()
+    open_circuit(failover.breaker("c2"))
+    copy = failover.isolated_copy()
+    assert copy.open_circuits() == ("c2",)
+    copy.breaker("c2").record_response()
+    assert failover.open_circuits() == ("c2",)
+
+
+def test_the_order_of_peers_is_the_same_in_every_version() -> None:
+    view = view_of(*(f"c{number}" for number in range(1, 8)))
+    assert Failover().order(view, "shop") == ("c4", "c6", "c7", "c5", "c3", "c2")
+
+
+def test_the_deadline_ends_every_kind_of_attempt() -> None:
+    plan = plan_for()
+    plan.after_local(30, attempted=True)
+    assert not plan.has_next(30, replayable=True, sent=False)
+    assert plan.next(30) is None
+    assert plan.follow(THREE_CLUSTERS, 30, 30) is None
+    assert plan.has_next(29, replayable=True, sent=False)
+
+
+@pytest.mark.parametrize(("attempted", "count"), [(False, 1), (True, 2)])
+def test_attempts_are_counted(attempted: bool, count: int) -> None:
+    plan = plan_for()
+    plan.after_local(30, attempted=attempted)
+    assert cluster_of(plan.attempt) == "c1"
+    assert plan.next(0) is not None
+    assert plan.attempt_count == count
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_request_for_one_peer_goes_nowhere_else(is_open: bool) -> None:
+    failover = Failover()
+    if is_open:
+        open_circuit(failover.breaker("c3"))
+    plan = plan_for(failover)
+    assert cluster_of(plan.only_at("c3", 30, 0)) == "c3"
+    plan.end(AttemptOutcome.REFUSED, 0, responded=False)
+    assert plan.next(0) is None
+
+
+def test_postponed_local_hosts_are_tried_once_after_the_peers() -> None:
+    plan = plan_for(skipped={"c3"})
+    plan.after_local(30, attempted=True)
+    plan.postpone_local()
+    plan.postpone_local()
+    assert [cluster_of(plan.next(0)) for _ in range(3)] == ["c2", "c1", None]
+
+
+def test_an_attempt_can_be_repeated_and_ends_only_once() -> None:
+    plan = plan_for()
+    assert not plan.end(AttemptOutcome.REFUSED, 0, responded=False)
+    attempt = plan.to_owner("c2", 30, 0, local=False)
+    assert attempt is not None
+    opened = []
+    for _ in range(5):
+        opened.append(plan.end(AttemptOutcome.REFUSED, 0, responded=False))
+        assert not plan.end(AttemptOutcome.REFUSED, 0, responded=False)
+        again = plan.repeat(attempt, 0)
+        assert (again.target, again.cluster) == (AttemptTarget.OWNER, "c2")
+    assert opened == [False] * 4 + [True]
+
+
+@pytest.mark.parametrize("options", [{"read": True}, {"read": False, "owned": False}])
+def test_a_request_that_follows_a_421_goes_only_to_the_new_owner(options: dict[str, bool]) -> None:
+    plan = plan_for(**options)
+    plan.after_local(30, attempted=True)
+    assert cluster_of(plan.follow(THREE_CLUSTERS, 30, 0, pinned="c3")) == plan.intended == "c3"
+    expected = NextAction.NEXT if options["read"] else NextAction.END
+    assert plan.next_action(AttemptOutcome.REFUSED) is expected
+    assert plan.next(0) is None
+
+
+def test_an_app_cannot_exceed_its_share_of_an_open_circuit() -> None:
+    failover = Failover()
+    open_circuit(failover.breaker("c2"))
+    attempts = [plan_for(failover).only_at("c2", 30, 0) for _ in range(5)]
+    assert list(map(cluster_of, attempts)) == ["c2"] * 4 + [None]
+    assert plan_for(failover).follow(THREE_CLUSTERS, 30, 0) is None

@@ -25,6 +25,7 @@ from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels import enrollments, service
+from smartgw.features.hosts.tunnels.admission import TunnelTrust, authorize_handshake
 from smartgw.features.hosts.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.routing.access_config import AppAccessConfig
@@ -49,6 +50,7 @@ from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tunnel.handshake import (
     Greeting,
     HandshakeReason,
+    HandshakeRefused,
     encode_handshake,
     read_handshake,
 )
@@ -530,3 +532,81 @@ async def test_offline_hosts_are_a_problem_only_during_a_key_rotation(
         gateway.view = ClusterView(Mode.FRESH, CLUSTER, directory)
         assert [finding.facts["why"] for finding in gateway.tunnels.findings()] == expected
     await gateway.tunnels.stop()
+
+
+# ---- the decision itself ----
+
+NOW = 1_000.0
+TOKEN = EnrollmentToken("join-1", digest_of("secret"), ("shop",), uses=1, expires=2 * NOW)
+ENROLLED = Enrollment(HOST, identity_of(HOST).public_key, CLUSTER, ("shop",))
+TRUST = TunnelTrust(CLUSTER, frozenset({"127.0.0.1"}), {}, {"join-1": TOKEN}, can_store=True)
+
+
+def decide(trust: TunnelTrust, token: str | None = "join-1.secret") -> HandshakeReason | str:
+    """Return why a handshake is refused, or how its host is admitted."""
+    identity = identity_of(HOST)
+    description = Description("http://127.0.0.1:8080", ("shop",), identity.public_key, 100, "", "")
+    announcement = Message(MessageKind.ANNOUNCE, HOST, 1, 1, 0, description)
+    data = encode_handshake(announcement, GREETING, identity, token)
+    handshake = read_handshake(data, len(data))
+    try:
+        tunnel = authorize_handshake(handshake, HandshakeNonce(GREETING.nonce, 0), trust, 0, NOW)
+    except HandshakeRefused as refused:
+        return refused.reason
+    assert tunnel.handshake is handshake
+    return "unconfirmed" if tunnel.unconfirmed else "joins" if tunnel.token else "enrolled"
+
+
+@pytest.mark.parametrize(
+    ("enrollment", "expected"),
+    [
+        (replace(ENROLLED, expires=NOW + 1), "enrolled"),
+        (replace(ENROLLED, expires=NOW), HandshakeReason.EXPIRED_ENROLLMENT),
+        (replace(ENROLLED, cluster="other"), "joins"),
+    ],
+)
+def test_an_enrollment_counts_only_in_its_cluster_and_until_it_expires(
+    enrollment: Enrollment, expected: str
+) -> None:
+    assert decide(replace(TRUST, enrollments={HOST: enrollment})) == expected
+
+
+def test_a_gateway_without_its_enrollments_is_not_ready() -> None:
+    assert decide(replace(TRUST, enrollments=None)) is HandshakeReason.NOT_READY
+
+
+@pytest.mark.parametrize(
+    ("token", "expected"),
+    [
+        ("join-1.secret", "joins"),
+        ("join-1.wrong", HandshakeReason.NOT_ENROLLED),
+        ("join-1.wrong.secret", HandshakeReason.NOT_ENROLLED),
+        ("of-the.platform", "unconfirmed"),
+    ],
+)
+def test_the_verifier_is_never_asked_about_a_join_token(token: str, expected: str) -> None:
+    assert decide(replace(TRUST, verifier=True), token) == expected
+
+
+@pytest.mark.parametrize(
+    ("token_apps", "token_policy", "enrollment", "expected"),
+    [
+        (("*",), "sso", None, "joins"),
+        (("*",), "sso", replace(ENROLLED, apps=("*",)), HandshakeReason.OTHER_POLICY),
+        (("*",), "sso", ENROLLED, HandshakeReason.OTHER_POLICY),
+        (("*",), "sso", replace(ENROLLED, policy="sso"), "enrolled"),
+        (("*",), "", replace(ENROLLED, policy="sso"), "enrolled"),
+        (("shop",), "sso", ENROLLED, "enrolled"),
+    ],
+)
+def test_an_earlier_enrollment_cannot_hide_the_policy_of_a_token(
+    token_apps: tuple[str, ...], token_policy: str, enrollment: Enrollment | None, expected: str
+) -> None:
+    tokens = {"join-1": replace(TOKEN, apps=token_apps, policy=token_policy)}
+    enrolled = {} if enrollment is None else {HOST: enrollment}
+    assert decide(replace(TRUST, tokens=tokens, enrollments=enrolled)) == expected
+
+
+def test_a_revoked_host_cannot_use_its_token_again() -> None:
+    token = replace(TOKEN, uses=5, revoked=(ENROLLED.key.key_id,))
+    assert decide(replace(TRUST, tokens={"join-1": token})) is HandshakeReason.NOT_ENROLLED
