@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from smartgw_hosts.ownership.clusters import (
     directory_hash,
     owner,
     parse,
+    parse_age,
 )
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
@@ -251,3 +253,29 @@ def test_the_cache_of_owners_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     for number in range(100):
         assert found.owner(f"app-{number}") == owner(f"app-{number}", ["a", "b"])
         assert len(found._owners) <= 8
+
+
+def test_a_list_is_served_in_its_documented_form() -> None:
+    document = {
+        "epoch": epoch(["a"]),
+        "affinity": False,
+        "failover": False,
+        "clusters": [entry("a", 1)],
+    }
+    served = parse(json.dumps(document).encode(), strict=True).text()
+    assert served == json.dumps(document).replace(" ", "").encode()
+
+
+@pytest.mark.parametrize(
+    ("header", "age"), [(None, 0), ("17", 17), ("-1", math.inf), ("1e3", math.inf)]
+)
+def test_a_list_with_an_invalid_age_is_never_fresh(header: str | None, age: float) -> None:
+    assert parse_age(header) == age
+
+
+def test_a_list_may_reach_its_limits() -> None:
+    gone = [{"id": f"c{n}", "gateways": [], "keys": [], "state": "gone"} for n in range(256)]
+    assert len(parse(text(*gone).ljust(MAX_BYTES)).clusters) == MAX_CLUSTERS
+    assert parse(text(entry("a", 1, gateways=[f"https://{'x' * 63}.example."])))
+    too_long = text(entry("a", 1, gateways=[f"https://{'x' * 64}.example"]))
+    assert parse_error(too_long).reason is ClusterListReason.MALFORMED

@@ -1,6 +1,7 @@
 """Writes that wait for their app's owner, as scripts of the events in `Script.events`."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -8,10 +9,12 @@ from hypothesis import strategies as st
 
 from smartgw.base.errors import Reason
 from smartgw.proxy.waiting import POLL_SECONDS
-from smartgw.routing.clusters.placement import DrainedApp
+from smartgw.proxy.write_fence import WriteFence
+from smartgw.routing.app_config import AppConfig
+from smartgw.routing.clusters.placement import DrainedApp, is_pinned_in_place, write_refusal
 from smartgw.routing.clusters.recent_moves import MissedMoves, app_digest
 from smartgw.routing.clusters.view import ClusterView, Mode
-from tests.support.scripted_router import Scenario, Script
+from tests.support.scripted_router import Scenario, Script, view_owned_by
 
 LOCAL = Scenario(b"POST", hosts=1, restart_timeout=10, moves=True)
 REMOTE = replace(LOCAL, owner="c2")
@@ -234,3 +237,146 @@ def test_a_write_is_sent_only_to_the_current_owner_and_runs_once(
             assert ("c1" if attempt.destination == "host" else attempt.name) == owner, played
             assert not any(other.may_have_run for other in earlier), played
         script.play(event)
+
+
+READ = replace(LOCAL, method=b"GET")
+
+
+@pytest.mark.parametrize("step", ["pause", "pin", "missed move"])
+def test_a_read_in_flight_is_never_stopped(step: str) -> None:
+    script = Script(READ)
+    script.play("send")
+    fence, exchanges = script.targets.fence, [script.exchange]
+    if step == "pause":
+        script.play("pause")
+        assert fence.drain() == drained(ended=0)
+    elif step == "pin":
+        fence.pin({"shop": "c2"}, "c1", exchanges)
+    else:
+        fence.set_missed(MissedMoves({app_digest("shop"): 2}), exchanges)
+    assert not fence.blocks(script.exchange)
+    assert script.result is None
+
+
+def test_a_pause_closes_only_the_websockets_of_its_app() -> None:
+    script = Script(READ)
+    script.play("send")
+    script.exchange.upgrade = b"websocket"
+    shop, blog = Mock(app_id="shop"), Mock(app_id="blog")
+    script.targets.fence.pause({"shop": 1}, [script.exchange], [shop, blog])
+    assert script.result == Reason.APP_MOVING
+    assert (shop.close.called, blog.close.called) == (True, False)
+
+
+def test_a_forced_move_aborts_a_write_in_flight() -> None:
+    script = Script(LOCAL)
+    script.play("send pause resume_at_c2")
+    assert script.result == Reason.APP_MOVING
+
+
+def test_a_drain_counts_every_write_that_it_ends() -> None:
+    first, second = Script(LOCAL), Script(LOCAL)
+    first.play("send")
+    second.play("send")
+    fence = WriteFence(Mock(), lambda: first.now, Mock())
+    fence.pause({"shop": 1}, [first.exchange, second.exchange], ())
+    first.now = 5
+    assert fence.drain() == drained(ended=2)
+
+
+def test_a_missed_pause_is_counted_from_the_epoch_of_the_write() -> None:
+    script = Script(LOCAL)
+    script.play("pause resume_at_c1 poll send")
+    script.targets.fence.set_missed(MissedMoves({app_digest("shop"): 3}), [script.exchange])
+    assert script.result is None
+
+
+def test_the_fence_is_active_only_while_it_can_block_a_write() -> None:
+    script = Script(LOCAL)
+    fence = script.targets.fence
+    states = [fence.is_active]
+    for missed in (MissedMoves(is_incomplete=True), MissedMoves()):
+        fence.set_missed(missed, [])
+        states.append(fence.is_active)
+    fence.pin({"shop": "c1"}, "c1", [])
+    for script.now in (3_600, 3_601):
+        fence.expire()
+        states.append(fence.is_active)
+    assert states == [False, True, False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("scenario", "events", "status"),
+    [(LOCAL, "", 0), (LOCAL, "send", 200), (REMOTE, "send", 0), (READ, "send", 0)],
+    ids=["unsent", "answered", "at a peer", "read"],
+)
+def test_only_a_canceled_write_that_a_local_host_may_still_run_delays_a_move(
+    scenario: Scenario, events: str, status: int
+) -> None:
+    script = Script(scenario)
+    script.play(events)
+    script.exchange.status = status
+    script.targets.fence.abandon(script.exchange)
+    script.targets.fence.pause({"shop": 1}, [], ())
+    assert script.targets.fence.drain() == drained(ended=0)
+
+
+def test_a_canceled_write_still_delays_a_move_after_its_entry_is_evicted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("smartgw.proxy.write_fence._MAX_ABANDONED", 0)
+    script = Script(LOCAL)
+    fence = script.targets.fence
+    script.play("send")
+    fence.abandon(script.exchange)
+    script.now = 1
+    fence.pause({"shop": 1}, [], ())
+    assert fence.drain() == {}
+    script.now = 5
+    assert fence.drain() == drained(ended=0)
+
+
+def test_a_write_follows_a_host_that_knows_a_newer_directory() -> None:
+    script = Script(Scenario(b"POST", hosts=1))
+    script.play("send new_owner 421 send 200")
+    assert [attempt.name for attempt in script.attempts] == ["h0", "c2"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        (AppConfig(owner_epoch=2), AppConfig(owner="c1", owner_epoch=3), True),
+        (AppConfig(), AppConfig(owner="c1", owner_epoch=2), False),
+        (AppConfig(), AppConfig(owner_epoch=1), False),
+        (AppConfig(owner="c2"), AppConfig(owner="c1", owner_epoch=1), False),
+        (AppConfig(moving_to="c1"), AppConfig(owner="c1", owner_epoch=1), False),
+        (AppConfig(), AppConfig(owner="c1", owner_epoch=1, moving_to="c2"), False),
+    ],
+)
+def test_no_step_of_a_move_is_mistaken_for_a_pin(
+    before: AppConfig, after: AppConfig, expected: bool
+) -> None:
+    assert is_pinned_in_place(before, after) is expected
+
+
+@pytest.mark.parametrize(
+    ("config", "is_forwarded", "only_here", "expected"),
+    [
+        # The app hashes to c2. Only after a move can this cluster have stale data.
+        (AppConfig(), False, True, None),
+        (AppConfig(owner_epoch=1), False, True, Reason.OWNER_MISMATCH),
+        (AppConfig(owner_epoch=2), False, False, None),
+        (AppConfig(owner="c1", owner_epoch=2), False, True, None),
+        (AppConfig(owner="any"), False, True, None),
+        (AppConfig(owner="gone"), False, False, Reason.OWNER_UNLISTED),
+        # The sender is one step behind, and that step is not a pin.
+        (AppConfig(owner_epoch=1), True, False, Reason.OWNER_MISMATCH),
+        (AppConfig(owner="c1", owner_epoch=1, moving_to="c2"), True, False, Reason.OWNER_MISMATCH),
+    ],
+)
+def test_a_write_that_cannot_reach_the_owner_is_refused(
+    config: AppConfig, is_forwarded: bool, only_here: bool, expected: Reason | None
+) -> None:
+    token = Script(FORWARDED).exchange.forward_token if is_forwarded else None
+    refusal = write_refusal(view_owned_by("c2"), "shop", config, token, only_here=only_here)
+    assert (refusal and refusal[0]) == expected

@@ -1,5 +1,6 @@
 """Which gateways a move waits for."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -16,10 +17,13 @@ from smartgw.features.apps.moves.confirmations import (
     Obstacle,
     absent_gateways,
     draining_digests,
+    ended_by_digest,
+    ended_writes_of,
     obstacle_of,
     unheard_gateways,
     writing_clusters,
 )
+from smartgw.routing.clusters.placement import DrainedApp
 from tests.support.scripted_router import view_owned_by
 
 NOT_SAVED = ReportedRefusal(generation=9, since=5, reason="not_on_disk", detail="")
@@ -100,3 +104,26 @@ def test_a_gateway_that_is_not_running_must_have_saved_the_pause(
         reports.append(report(stopped_at, cluster="c2").model_copy(update={"leaving": True}))
     cluster = view_owned_by("c2").peers["c2"]
     assert absent_gateways(cluster, members, reports, "shop", 7) == expected
+
+
+def test_a_draining_app_delays_no_other_until_the_report_is_full() -> None:
+    apps = [f"app-{number}" for number in range(MAX_DRAINING)]
+    assert obstacle_of(report(draining=draining_digests(apps)), "shop", 7, silent=False) is None
+
+
+def test_ended_writes_are_reported_for_each_app() -> None:
+    last = report(ended_writes=ended_by_digest({"shop": DrainedApp(1, 3)}))
+    assert (ended_writes_of(last, "shop"), ended_writes_of(last, "blog")) == (3, 0)
+
+
+def test_without_affinity_every_cluster_takes_the_writes_of_an_unpinned_app() -> None:
+    view = view_owned_by("c2")
+    assert view.clusters is not None
+    view = replace(view, clusters=replace(view.clusters, affinity=False))
+    assert [cluster.id for cluster in writing_clusters(view, "shop", None)] == ["c1", "c2"]
+    assert [cluster.id for cluster in writing_clusters(view, "shop", "c1")] == ["c1"]
+
+
+def test_a_remote_gateway_does_not_report_for_its_cluster() -> None:
+    reports = [report(), report(cluster="west", gateway="edge", tenants=("acme",))]
+    assert list(unheard_gateways(reports, ["east", "west"], {})) == ["west/*"]
