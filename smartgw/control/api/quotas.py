@@ -187,7 +187,7 @@ class DnsQuota:
             try:
                 return await handler(request)
             except Exception:
-                if CHARGED not in request:
+                if not request.get(CHARGED):
                     await self.charge_one(request)
                 raise
 

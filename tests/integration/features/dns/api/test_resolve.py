@@ -4,6 +4,7 @@ import asyncio
 import base64
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import dns.flags
 import dns.message
@@ -11,8 +12,14 @@ import dns.rcode
 import pytest
 from aiohttp import ClientSession
 
+from smartgw.base.permissions import Permissions
+from smartgw.control.api.authentication import Operator
+from smartgw.control.api.quotas import ServiceRates
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
+from smartgw.proxy.auth.jwt import Caller, Role
+from smartgw.proxy.limits.budgets import BudgetsUnavailable
+from smartgw.proxy.limits.meter import Meter
 from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.api import issuer as issuing
@@ -483,3 +490,105 @@ async def test_an_address_over_its_limit_is_rejected_first(api: Api) -> None:
     assert status == 429
     assert "nothing was charged" in body["error"]["message"]
     assert fields["X-RateLimit-Identity-Remaining"] == "120"
+
+
+async def test_nothing_is_resolved_while_the_quota_cannot_be_checked(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Meter, "charge", AsyncMock(return_value=BudgetsUnavailable()))
+    status, body, fields = await api.call(f"{RESOLVE}?name=www.z")
+    assert (status, body["error"]["reason"]) == (503, "redis_unavailable")
+    assert fields["Retry-After"] == "1"
+    assert not any(api.gateway.dns.resolved.values())
+
+
+async def test_an_error_names_the_limit_that_was_exceeded(api: Api) -> None:
+    api.gateway.rate_limits = RateLimitsConfig(dns_queries=3, dns_queries_per_day=4)
+    error = (await api.batch(5))[1]["error"]
+    assert error["pointer"] == "/queries"
+    assert error["message"].endswith("(5): the limit is 3")
+    await api.batch(3)
+    error = (await api.batch(2))[1]["error"]
+    assert "queries in your session in 60 s (3), queries per day (4);" in error["message"]
+
+
+async def test_a_rejected_batch_of_a_service_costs_a_unit_only_if_it_can_never_fit(
+    api: Api,
+) -> None:
+    api.gateway.rate_limits = RateLimitsConfig(service_requests=9)
+    answers = [await api.batch(size, role="service") for size in (10, 5, 5, 1)]
+    assert [status for status, _, _ in answers] == [400, 200, 429, 200]
+    assert [fields["X-RateLimit-Remaining"] for _, _, fields in answers] == ["8", "3", "3", "2"]
+    assert answers[0][1]["error"]["reason"] == "too_many_queries"
+
+
+async def test_a_message_costs_one_query_and_is_cached_for_its_caller_only(api: Api) -> None:
+    packet = dns.message.make_query("www.z.", "A").to_wire()
+    headers = {"Content-Type": "application/dns-message"}
+    _, _, fields = await api.call(WIRE, method="POST", data=packet, headers=headers)
+    assert fields["X-RateLimit-Identity-Remaining"] == "119"
+    assert "Authorization" in fields["Vary"]
+    assert fields["X-Smartgw-Caller"] == "session"
+
+
+def service(subject: str, *tenants: str, is_controller: bool = False) -> Caller:
+    permissions = Permissions(frozenset(tenants) or None, is_controller=is_controller)
+    return Caller(Role.SERVICE, "issuer", subject, subject, permissions=permissions)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_shared"),
+    [
+        (service("a"), service("b"), False),
+        (service("a", "acme"), service("b", "acme"), True),
+        (service("a", "acme"), service("a", "other"), False),
+        (service("a", "acme"), service("a", "acme", is_controller=True), False),
+    ],
+)
+def test_the_tokens_of_a_tenant_share_a_window(
+    first: Caller, second: Caller, is_shared: bool
+) -> None:
+    rates = ServiceRates(lambda: RateLimitsConfig(service_requests=1))
+    assert rates.charge(first)[1] is None
+    assert (rates.charge(second)[1] is not None) == is_shared
+
+
+def test_a_service_learns_when_it_can_try_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(return_value=10**12)
+    monkeypatch.setattr("smartgw.control.api.quotas.time", Mock(monotonic_ns=clock))
+    rates = ServiceRates(lambda: RateLimitsConfig(service_requests=2))
+    rates.charge(service("a"), 2)
+    clock.return_value += 45 * 10**9
+    limits, error = rates.charge(service("a"))
+    assert limits.headers == {
+        "X-RateLimit-Limit": "2",
+        "X-RateLimit-Remaining": "0",
+        "X-RateLimit-Reset": "15",
+        "RateLimit-Policy": '"service";q=2;w=60',
+        "RateLimit": '"service";r=0;t=15',
+    }
+    assert error is not None
+    assert (error.status, error.headers) == (429, {"Retry-After": "15"})
+    assert "2 requests in 60 s" in error.message
+    clock.return_value += 15 * 10**9
+    assert rates.charge(service("a"))[1] is None
+
+
+def test_the_operator_can_repair_a_limit_that_is_too_low() -> None:
+    rates = ServiceRates(lambda: RateLimitsConfig(service_requests=1))
+    assert rates.charge(Operator.caller)[0].headers["X-RateLimit-Limit"] == "6000"
+
+
+@pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
+async def test_only_standard_queries_reach_the_resolvers(api: Api, resolver: Resolver) -> None:
+    headers = {"Content-Type": "application/dns-message"}
+    for query in (
+        dns.message.make_query("off.test.", "TXT", "CH"),
+        dns.message.make_query("off.test.", "A", use_edns=1),
+        dns.message.make_query("off.test.", "AXFR"),
+    ):
+        _, body, _ = await api.call(
+            WIRE, method="POST", data=query.to_wire(), headers=headers, role="service"
+        )
+        assert query.is_response(dns.message.from_wire(body))
+    assert resolver.queries == []
