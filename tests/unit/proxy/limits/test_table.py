@@ -174,3 +174,21 @@ def test_tenants_share_one_eviction_budget() -> None:
     tables.evict_idle(60 * SECOND)
     tables.evict_idle(120 * SECOND)
     assert len(tables) == 1_000
+
+
+def test_a_caller_keeps_its_window_from_one_period_to_the_next() -> None:
+    table = WindowTable(MINUTE, 10)
+    window = table.find("busy", 59 * SECOND)
+    table.find("other", 60 * SECOND)
+    assert table.find("busy", 61 * SECOND) is window
+
+
+def test_new_callers_are_spread_over_the_overflow_windows_of_their_own_tenant() -> None:
+    tables = TenantTables(1)
+    table = tables.table("acme", MINUTE)
+    _, first, second, third = (table.find(key, 0) for key in (0, 1, 2, 1 + MAX_OVERFLOW_WINDOWS))
+    assert first is third is not second
+    assert tables.table("other", MINUTE).find(1, 0) is not first
+    # The quota covers all window lengths of the tenant.
+    tables.table("acme", Span.of(1)).find(0, 0)
+    assert tables.overflows == 4

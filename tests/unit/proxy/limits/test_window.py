@@ -412,3 +412,28 @@ def test_a_quota_lasts_until_its_period_ends(monthly: bool, days_left: int) -> N
     assert period.reset(now) == left
     assert not period.is_expired(now + left - 1)
     assert period.is_expired(now + left)
+
+
+@pytest.mark.parametrize(("second", "units"), [(20, 1), (20, 2), (0, 4)])
+def test_a_refund_also_lowers_the_entry_that_is_packed_later(second: int, units: int) -> None:
+    window = charged((0, 3), (20, 2))
+    window.refund(EPOCH + second * SECOND, units, MINUTE)
+    window.charge(EPOCH + 40 * SECOND, 1, LIMIT, MINUTE)
+    assert used_at(window, 81) == 1
+
+
+@pytest.mark.parametrize(("offset", "remaining"), [(-1, 2), (0, 1), (249_999, 1), (250_000, 2)])
+def test_a_refund_belongs_to_the_newest_entry_only_within_its_cell(
+    offset: int, remaining: int
+) -> None:
+    window = Window()
+    window.charge(100 * SECOND, 1, LIMIT, MINUTE)
+    window.charge(120 * SECOND, 2, LIMIT, MINUTE)
+    window.refund(120 * SECOND + offset, 1, MINUTE)
+    window.settle(161 * SECOND, MINUTE)
+    assert window.used == remaining
+
+
+def test_a_clock_that_steps_back_starts_new_cells_as_usual() -> None:
+    window = charged((100, 1), (50.1, 2), (55, 4))
+    assert [used_at(window, second) for second in (110, 110.3)] == [7, 4]

@@ -781,3 +781,62 @@ def test_an_app_cannot_exceed_its_share_of_an_open_circuit() -> None:
     attempts = [plan_for(failover).only_at("c2", 30, 0) for _ in range(5)]
     assert list(map(cluster_of, attempts)) == ["c2"] * 4 + [None]
     assert plan_for(failover).follow(THREE_CLUSTERS, 30, 0) is None
+
+
+def test_each_ended_request_frees_one_place_at_an_open_circuit() -> None:
+    breaker = open_circuit(Breaker())
+    generations = [breaker.begin(0, "a") for _ in range(4)]
+    breaker.end(generations[0], 0, "a", None, False)
+    assert breaker.admits_last_resort("a")
+    breaker.begin(0, "a")
+    assert not breaker.admits_last_resort("a")
+
+
+def test_a_request_from_an_earlier_outage_does_not_count_in_a_later_one() -> None:
+    breaker = open_circuit(Breaker())
+    old = breaker.begin(0, "a")
+    breaker.record_response()
+    breaker.end(old, 0, "a", AttemptOutcome.REFUSED, False)
+    open_circuit(breaker)
+
+
+def test_an_open_circuit_is_no_alternative_until_its_probe_is_due() -> None:
+    failover = Failover()
+    first, second = failover.order(THREE_CLUSTERS, REMOTE_APP)
+    open_circuit(failover.breaker(first))
+    only_first, both = plan_for(failover, skipped={second}), plan_for(failover)
+    for plan in (only_first, both):
+        plan.after_local(30, attempted=True)
+    assert not only_first.has_next(0, replayable=True, sent=False)
+    assert only_first.has_next(1, replayable=True, sent=False)
+    assert cluster_of(both.next(0)) == second
+
+
+@pytest.mark.parametrize("step", ["to_owner", "repeat", "follow"])
+def test_any_attempt_at_an_open_circuit_can_be_its_probe(step: str) -> None:
+    failover = Failover()
+    breaker, plan = open_circuit(failover.breaker("c2")), plan_for(failover)
+    if step == "to_owner":
+        plan.to_owner("c2", 30, 1, local=False)
+    elif step == "repeat":
+        plan.repeat(Attempt(AttemptTarget.OWNER, "c2"), 1)
+    else:
+        plan.follow(THREE_CLUSTERS, 30, 1)
+    assert not breaker.admits(1)
+
+
+def test_only_a_request_that_was_sent_needs_the_budget_of_its_app() -> None:
+    failover = Failover()
+    retries_allowed(failover.budget(REMOTE_APP), 0)
+    plan = plan_for(failover)
+    plan.after_local(30, attempted=True)
+    assert plan.next(0) is not None
+    assert plan.next(0, sent=True) is None
+
+
+@pytest.mark.parametrize("seeks_hosts", [False, True])
+def test_looking_for_hosts_needs_no_failover(seeks_hosts: bool) -> None:
+    view = view_of("c1", "c2", failover=False)
+    plan = RetryPlan(Failover(), view, "shop", read=True, seeks_hosts=seeks_hosts)
+    plan.after_local(30, attempted=False)
+    assert (plan.intended, cluster_of(plan.next(0))) == ("c1", "c2" if seeks_hosts else None)
