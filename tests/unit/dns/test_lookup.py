@@ -4,13 +4,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw_dns.zones.catalog import MAX_ALIAS_STEPS, ZoneCatalog
+from smartgw_dns.zones.catalog import AAAA, MAX_ALIAS_STEPS, A, ZoneCatalog
+from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.zone import (
     ASTERISK,
     CNAME,
     DNAME,
+    GATEWAYS,
     NS,
     MatchKind,
+    RRset,
     Zone,
     label_offsets,
     parent,
@@ -167,3 +170,57 @@ def test_answer_is_complete_and_bounded(zone: Zone, name: bytes, rdtype: int) ->
     assert len(set(shown)) == len(shown)
     for owned in answer.answer[:-1]:
         assert owned.rrset.rdtype in (CNAME, DNAME)
+
+
+def test_every_target_gets_its_addresses_once() -> None:
+    z = zone("m MX 1 a\nm MX 2 a\nm MX 3 b\na A 192.0.2.1\nb A 192.0.2.2\n")
+    answer = lookup_answer("m.z. MX", z)
+    assert [owned.owner for owned in answer.additional] == [wire("a.z."), wire("b.z.")]
+    assert answer.glue == 0
+    assert [len(rrset) for rrset in answer.answer[0].to_dnspython()] == [3]
+
+
+@pytest.mark.parametrize(
+    ("name", "targets", "records", "additional"),
+    [("m.z.", 17, 17, 1), ("m.d.z.", 14, 16, 1), ("m.d.z.", 15, 2, 0)],
+)
+def test_only_an_answer_after_a_dname_is_limited_to_16_records(
+    name: str, targets: int, records: int, additional: int
+) -> None:
+    """The limit includes the zone's name server and the address, but not the two aliases."""
+    exchangers = "".join(f"m MX {number} a\n" for number in range(targets))
+    answer = lookup_answer(f"{name} MX", zone(f"d DNAME z.\na A 192.0.2.1\n{exchangers}"))
+    assert sum(len(owned.rrset.rdatas) for owned in answer.answer) == records
+    assert len(answer.additional) == additional
+    assert answer.steps
+
+
+@pytest.mark.parametrize(("size", "rcode"), [(59, "NXDOMAIN"), (60, "YXDOMAIN")])
+def test_a_dname_may_produce_a_name_of_255_bytes(size: int, rcode: str) -> None:
+    z = zone(f"d DNAME {'.'.join(['t' * 63] * 3)}\n")
+    assert lookup_text(f"{'x' * size}.d.z. A", z).startswith(rcode)
+
+
+def test_an_alias_asks_the_parent_zone_for_a_ds_record() -> None:
+    z = zone("a CNAME sub\nsub NS ns.elsewhere.\n")
+    assert lookup_text("a.z. DS", z, zone("", "sub.z.")).endswith("^z. SOA 60")
+
+
+@pytest.mark.parametrize(
+    ("known", "question", "rcode"),
+    [
+        (None, "A", "SERVFAIL"),
+        (None, "TXT", "NOERROR"),
+        (A, "AAAA", "NOERROR"),
+        (AAAA, "A", "NOERROR"),
+    ],
+)
+def test_a_name_without_any_known_gateway_is_an_error(
+    known: int | None, question: str, rcode: str
+) -> None:
+    """A resolver would cache an empty answer, but asks another server after an error."""
+    rrsets = [RRset(GATEWAYS, 60, (b"",))]
+    if known is not None:
+        rrsets.append(RRset(known, 60, (bytes(4 if known == A else 16),)))
+    changes = [Change(wire("gw.z."), rrset.rdtype, rrset) for rrset in rrsets]
+    assert lookup_text(f"gw.z. {question}", edit(zone(""), changes)).startswith(rcode)

@@ -89,3 +89,9 @@ def test_rate_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
         assert limiter.check(f"192.0.{number}.1", "a", 1.0) is ANSWER
         assert len(limiter._counts) <= 10
+
+
+def test_a_new_rate_applies_at_once() -> None:
+    limiter = ResponseRateLimiter(0)
+    limiter.configure(1)
+    assert [limiter.check("192.0.2.1", "a", 1.0) is ANSWER for _ in range(2)] == [True, False]

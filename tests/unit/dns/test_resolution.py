@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw_dns.resolution import Resolution
-from smartgw_dns.zones.catalog import ZoneCatalog
+from smartgw_dns.zones.catalog import MAX_ALIAS_STEPS, ZoneCatalog
 from smartgw_dns.zones.zone import Zone
 from tests.support.dns.zones import wire, zone
 
@@ -233,3 +233,40 @@ def test_forged_records_for_local_names_are_dropped(
                 for line in lines(rdatas)
             ]
             assert " ".join((owner, *record)) in known
+
+
+@pytest.mark.parametrize("answer", ["x.test. A 1.2.3.4", "x.test. CNAME www.z."])
+def test_a_response_has_its_question_and_no_flags_of_the_resolver(answer: str) -> None:
+    received = resolver_answer(answer)
+    received.flags = dns.flags.AA | dns.flags.TC
+    resolution = Resolution(CATALOG, wire("x.test."), dns.rdatatype.A)
+    resolution.feed(received)
+    assert resolution.message.flags == dns.flags.QR | dns.flags.RD
+    assert resolution.message.question[0].to_text() == "x.test. IN A"
+
+
+@pytest.mark.parametrize(
+    ("name", "rdtype", "is_local"),
+    [("sub.z.", "DS", True), ("a.sub.z.", "DS", False), ("sub.z.", "A", False)],
+)
+def test_only_the_ds_record_of_a_delegation_is_local(
+    name: str, rdtype: str, is_local: bool
+) -> None:
+    shown, _ = resolve(f"x.test. {rdtype}", resolver_answer(f"x.test. CNAME {name}"))
+    assert (" AD " not in shown) == is_local
+
+
+def test_records_that_do_not_belong_to_the_chain_are_dropped() -> None:
+    answer = resolver_answer(
+        "x.test. CNAME y.test.",
+        "test. TXT injected",
+        "x.test. DNAME y.test.",
+        "^other. SOA ns. root. 1 2 3 4 5",
+        "^test. NS ns.evil.",
+    )
+    assert resolve("x.test. A", answer)[0] == "NOERROR | AD | x.test. CNAME y.test."
+
+
+def test_a_resolvers_chain_is_followed_as_far_as_a_local_one() -> None:
+    chain = resolver_answer(*(f"{n}.test. CNAME {n + 1}.test." for n in range(20)))
+    assert resolve("0.test. A", chain)[0].count("CNAME") == MAX_ALIAS_STEPS + 1
