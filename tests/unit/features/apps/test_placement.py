@@ -35,7 +35,7 @@ def write(before: App | None, after: App | None) -> None:
         (None, UNPINNED),
         (None, App("shop", owner="any")),
         (None, App("shop", owner="c2")),
-        (MOVING, replace(MOVING, state="suspended")),
+        (MOVING, replace(MOVING, policy="staff")),
         (PINNED, None),
     ],
 )

@@ -766,7 +766,7 @@ def test_an_attempt_can_be_repeated_and_ends_only_once() -> None:
 
 
 @pytest.mark.parametrize("options", [{"read": True}, {"read": False, "owned": False}])
-def test_a_request_that_follows_a_421_goes_only_to_the_new_owner(options: dict[str, bool]) -> None:
+def test_a_request_that_follows_a_421_goes_only_to_the_new_owner(options: dict[str, Any]) -> None:
     plan = plan_for(**options)
     plan.after_local(30, attempted=True)
     assert cluster_of(plan.follow(THREE_CLUSTERS, 30, 0, pinned="c3")) == plan.intended == "c3"
