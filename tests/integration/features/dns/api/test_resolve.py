@@ -21,6 +21,7 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import BudgetsUnavailable
 from smartgw.proxy.limits.meter import Meter
 from smartgw.settings.sections.rate_limits import RateLimitsConfig
+from smartgw_dns.forwarder import Forwarder
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import SETTINGS, FakeGateway, make_fake_api
@@ -527,7 +528,7 @@ async def test_a_message_costs_one_query_and_is_cached_for_its_caller_only(api: 
     headers = {"Content-Type": "application/dns-message"}
     _, _, fields = await api.call(WIRE, method="POST", data=packet, headers=headers)
     assert fields["X-RateLimit-Identity-Remaining"] == "119"
-    assert "Authorization" in fields["Vary"]
+    assert "Authorization" in fields["Vary"].split(", ")
     assert fields["X-Smartgw-Caller"] == "session"
 
 
@@ -592,3 +593,24 @@ async def test_only_standard_queries_reach_the_resolvers(api: Api, resolver: Res
         )
         assert query.is_response(dns.message.from_wire(body))
     assert resolver.queries == []
+
+
+@pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
+async def test_a_forwarded_query_counts_against_the_tenants_of_its_caller(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    query = dns.message.make_query("off.test.", "AAAA")
+    forward = AsyncMock(return_value=dns.message.make_response(query))
+    monkeypatch.setattr(Forwarder, "query", forward)
+    monkeypatch.setattr("smartgw.features.dns.api.resolve._tenants", lambda _: frozenset({"acme"}))
+    answer = await api.resolve("off.test", "AAAA", role="service")
+    assert answer["Question"] == [{"name": "off.test.", "type": 28}]
+    headers = {"Content-Type": "application/dns-message"}
+    await api.call(WIRE, method="POST", data=query.to_wire(), headers=headers, role="service")
+    assert [call.args[2] for call in forward.call_args_list] == [{"acme"}, {"acme"}]
+
+
+async def test_a_body_that_is_not_a_query_is_a_bad_query(api: Api) -> None:
+    headers = {"Content-Type": "application/dns-message"}
+    _, body, _ = await api.call(WIRE, method="POST", data=b"garbage", headers=headers)
+    assert body["error"]["reason"] == "bad_query"
