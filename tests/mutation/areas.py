@@ -1,0 +1,110 @@
+"""The modules that make the core's decisions, and the fast tests that are nearest to them."""
+
+from typing import NamedTuple
+
+
+class Area(NamedTuple):
+    """Modules to mutate, and the tests that must notice. Test paths are relative to `tests/`."""
+
+    modules: tuple[str, ...]
+    tests: tuple[str, ...]
+
+
+AREAS = {
+    "ownership": Area(
+        modules=(
+            "smartgw_hosts.ownership.clusters",
+            "smartgw.features.apps.placement",
+            "smartgw.features.apps.moves.confirmations",
+            "smartgw.proxy.write_fence",
+            "smartgw.routing.clusters.placement",
+        ),
+        tests=(
+            "unit/hosts/test_formula.py",
+            "unit/hosts/test_clusters.py",
+            "unit/features/apps/moves/test_confirmations.py",
+            "unit/features/apps/test_deleted_placement.py",
+            "unit/features/apps/test_move_history.py",
+            "unit/features/apps/test_ownership_model.py",
+            "unit/features/apps/test_placement.py",
+            "unit/features/apps/test_writable_fields.py",
+            "unit/proxy/test_write_fence.py",
+            "unit/routing/clusters/test_clusters.py",
+        ),
+    ),
+    "failover": Area(
+        modules=("smartgw.routing.clusters.failover", "smartgw.routing.clusters.retries"),
+        tests=(
+            "unit/routing/clusters/test_failover.py",
+            "unit/routing/clusters/test_retries.py",
+            "unit/proxy/test_attempts.py",
+            "unit/proxy/test_chooser.py",
+            "unit/proxy/test_router.py",
+        ),
+    ),
+    "hosts": Area(
+        modules=(
+            "smartgw_hosts.protocol.challenge",
+            "smartgw_hosts.protocol.enrollment",
+            "smartgw_hosts.protocol.identity",
+            "smartgw.features.hosts.tunnels.admission",
+        ),
+        tests=(
+            "unit/hosts/test_challenge.py",
+            "unit/hosts/test_enrollment.py",
+            "unit/hosts/test_identity.py",
+            "unit/features/hosts/test_trust.py",
+            "unit/features/hosts/tunnels",
+            "unit/transport/upstream/test_issue_clock.py",
+            "integration/hosts/test_gateway_authentication.py",
+            "cases/test_case_files.py::test_cases[data/tunnels/openings.jsonl]",
+        ),
+    ),
+    "limits": Area(
+        modules=("smartgw.proxy.limits.window", "smartgw.proxy.limits.table"),
+        tests=("unit/proxy/limits",),
+    ),
+    "domains": Area(
+        modules=("smartgw.features.domains.proofs", "smartgw.features.domains.lifecycle"),
+        tests=(
+            "unit/features/domains",
+            "integration/features/domains/test_web_file.py",
+            "cases/test_case_files.py::test_cases[data/domains/contests.tsv]",
+            "cases/test_case_files.py::test_cases[data/domains/lives.jsonl]",
+            "cases/test_case_files.py::test_cases[data/domains/looks.jsonl]",
+            "cases/test_case_files.py::test_cases[data/domains/verdicts.tsv]",
+        ),
+    ),
+    "dns": Area(
+        modules=(
+            "smartgw_dns.zones.catalog",
+            "smartgw_dns.resolution",
+            "smartgw_dns.rates",
+        ),
+        tests=(
+            "unit/dns/test_catalog.py",
+            "unit/dns/test_lookup.py",
+            "unit/dns/test_rates.py",
+            "unit/dns/test_rfc_examples.py",
+            "unit/dns/test_respond.py",
+            "unit/dns/test_resolution.py",
+        ),
+    ),
+    "metering": Area(
+        modules=("smartgw.control.api.quotas", "smartgw.features.dns.api.resolve"),
+        tests=("integration/features/dns/api/test_resolve.py",),
+    ),
+}
+
+SLOW_TESTS = (
+    "every_short_script",
+    "test_a_crowd_of_waiting_requests",
+    "test_guarantees_hold_under_random_failures",
+    "test_a_write_is_sent_only_to_the_current_owner_and_runs_once",
+    "test_serialized_list_round_trips",
+    "flood",
+    "test_memory_per_caller",
+    "test_a_full_key_takes_little_memory",
+    "test_gateways_share_the_daily_checks",
+)
+"""Parts of the names of tests that are left out, because every survivor would wait for them."""
