@@ -257,7 +257,7 @@ def test_the_cache_of_owners_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_a_list_is_served_in_its_documented_form() -> None:
     document = {
-        "epoch": epoch(["a"]),
+        "directory_hash": directory_hash(["a"]),
         "affinity": False,
         "failover": False,
         "clusters": [entry("a", 1)],

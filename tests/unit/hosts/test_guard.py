@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.routing.clusters.placement import guard_epoch
 from smartgw_hosts.ownership.clusters import ClusterList, owner, parse
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.placement import Notice, Placement, parse_notice
@@ -277,3 +278,12 @@ def test_a_notice_round_trips(placements: dict[str, Placement], max_bytes: int) 
     assert truncated is not None
     assert len(text.encode("ascii")) <= max_bytes
     assert [*truncated.placements.items()] == [*placements.items()][: len(truncated.placements)]
+
+
+def test_a_gateway_reads_the_epoch_only_from_a_placement() -> None:
+    """A directory's hash may consist of digits, and is still not an ownership epoch."""
+    by_placement = NotOwner("c2", "pinned", epoch=3)
+    by_directory = NotOwner("c2", "hashed", directory_hash="1" * 16)
+    assert guard_epoch(by_placement.header[1]) == 3
+    assert guard_epoch(by_directory.header[1]) == 0
+    assert guard_epoch(b"c2") is None
