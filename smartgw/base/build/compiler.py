@@ -119,8 +119,8 @@ def installation_note() -> str:
         return ""
     if problem := missing_prerequisite():
         return (
-            "A gateway on this machine will use about twice the CPU time per request, because it "
-            f"cannot compile its data path:\n  {problem}\n"
+            "A gateway on this machine will use two to three times the CPU time per request, "
+            f"because it cannot compile its data path:\n  {problem}\n"
             "After fixing that, run `smartgw upgrade` to compile without downtime."
         )
     return "A gateway serves at once, and compiles its data path in the background."
