@@ -219,6 +219,8 @@ def _set_command(key: str, value: object) -> str:
             return {inner: redact(inner, each) for inner, each in item.items()}
         if isinstance(item, list):
             return [redact(name, each) for each in item]
+        if name.endswith("url") and any(mark in str(item) for mark in "@?"):
+            return "URL"
         is_secret = name.endswith(("key", "secret", "token"))
         return "secret:NAME" if is_secret and not str(item).startswith("secret:") else item
 
