@@ -102,10 +102,11 @@ class ClosedSockets:
 
     def holders(self) -> list[Holder]:
         """Return the sockets, which can be reset under memory pressure."""
-        return [
-            Holder(each.network, Activity.STALLED, sockets.buffer_bytes(each.socket), each.reset)
-            for each in self._all()
-        ]
+        holders = []
+        for each in self._all():
+            size = sockets.buffer_bytes(each.socket)
+            holders.append(Holder(each.network, Activity.STALLED, size, each.reset, in_socket=size))
+        return holders
 
     def _all(self) -> list[_ClosedSocket]:
         return [closed for group in self._by_network.values() for closed in group]

@@ -21,6 +21,8 @@ idle connections would be closed before the fewer connections that have filled t
 STREAM_BYTES: Final = CONNECTION_BYTES // 4
 PROTECTED_BYTES: Final = 64 * CONNECTION_BYTES
 """A network of at most this size loses nothing, so that browsers and small teams are left alone."""
+_QUIET_SOCKET_BYTES: Final = CONNECTION_BYTES // 4
+"""Closing a connection with at most this much in its socket hardly reduces the socket buffers."""
 _ROUND_DIVISOR: Final = 4
 """A round leaves every network a quarter of what the largest had. Sizes are only estimates, so the
 process is measured again before much smaller networks lose anything.
@@ -61,12 +63,14 @@ class Holder(NamedTuple):
     Attributes:
         network: the original client's IPv4 address or IPv6 /48, as for rate limits.
         size: the estimated memory in bytes.
+        in_socket: the part of `size` that was measured in the socket's buffers.
     """
 
     network: str
     activity: Activity
     size: int
     close: Callable[[], None]
+    in_socket: int = 0
 
 
 def connection_size(counted: int, *, is_backed_up: bool) -> int:
@@ -172,9 +176,14 @@ class LastResort:
         if not excess:
             return
         started = time.perf_counter()
-        victims = choose_victims(self._holders(), excess)
+        is_full_round = self._needs_full_round(used, limit, now, in_sockets)
+        holders = self._holders()
+        if is_full_round and self._handled and not is_urgent(used, limit):
+            # The round is repeated only because of socket buffers, so nothing else would help.
+            holders = [holder for holder in holders if holder.in_socket > _QUIET_SOCKET_BYTES]
+        victims = choose_victims(holders, excess)
         self._next_round = now + _PAUSE_FACTOR * (time.perf_counter() - started)
-        if self._needs_full_round(used, limit, now, in_sockets):
+        if is_full_round:
             self._last_full_round = now
         self._handled = used
         if victims:

@@ -608,7 +608,8 @@ class Listener(BaseListener):
         # One download can have megabytes in its socket, so that closing a few is enough.
         (holder,) = holders
         in_socket = buffer_bytes(transport.get_extra_info("socket"))
-        return [Holder(holder.network, holder.activity, holder.size + in_socket, holder.close)]
+        size = holder.size + in_socket
+        return [Holder(holder.network, holder.activity, size, holder.close, in_socket)]
 
     def _abort_preface(self, transport: asyncio.Transport | BufferedWriter) -> None:
         self.count_closed()

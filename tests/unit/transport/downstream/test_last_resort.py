@@ -80,6 +80,19 @@ def test_rounds_continue_while_socket_buffers_keep_usage_high() -> None:
     assert rule.excess(used, LIMIT, now=0.3, in_sockets=LIMIT // 8) == 0
 
 
+def test_repeated_rounds_close_only_connections_with_full_sockets() -> None:
+    """The buffers may belong to tunnels or another worker, which is no reason to trim an office."""
+    closed: list[str] = []
+    office = Holder("office", Activity.IDLE, CONNECTION_BYTES, lambda: closed.append("office"))
+    full = Holder("a", Activity.BUSY, LIMIT // 50, lambda: closed.append("a"), LIMIT // 50)
+    rule = LastResort(lambda: [office] * 600 + [full] * 5, lambda _: None)
+    used = 820 * CONNECTION_BYTES
+    rule.step(used, LIMIT, now=0.0, in_sockets=LIMIT // 2)
+    closed.clear()
+    rule.step(used, LIMIT, now=0.3, in_sockets=LIMIT // 2)
+    assert set(closed) == {"a"}
+
+
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
     rule = LastResort(lambda: holders("a", 900), lambda _: None)
     for number in range(3):
