@@ -7,6 +7,7 @@ import http.client
 import shutil
 import subprocess
 import tempfile
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,6 +41,8 @@ def download_file(url: str, sha256: str, path: Path) -> None:
             with urllib.request.urlopen(url, timeout=30) as response:
                 content = response.read()
         except (OSError, http.client.HTTPException) as error:
+            if isinstance(error, urllib.error.HTTPError):
+                error.close()  # it is also the response
             raise DownloadError(f"Cannot download {url}: {error}") from error
         if (actual := _sha256(content)) != sha256:
             raise DownloadError(f"The SHA-256 checksum of {url} is {actual}, not {sha256}")
