@@ -197,4 +197,7 @@ class PasswordChecks:
 
 def _lower_priority() -> None:
     """Lower this thread's priority so that request handling comes first (Linux)."""
-    os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICE)
+    thread = threading.get_native_id()
+    # The gateway may already have a lower priority, which it has no right to raise.
+    nice = max(_NICE, os.getpriority(os.PRIO_PROCESS, thread))
+    os.setpriority(os.PRIO_PROCESS, thread, nice)

@@ -58,6 +58,16 @@ async def checker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Checker]:
     await checker.checks.stop()
 
 
+async def test_checks_never_get_a_higher_priority_than_the_gateway(
+    checker: Checker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without privileges, raising the priority would fail, and so would every check."""
+    gateway_nice = os.nice(0)
+    monkeypatch.setattr(password_checks, "_NICE", gateway_nice - 1)
+    monkeypatch.setattr(password_checks, "verify_password", lambda *_: os.nice(0) == gateway_nice)
+    assert await checker.attempt("right") is True
+
+
 async def test_the_limit_is_for_one_address_and_tenant_and_expires(
     checker: Checker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
