@@ -92,21 +92,26 @@ def is_much_in_sockets(in_sockets: int, limit: int) -> bool:
     return in_sockets > limit // 4
 
 
-def choose_victims(holders: Iterable[Holder], size: int) -> list[Holder]:
+def choose_victims(
+    holders: Iterable[Holder], size: int, *, only_full_sockets: bool = False
+) -> list[Holder]:
     """Return the holders to close in order to free `size` bytes, or as many as are unprotected.
 
-    Each victim comes from the network that is the largest at that point.
+    Each victim comes from the network that is the largest at that point. `only_full_sockets` spares
+    the holders with little in their sockets, but they still count toward their network's size.
     """
+    totals: dict[str, int] = {}
     by_network: dict[str, list[Holder]] = {}
     for holder in holders:
-        by_network.setdefault(holder.network, []).append(holder)
-    totals = {network: sum(each.size for each in group) for network, group in by_network.items()}
+        totals[holder.network] = totals.get(holder.network, 0) + holder.size
+        if not only_full_sockets or holder.in_socket > _QUIET_SOCKET_BYTES:
+            by_network.setdefault(holder.network, []).append(holder)
     protected = max(PROTECTED_BYTES, max(totals.values(), default=0) // _ROUND_DIVISOR)
     largest_first: list[tuple[int, str]] = []
-    for network, total in totals.items():
-        if total > protected:
-            by_network[network].sort(key=lambda holder: (holder.activity, holder.size))
-            largest_first.append((-total, network))
+    for network, candidates in by_network.items():
+        if totals[network] > protected:
+            candidates.sort(key=lambda holder: (holder.activity, holder.size))
+            largest_first.append((-totals[network], network))
     heapq.heapify(largest_first)
     victims: list[Holder] = []
     while size > 0 and largest_first:
@@ -115,7 +120,7 @@ def choose_victims(holders: Iterable[Holder], size: int) -> list[Holder]:
         victims.append(victim)
         size -= victim.size
         remaining = -negative_total - victim.size
-        if remaining > protected:
+        if remaining > protected and by_network[network]:
             heapq.heappush(largest_first, (-remaining, network))
     return victims
 
@@ -177,11 +182,9 @@ class LastResort:
             return
         started = time.perf_counter()
         is_full_round = self._needs_full_round(used, limit, now, in_sockets)
-        holders = self._holders()
-        if is_full_round and self._handled and not is_urgent(used, limit):
-            # The round is repeated only because of socket buffers, so nothing else would help.
-            holders = [holder for holder in holders if holder.in_socket > _QUIET_SOCKET_BYTES]
-        victims = choose_victims(holders, excess)
+        # If only socket buffers cause the round to be repeated, closing anything else won't help.
+        is_for_sockets = is_full_round and self._handled > 0 and not is_urgent(used, limit)
+        victims = choose_victims(self._holders(), excess, only_full_sockets=is_for_sockets)
         self._next_round = now + _PAUSE_FACTOR * (time.perf_counter() - started)
         if is_full_round:
             self._last_full_round = now

@@ -85,12 +85,21 @@ def test_repeated_rounds_close_only_connections_with_full_sockets() -> None:
     closed: list[str] = []
     office = Holder("office", Activity.IDLE, CONNECTION_BYTES, lambda: closed.append("office"))
     full = Holder("a", Activity.BUSY, LIMIT // 50, lambda: closed.append("a"), LIMIT // 50)
-    rule = LastResort(lambda: [office] * 600 + [full] * 5, lambda _: None)
+    rule = LastResort(lambda: [office] * 600 + [full] * 10, lambda _: None)
     used = 820 * CONNECTION_BYTES
     rule.step(used, LIMIT, now=0.0, in_sockets=LIMIT // 2)
     closed.clear()
     rule.step(used, LIMIT, now=0.3, in_sockets=LIMIT // 2)
     assert set(closed) == {"a"}
+
+
+def test_quiet_connections_still_count_toward_the_size_of_their_network() -> None:
+    """Otherwise, a visitor's one download would be the largest next to a stranger's flood."""
+    size = 100 * CONNECTION_BYTES
+    download = Holder("visitor", Activity.BUSY, size, lambda: None, in_socket=size)
+    stalled = download._replace(network="stranger")
+    candidates = [*holders("stranger", 900), stalled, download]
+    assert choose_victims(candidates, LIMIT, only_full_sockets=True) == [stalled]
 
 
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
