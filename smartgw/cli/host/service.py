@@ -314,16 +314,18 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     systemd.run("systemctl", "enable", service.name)
     systemd.run("systemctl", "restart" if changed else "start", service.name)
     _report_earlier_hosts(args, earlier)
+    warning = None
     if args.provider is not None:
         # Only a warning, because the app may be deployed after its host.
         app = asyncio.run(check_app(args.provider, http2=args.http2))
         if app.fix:
-            print_error("smartgw host", f"warning: {app.text}; {app.fix}")
+            warning = f"{app.text}; {app.fix}"
         elif enrolled.app_url and not enrolled.app_refusal and not _wait_until_serving(service):
-            fix = f"see: journalctl -u {service.name}"
-            print_error("smartgw host", f"warning: the service has not connected yet; {fix}")
+            warning = f"the service has not connected yet; see: journalctl -u {service.name}"
         elif enrolled.app_url:
             asyncio.run(access.wait_for_url(args))
+    if warning:
+        print_error("smartgw host", f"warning: {warning}")
     if args.json:
         result = access.started_json(args, enrolled.app_url, enrolled.app_access)
         print(json.dumps({**result, "unit": service.name}))
@@ -334,7 +336,10 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     print(f"  Remove:  sudo {_program_for_sudo()} host --uninstall {args.id}", file=sys.stderr)
     if args.app:
         print(access.describe(args.app[0], enrolled.app_access, args.to), file=sys.stderr)
-    if enrolled.app_url:
+    if enrolled.app_url and warning:
+        # A deploy takes the URL on stdout as the signal to stop the previous host.
+        print(f"This host is not ready to serve {enrolled.app_url} yet.", file=sys.stderr)
+    elif enrolled.app_url:
         print(enrolled.app_url)
     return 0
 

@@ -76,6 +76,7 @@ def deploy_with_sidecars(operator: Operator, guide: Guide) -> None:
 
     for port in commands:
         start_app(operator, "shop-1", port)
+    assert "port 3001" in operator.run(guide.next("--retry"))
     running = connect(3000)
     assert operator.get("shop.apps.example.com") == "port 3000", running.output
     for old, new in ((3000, 3001), (3001, 3000)):

@@ -311,9 +311,14 @@ def test_install_warns_about_a_wrong_port(
 ) -> None:
     options = ("--join", join_string(tunnel_setup, capsys, "--app", "mistyped"), "--install")
     assert main(["host", "1", *options]) == 0
-    assert "warning: cannot connect to http://localhost:1" in capsys.readouterr().err
+    output, errors = capsys.readouterr()
+    assert "warning: cannot connect to http://localhost:1" in errors
+    assert "not ready to serve" in errors
+    assert not output
     assert main(["host", tunnel_setup.app.address, *options]) == 0
-    assert "warning" not in capsys.readouterr().err
+    output, errors = capsys.readouterr()
+    assert "warning" not in errors
+    assert f"mistyped.{BASE_DOMAIN}" in output
 
 
 @pytest.mark.parametrize(
@@ -336,7 +341,8 @@ def test_install_waits_until_the_service_has_connected(
     assert main(["host", tunnel_setup.app.address, "--join", token, "--install"]) == 0
     assert not list(remaining)
     output, errors = capsys.readouterr()
-    assert f"awaited.{BASE_DOMAIN}" in output
+    assert f"awaited.{BASE_DOMAIN}" in (errors if warns else output)
+    assert bool(output) != warns
     assert ("has not connected yet" in errors) == warns
 
 
