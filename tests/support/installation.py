@@ -27,6 +27,15 @@ _COMMAND_TIMEOUT = 240.0
 """Seconds. A command that changes the machines can wait for several elections and handovers."""
 
 
+def patch_at_startup(folder: Path, source: str) -> Path:
+    """Run Python code in each process that has `folder` on its PYTHONPATH. Return the new file."""
+    # Compiled modules cannot be mixed with those that were imported from source before them.
+    use_compiled_modules = "from smartgw.base.build import native\nnative.install()\n"
+    file = folder / "sitecustomize.py"
+    file.write_text(use_compiled_modules + source)
+    return file
+
+
 @contextmanager
 def static_site(folder: Path) -> Iterator[str]:
     """Serve the page `hello` from a new subfolder, and yield its URL."""

@@ -153,18 +153,24 @@ def test_two_machines_move_with_and_without_their_old_address(internet: Internet
 
 def test_an_ipv6_address_appears_late_at_boot(internet: Internet) -> None:
     (gateway,) = install(internet, 1)
+    # Without a direct host, NATS would stay on loopback.
+    add_host(internet, gateway, "direct", direct=True)
+    internet.machines["direct"].run("ip address add fd00::7/64 dev eth0 nodad")
     gateway.run("ip address add fd00::6/64 dev eth0 nodad")
     assert "is now at" in gateway.run(f"{SET_ADDRESS} --address fd00::6")
     gateway.run("ip address del fd00::6/64 dev eth0")
     reboot_at(gateway, "10.18.0.101")
+    internet.add_record(f"*.{DOMAIN}", "A", gateway.address, replace=True)
     wait_for_app(gateway, "local")
     gateway.run("smartgw run --check")
     assert server_addresses(gateway) == {"[::1]"}
 
     gateway.run("ip address add fd00::6/64 dev eth0 nodad")
     wait_until(lambda: server_addresses(gateway) == {"[fd00::6]"}, timeout=COMMAND_TIMEOUT)
+    eventually(internet.machines["direct"], "ss -Htn state established", "[fd00::6]:4222")
     wait_until_healthy(gateway)
-    wait_for_app(gateway, "local")
+    for app in ("local", "direct"):
+        wait_for_app(gateway, app)
 
 
 def test_two_machines_swap_their_addresses(internet: Internet) -> None:

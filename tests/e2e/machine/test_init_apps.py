@@ -19,7 +19,7 @@ from tests.support.certs.pebble import Pebble
 from tests.support.demo import is_open
 from tests.support.dns.resolvers import Resolver, respond_with_loopback
 from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
+from tests.support.installation import InstalledMachine, patch_at_startup
 from tests.support.process_logs import ProcessLog
 from tests.support.programs import SMARTGW, Program, run
 from tests.support.servers import WAIT_TIMEOUT, free_port
@@ -327,9 +327,10 @@ def test_one_tenant_cannot_use_up_the_domains_certificates(
 ) -> None:
     """Of the 40 automatic orders in a week, a tenant gets half."""
     # Only the rate limits of Let's Encrypt are tracked, so Pebble takes its place.
-    (tmp_path / "sitecustomize.py").write_text(
+    patch_at_startup(
+        tmp_path,
         "from smartgw.features.certificates.acme.accounts import PUBLIC_CAS\n"
-        f"PUBLIC_CAS['letsencrypt'] = {machine.pebble.directory!r}\n"
+        f"PUBLIC_CAS['letsencrypt'] = {machine.pebble.directory!r}\n",
     )
     with InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as gateway:
         gateway.ports = replace(gateway.ports, http=machine.http)

@@ -20,7 +20,7 @@ from smartgw.machine.supervisor.start import wait_until_ready
 from smartgw_hosts.ownership.clusters import owner
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.installation import DOMAIN, InstalledMachine, patch_at_startup
 from tests.support.programs import run
 from tests.support.upstreams import Upstream, serve
 
@@ -392,9 +392,9 @@ def test_abandoned_join_is_cleaned_up(tmp_path: Path) -> None:
         InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as first,
         InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
     ):
-        short_timeout = tmp_path / "sitecustomize.py"
-        short_timeout.write_text(
-            "from smartgw.features.gateways import changes\nchanges.JOIN_TIMEOUT_SECONDS = 2\n"
+        short_timeout = patch_at_startup(
+            tmp_path,
+            "from smartgw.features.gateways import changes\nchanges.JOIN_TIMEOUT_SECONDS = 2\n",
         )
         first.init("--cluster", "east")
         first.api.put("/api/v3/apps/shop", {})
@@ -423,13 +423,14 @@ def test_a_join_that_keeps_failing_is_ended(tmp_path: Path) -> None:
         InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as first,
         InstalledMachine(tmp_path, "gw-2", address="127.0.0.2") as second,
     ):
-        (tmp_path / "sitecustomize.py").write_text(
+        patch_at_startup(
+            tmp_path,
             "from smartgw.machine.supervisor.nats import move, step\n"
             "move.STAGE_TIMEOUT = 5\n"
             "step.GROW_RETRY_SECONDS = 1\n"
             # NATS refuses a route between servers with different cluster names.
             "from smartgw.machine.supervisor.nats import server\n"
-            "server.cluster_name = lambda layout: 'other'\n"
+            "server.cluster_name = lambda layout: 'other'\n",
         )
         first.init()
         code, _, errors = run("join", first.invite(), *second.options, timeout=120)
