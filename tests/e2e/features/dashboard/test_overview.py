@@ -434,7 +434,7 @@ async def test_apps_show_the_status_that_the_api_computes(
         await dashboard.screenshot(tmp_path / f"app-catalog-{user}.png")
 
         await dashboard.go("apps")
-        await dashboard.wait_text("Read-only", "tbody tr")
+        await dashboard.wait_text("Read-only", f"tbody tr:has(a[href$='apps/{app}'])")
         await dashboard.screenshot(tmp_path / f"apps-{user}.png")
 
         await dashboard.go("")
