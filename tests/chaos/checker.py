@@ -200,6 +200,10 @@ def changes(history: History) -> Verdicts:
             if change.succeeded and start < change.start and change.end < end:
                 remains = any(change.key in keys for keys in history.final_keys.values())
                 yield _verdict(not remains, change.end, f"the restore did not undo {change}")
+    # The gateways keep listing changes from their own copies after NATS has lost them.
+    for gateway, problems in history.final_problems.items():
+        is_lost = any(problem.id == "bucket_lost" for problem in problems)
+        yield _verdict(not is_lost, history.duration, f"{gateway} reports that NATS lost changes")
     versions = {frozenset(keys.items()) for keys in history.final_keys.values()}
     yield _verdict(len(versions) == 1, history.duration, "the gateways list different API keys")
 

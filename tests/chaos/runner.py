@@ -126,6 +126,8 @@ class _Run:
                     break  # Later episodes assume that the installation is intact.
             if self._bug is None:
                 await self._settle()
+            else:
+                history.final_problems = await self._clients.poll_status()
             self._clients.stop()
             for visitors in self._visitors.values():
                 visitors.stop()

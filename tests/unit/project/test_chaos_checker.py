@@ -153,6 +153,11 @@ def test_only_a_restore_may_lose_a_change() -> None:
     assert violated(final_keys={"gw-1": {"k": True}, "gw-2": {"k": False}}) == ["changes"]
 
 
+def test_a_change_that_survives_only_in_the_gateways_copies_is_lost() -> None:
+    problems = {"gw-1": [Problem("bucket_lost", "")]}
+    assert violated(final_problems=problems) == ["changes", "status"]
+
+
 @pytest.mark.parametrize(
     ("used_at", "frozen", "allowed"),
     [(101, "gw-2", True), (105, "gw-2", False), (105, "gw-1", True), (140, "gw-1", False)],
