@@ -41,7 +41,8 @@ KINDS = {
         "managed/clusters.json",
         "managed/nats.conf",
     ),
-    "runtime": ("logs/*", "run/*"),
+    # NATS moves purged messages to `__msgs__`, and may stop before it has deleted that folder.
+    "runtime": ("logs/*", "run/*", "data/nats/*/__*msgs__/*"),
     "applied_options": (
         "managed/configured-addresses.json",
         "managed/initial-settings.json",
