@@ -41,7 +41,7 @@ KINDS = {
         "managed/clusters.json",
         "managed/nats.conf",
     ),
-    # NATS moves purged messages to `__msgs__`, and may stop before it has deleted that folder.
+    # NATS may stop during a purge, and leave the folder `__msgs__` or `__new_msgs__` behind.
     "runtime": ("logs/*", "run/*", "data/nats/*/__*msgs__/*"),
     "applied_options": (
         "managed/configured-addresses.json",
