@@ -97,8 +97,19 @@ class RedisClient(Redis):
             driver_info=None,
         )
         super().__init__(connection_pool=pool)
-        self.auto_close_connection_pool = True
         self.set_response_callback("CLUSTER SLOTS", parse_cluster_slots)  # type: ignore[arg-type]
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aclose(self, close_connection_pool: bool | None = None) -> None:
+        """Close all connections without suspending, so that a cancellation cannot skip any.
+
+        The package's own `__aexit__` and `aclose` first wait for tasks that they start.
+        """
+        pool = self.connection_pool
+        for connection in (*pool._available_connections, *pool._in_use_connections):
+            await connection.disconnect()
 
     async def execute_command(self, *args: Any, **options: Any) -> Any:
         try:

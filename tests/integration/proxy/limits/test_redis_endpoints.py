@@ -27,6 +27,7 @@ from smartgw.proxy.limits.redis_connection import StoreError, pack
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.servers import stop_listening
+from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.paths import REPO
 from tests.support.servers import Sentinel, Valkey, free_port
 from tests.support.shared_counters import counters_client
@@ -310,6 +311,37 @@ def test_a_reset_between_two_commands_is_a_store_error() -> None:
             servers[1].transport.abort()
 
     uvloop.run(scenario())
+
+
+@pytest.mark.parametrize("iterations", range(8))
+async def test_a_client_is_closed_whenever_its_task_is_canceled(iterations: int) -> None:
+    transports: list[asyncio.Transport] = []
+    answered = asyncio.Event()
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1000)
+        writer.write(b"+PONG\r\n")
+        writer.close()
+
+    async def dial(protocol: type[ReplyStream]) -> tuple[asyncio.Transport, ReplyStream]:
+        loop = asyncio.get_running_loop()
+        transport, stream = await loop.create_connection(protocol, "127.0.0.1", port)
+        transports.append(transport)
+        return transport, stream
+
+    async def ping() -> None:
+        async with RedisClient(dial) as client:
+            await client.execute_command("PING")
+            answered.set()
+
+    async with listening(respond) as port:
+        task = asyncio.create_task(ping())
+        await answered.wait()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await cancel_and_wait(task)
+        (transport,) = transports
+        assert transport.is_closing()
 
 
 async def test_a_standalone_server_needs_no_redis_package(monkeypatch: pytest.MonkeyPatch) -> None:
