@@ -23,7 +23,14 @@ from pydantic_core import ErrorDetails, PydanticCustomError
 from smartgw.base.secrets import Reveal
 from smartgw.settings.gateway import Settings
 from smartgw.settings.scope import flatten, nest, setting_scopes
-from smartgw.settings.values import REFUSED, FileRule, readable_hint, refuse, shown
+from smartgw.settings.values import (
+    REFUSED,
+    FileRule,
+    may_contain_credentials,
+    readable_hint,
+    refuse,
+    shown,
+)
 
 PREFIX = "SMARTGW_"
 FILE_VARIABLE = "SMARTGW_CONFIG"
@@ -219,7 +226,8 @@ def _set_command(key: str, value: object) -> str:
             return {inner: redact(inner, each) for inner, each in item.items()}
         if isinstance(item, list):
             return [redact(name, each) for each in item]
-        if name.endswith("url") and any(mark in str(item) for mark in "@?"):
+        is_private_url = name.endswith("url") and any(mark in str(item) for mark in "@?")
+        if is_private_url or may_contain_credentials(item):
             return "URL"
         is_secret = name.endswith(("key", "secret", "token"))
         return "secret:NAME" if is_secret and not str(item).startswith("secret:") else item

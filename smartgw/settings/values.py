@@ -98,8 +98,15 @@ def readable_hint() -> str:
     return f"make it readable for the user {user}"
 
 
+def may_contain_credentials(value: object) -> bool:
+    """Return whether a value is a URL with user information or a query."""
+    return isinstance(value, str) and "://" in value and any(mark in value for mark in "@?")
+
+
 def shown(value: object) -> str:
     """Return a value for an error message: short, escaped and on one line."""
+    if may_contain_credentials(value):
+        return "the value"
     if isinstance(value, list | tuple):
         return "a list"
     if isinstance(value, dict):
@@ -304,6 +311,10 @@ def is_keys_url(value: str) -> bool:
     return True
 
 
+def _https_hint(url: str) -> str:
+    return "use https://" if may_contain_credentials(url) else f'write "https{url[4:]}"'
+
+
 def _keys_url(value: str) -> str:
     match = re.fullmatch(r"(https?)://([^/?#\s@]+)(/[!-~]*)?", value)
     host = match[2].partition(":")[0] if match and not match[2].startswith("[") else ""
@@ -312,7 +323,7 @@ def _keys_url(value: str) -> str:
     # An attacker who can spoof this URL could issue service tokens.
     local = host in ("localhost", "127.0.0.1") or match[2].startswith("[::1]")
     if match[1] == "http" and not local:
-        refuse(f"{shown(value)} uses unencrypted HTTP", f'write "https{value[4:]}"')
+        refuse(f"{shown(value)} uses unencrypted HTTP", _https_hint(value))
     return value
 
 
@@ -343,7 +354,7 @@ def _validator_url(value: str) -> str:
         near = match[2] == "localhost"
     # An attacker who can spoof a validator controls the cluster list and its keys.
     if match[1] == "http" and not near:
-        fix = f'write "https{value[4:]}"; http is allowed only for private addresses'
+        fix = f"{_https_hint(value)}; http is allowed only for private addresses"
         refuse(f"{shown(value)} uses unencrypted HTTP", fix)
     return value
 

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from smartgw.cli.config import load_config
 from smartgw.settings.load import ConfigError, ConfigProblem
 from smartgw.settings.model import settings_model
-from smartgw.settings.scope import setting_scopes
+from smartgw.settings.scope import nest, setting_scopes
 from smartgw.settings.sections.discovery import DiscoveryConfig
 from tests.support.paths import REPO
 from tests.support.settings import combined_settings
@@ -420,9 +420,22 @@ def test_secrets_are_never_shown(tmp_path: Path, bus: dict[str, Any], through: s
     else:
         file.write_text(toml(VALID_SETTINGS))
         [(key, value)] = bus.items()
-        env[f"SMARTGW_BUS__{key.upper()}"] = value if isinstance(value, str) else json.dumps(value)
+        env[f"SMARTGW_NATS__{key.upper()}"] = value if isinstance(value, str) else json.dumps(value)
     problems = load_problems(file, env)
     assert SECRET not in "".join(map(repr, problems))
+
+
+@pytest.mark.parametrize("url", ["redis://user:hunter2@h:1", "http://h.example/?key=hunter2"])
+def test_a_url_in_the_wrong_setting_does_not_reveal_its_credentials(
+    tmp_path: Path, url: str
+) -> None:
+    file = tmp_path / "smartgw.toml"
+    keys = setting_scopes(settings_model())
+    for value in (url, [url]):
+        file.write_text(toml(nest(dict.fromkeys(keys, value))))
+        problems = load_problems(file)
+        assert len(problems) > len(keys) // 2
+        assert not [problem for problem in problems if "hunter2" in repr(problem)]
 
 
 VALUES = st.recursive(
