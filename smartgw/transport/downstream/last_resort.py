@@ -8,6 +8,7 @@ import heapq
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -72,6 +73,10 @@ class Holder(NamedTuple):
     close: Callable[[], None]
     in_socket: int = 0
 
+    @property
+    def has_full_socket(self) -> bool:
+        return self.in_socket > _QUIET_SOCKET_BYTES
+
 
 def connection_size(counted: int, *, is_backed_up: bool) -> int:
     """Estimate a connection's memory in bytes, given those that `ClientMemory` has counted."""
@@ -104,7 +109,7 @@ def choose_victims(
     by_network: dict[str, list[Holder]] = {}
     for holder in holders:
         totals[holder.network] = totals.get(holder.network, 0) + holder.size
-        if not only_full_sockets or holder.in_socket > _QUIET_SOCKET_BYTES:
+        if not only_full_sockets or holder.has_full_socket:
             by_network.setdefault(holder.network, []).append(holder)
     protected = max(PROTECTED_BYTES, max(totals.values(), default=0) // _ROUND_DIVISOR)
     largest_first: list[tuple[int, str]] = []
@@ -123,6 +128,23 @@ def choose_victims(
         if remaining > protected and by_network[network]:
             heapq.heappush(largest_first, (-remaining, network))
     return victims
+
+
+def choose_victims_for_sockets(holders: list[Holder], size: int) -> list[Holder]:
+    """Like `choose_victims`, but spare quiet holders unless they are what protects full sockets.
+
+    A large network with nothing in its sockets would otherwise shield all much smaller ones.
+    """
+    victims = choose_victims(holders, size, only_full_sockets=True)
+    makes_progress = sum(victim.size for victim in victims) >= size // 2
+    if makes_progress:
+        return victims
+    in_full_sockets: Counter[str] = Counter()
+    for holder in holders:
+        if holder.has_full_socket:
+            in_full_sockets[holder.network] += holder.size
+    closable = sum(max(0, total - PROTECTED_BYTES) for total in in_full_sockets.values())
+    return choose_victims(holders, size) if closable >= size else victims
 
 
 class LastResort:
@@ -184,7 +206,8 @@ class LastResort:
         is_full_round = self._needs_full_round(used, limit, now, in_sockets)
         # If only socket buffers cause the round to be repeated, closing anything else won't help.
         is_for_sockets = is_full_round and self._handled > 0 and not is_urgent(used, limit)
-        victims = choose_victims(self._holders(), excess, only_full_sockets=is_for_sockets)
+        choose = choose_victims_for_sockets if is_for_sockets else choose_victims
+        victims = choose(self._holders(), excess)
         self._next_round = now + _PAUSE_FACTOR * (time.perf_counter() - started)
         if is_full_round:
             self._last_full_round = now

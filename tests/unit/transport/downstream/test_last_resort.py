@@ -1,15 +1,19 @@
 """Which connections are closed under memory pressure, and when others are refused."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 
 from smartgw.transport.downstream.last_resort import (
     BACKED_UP_BYTES,
+    PROTECTED_BYTES,
     Activity,
     Holder,
     LastResort,
     choose_victims,
+    choose_victims_for_sockets,
+    is_excessive,
 )
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 
@@ -99,7 +103,40 @@ def test_quiet_connections_still_count_toward_the_size_of_their_network() -> Non
     download = Holder("visitor", Activity.BUSY, size, lambda: None, in_socket=size)
     stalled = download._replace(network="stranger")
     candidates = [*holders("stranger", 900), stalled, download]
-    assert choose_victims(candidates, LIMIT, only_full_sockets=True) == [stalled]
+    assert choose_victims_for_sockets(candidates, LIMIT // 5) == [stalled]
+
+
+def test_a_large_idle_network_does_not_shield_the_sockets_of_smaller_ones() -> None:
+    mib = 1 << 20
+    limit = 512 * mib
+    remaining: dict[int, Holder] = {}
+
+    def connect(network: str, count: int, activity: Activity, in_socket: int = 0) -> None:
+        for key in range(len(remaining), len(remaining) + count):
+            close = partial(remaining.__delitem__, key)
+            size = CONNECTION_BYTES + in_socket
+            remaining[key] = Holder(network, activity, size, close, in_socket)
+
+    def in_sockets() -> int:
+        return sum(holder.in_socket for holder in remaining.values())
+
+    connect("office", 4_000, Activity.IDLE)
+    connect("office", 5, Activity.BUSY, mib)
+    for number in range(20):
+        connect(f"stalled-{number}", 3, Activity.STALLED, 3 * mib)
+    heap = int(0.85 * limit) - in_sockets()  # which does not shrink
+    rule = LastResort(lambda: list(remaining.values()), lambda _: None)
+    for tick in range(20):
+        rule.step(heap + in_sockets(), limit, tick / 10, in_sockets())
+    assert not is_excessive(heap + in_sockets(), limit)
+
+
+def test_small_downloads_are_no_reason_to_trim_an_office() -> None:
+    size = PROTECTED_BYTES
+    downloads = [
+        Holder(str(number), Activity.BUSY, size, lambda: None, size) for number in range(9)
+    ]
+    assert not choose_victims_for_sockets(holders("office", 600) + downloads, LIMIT // 10)
 
 
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
