@@ -314,13 +314,15 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     systemd.run("systemctl", "enable", service.name)
     systemd.run("systemctl", "restart" if changed else "start", service.name)
     _report_earlier_hosts(args, earlier)
+    if enrolled.app_refusal:
+        print_error("smartgw host", f"warning: {enrolled.app_refusal}")
     warning = None
     if args.provider is not None:
         # Only a warning, because the app may be deployed after its host.
         app = asyncio.run(check_app(args.provider, http2=args.http2))
         if app.fix:
             warning = f"{app.text}; {app.fix}"
-        elif enrolled.app_url and not enrolled.app_refusal and not _wait_until_serving(service):
+        elif enrolled.app_url and not _wait_until_serving(service):
             warning = f"the service has not connected yet; see: journalctl -u {service.name}"
         elif enrolled.app_url:
             asyncio.run(access.wait_for_url(args))

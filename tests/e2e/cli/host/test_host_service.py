@@ -346,6 +346,29 @@ def test_install_waits_until_the_service_has_connected(
     assert ("has not connected yet" in errors) == warns
 
 
+def test_install_names_a_refused_app_and_still_waits_for_the_service(
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apps = ("--app", "kept", "--app", "dropped")
+    smartgw(tunnel_setup, capsys, "apps", "create", "dropped")
+    token = join_string(tunnel_setup, capsys, *apps)
+    argv = ["host", tunnel_setup.app.address, "--join", token, *apps, "--install"]
+    assert main(argv) == 0
+    assert "warning" not in capsys.readouterr().err
+    smartgw(tunnel_setup, capsys, "apps", "delete", "dropped")
+
+    assert main(argv) == 0
+    output, errors = capsys.readouterr()
+    assert re.search("warning: .*dropped", errors)
+    assert f"kept.{BASE_DOMAIN}" in output
+
+    monkeypatch.setattr(systemd, "run", lambda *_: "ActiveState=failed")
+    assert main(argv) == 0
+    output, errors = capsys.readouterr()
+    assert "has not connected yet" in errors
+    assert not output
+
+
 def test_the_sudo_hint_has_the_path_of_a_users_installation(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
