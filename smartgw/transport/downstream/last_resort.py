@@ -131,20 +131,18 @@ def choose_victims(
 
 
 def choose_victims_for_sockets(holders: list[Holder], size: int) -> list[Holder]:
-    """Like `choose_victims`, but spare quiet holders unless they are what protects full sockets.
+    """Like `choose_victims`, but close only holders with full sockets.
 
-    A large network with nothing in its sockets would otherwise shield all much smaller ones.
+    If those sockets hold enough, they alone are compared, so that a large idle network cannot
+    shield them. Otherwise the buffers are mostly elsewhere, and a visitor's one download must not
+    look like the largest next to a flood of quiet connections.
     """
-    victims = choose_victims(holders, size, only_full_sockets=True)
-    makes_progress = sum(victim.size for victim in victims) >= size // 2
-    if makes_progress:
-        return victims
-    in_full_sockets: Counter[str] = Counter()
-    for holder in holders:
-        if holder.has_full_socket:
-            in_full_sockets[holder.network] += holder.size
-    closable = sum(max(0, total - PROTECTED_BYTES) for total in in_full_sockets.values())
-    return choose_victims(holders, size) if closable >= size else victims
+    full = [holder for holder in holders if holder.has_full_socket]
+    in_sockets: Counter[str] = Counter()
+    for holder in full:
+        in_sockets[holder.network] += holder.in_socket
+    closable = sum(total for total in in_sockets.values() if total > PROTECTED_BYTES)
+    return choose_victims(full if closable >= size else holders, size, only_full_sockets=True)
 
 
 class LastResort:

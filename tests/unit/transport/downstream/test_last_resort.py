@@ -103,7 +103,7 @@ def test_quiet_connections_still_count_toward_the_size_of_their_network() -> Non
     download = Holder("visitor", Activity.BUSY, size, lambda: None, in_socket=size)
     stalled = download._replace(network="stranger")
     candidates = [*holders("stranger", 900), stalled, download]
-    assert choose_victims_for_sockets(candidates, LIMIT // 5) == [stalled]
+    assert choose_victims_for_sockets(candidates, LIMIT) == [stalled]
 
 
 def test_a_large_idle_network_does_not_shield_the_sockets_of_smaller_ones() -> None:
@@ -129,14 +129,22 @@ def test_a_large_idle_network_does_not_shield_the_sockets_of_smaller_ones() -> N
     for tick in range(20):
         rule.step(heap + in_sockets(), limit, tick / 10, in_sockets())
     assert not is_excessive(heap + in_sockets(), limit)
+    office = Counter(each.activity for each in remaining.values() if each.network == "office")
+    assert office[Activity.BUSY] == 5
+    assert office[Activity.IDLE] > 2_000  # only the first round closes any
 
 
-def test_small_downloads_are_no_reason_to_trim_an_office() -> None:
-    size = PROTECTED_BYTES
-    downloads = [
-        Holder(str(number), Activity.BUSY, size, lambda: None, size) for number in range(9)
-    ]
-    assert not choose_victims_for_sockets(holders("office", 600) + downloads, LIMIT // 10)
+@pytest.mark.parametrize(
+    ("size", "in_socket"), [(PROTECTED_BYTES, PROTECTED_BYTES), (2 * PROTECTED_BYTES, 9 << 10)]
+)
+def test_sockets_that_cannot_free_enough_do_not_expose_a_download(
+    size: int, in_socket: int
+) -> None:
+    """These networks are either protected, or only estimated to be large."""
+    others = [Holder(str(key), Activity.STALLED, size, lambda: None, in_socket) for key in range(9)]
+    download = Holder("visitor", Activity.BUSY, LIMIT // 10, lambda: None, LIMIT // 10)
+    candidates = [*holders("stranger", 900), *others, download]
+    assert not choose_victims_for_sockets(candidates, LIMIT // 5)
 
 
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
