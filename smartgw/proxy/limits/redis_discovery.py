@@ -74,15 +74,22 @@ async def connect(target: RedisTarget, tag: str) -> RedisConnection:
         connection = await _connect_and_authenticate(
             target, await _find_primary(target), target.database
         )
-        role = await connection.call("ROLE")
-        if not isinstance(role, list) or role[:1] != [b"master"]:
-            # After a failover, Sentinel may report the old primary for a few seconds.
+        try:
+            await _require_primary(connection)
+        except BaseException:
             connection.close()
-            raise StoreError(
-                StoreFault.READONLY, "the server that Sentinel reports as primary is a replica"
-            )
+            raise
         return connection
     return await _connect_and_authenticate(target, await _find_slot_owner(target, tag), 0)
+
+
+async def _require_primary(connection: RedisConnection) -> None:
+    """Raise StoreError for a replica, which Sentinel may report just after a failover."""
+    role = await connection.call("ROLE")
+    if not isinstance(role, list) or role[:1] != [b"master"]:
+        raise StoreError(
+            StoreFault.READONLY, "the server that Sentinel reports as primary is a replica"
+        )
 
 
 def _client(target: RedisTarget, address: RedisAddress, *, authenticate: bool) -> "RedisClient":

@@ -285,6 +285,23 @@ async def test_closing_the_listener_during_an_accept_leaks_no_socket(site: Site)
                     assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
 
 
+async def test_a_canceled_update_leaves_no_listener(site: Site) -> None:
+    node = await site.join("a")
+    await node.power_off()
+    (record,) = site.membership.machines
+    for iterations in range(5):
+        links = Links(node.directory, node.id)
+        update = asyncio.create_task(links.update([record, replace(record, id="b")]))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await cancel_and_wait(update)
+        await links.close()
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection(record.address, record.ports.redis)
+        with pytest.raises((ConnectionRefusedError, FileNotFoundError)):
+            await asyncio.open_unix_connection(node.directory.redis_relay_socket)
+
+
 async def test_the_step_fails_while_the_local_server_hangs(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

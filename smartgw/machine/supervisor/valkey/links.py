@@ -60,9 +60,11 @@ class Links:
             await self._listen_to_peers(machines)
         finally:
             if self._gateway_listener is None:
+                # Starting suspends, so keep the server first, in case this task is canceled.
                 self._gateway_listener = await asyncio.start_unix_server(
-                    self._accept_gateway, self._directory.redis_relay_socket
+                    self._accept_gateway, self._directory.redis_relay_socket, start_serving=False
                 )
+                await self._gateway_listener.start_serving()
 
     async def _listen_to_peers(self, machines: Sequence[Machine]) -> None:
         if len(machines) == 1:

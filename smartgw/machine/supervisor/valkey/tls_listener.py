@@ -53,7 +53,9 @@ class TlsListener:
             lambda: TlsTransport(self._handshakes, accept, self._create_protocol, client=None),
             sock=sock,
             backlog=_ACCEPTED_AT_ONCE,
+            start_serving=False,  # starting suspends, and a cancellation would lose the server
         )
+        await self._server.start_serving()
         sock.listen(_KERNEL_BACKLOG)
         self._shared.checker.start()
 

@@ -88,6 +88,16 @@ async def test_a_name_that_no_sentinel_knows() -> None:
         assert raised.value.fault is StoreFault.REFUSED
 
 
+async def test_a_primary_that_refuses_to_name_its_role_keeps_no_connection() -> None:
+    with Valkey() as primary, Sentinel(primary) as sentinel:
+        primary.request("ACL", "SETUSER", "default", "-role")
+        address = RedisAddress("127.0.0.1", sentinel.port)
+        target = RedisTarget("sentinel", (address,), primary="counters")
+        with pytest.raises(StoreError, match="NOPERM"):
+            await redis_discovery.connect(target, "c1")
+        await until(lambda: "cmd=role" not in primary.request("CLIENT", "LIST"))
+
+
 async def test_the_cluster_node_that_owns_the_slot_is_used() -> None:
     """All counters share one hash tag, and the client follows the slot when it moves."""
     with ClusterNode() as first_node, ClusterNode() as second_node:
