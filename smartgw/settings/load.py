@@ -383,6 +383,8 @@ def _check_path(path: str, rule: FileRule) -> None:
             "contains a seed instead of a path",
             "put the seed into a file and write the file's path",
         )
+    if may_contain_credentials(path):
+        refuse("contains a URL instead of a path", "write a path on this machine")
     if rule.may_be_missing:
         _check_optional_path(Path(path), rule.may_be_missing)
         return

@@ -100,7 +100,8 @@ def readable_hint() -> str:
 
 def may_contain_credentials(value: object) -> bool:
     """Return whether a value is a URL with user information or a query."""
-    return isinstance(value, str) and "://" in value and any(mark in value for mark in "@?")
+    # As a path, a URL has lost one of its slashes.
+    return isinstance(value, str) and ":/" in value and any(mark in value for mark in "@?")
 
 
 def shown(value: object) -> str:

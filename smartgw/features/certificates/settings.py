@@ -39,6 +39,9 @@ def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
 def _check_ca(value: str) -> str:
     if value not in ("letsencrypt", "local") and not value.startswith(("https://", "http://")):
         refuse(f"{shown(value)} is not a known CA", "use letsencrypt, local or a directory URL")
+    # Settings are shown and audited.
+    if "@" in value.partition("://")[2].partition("/")[0]:
+        refuse("the URL must not contain a username or password", "remove them")
     return value
 
 

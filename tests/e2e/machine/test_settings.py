@@ -142,6 +142,7 @@ def test_workers_apply_a_change(machine: InstalledMachine) -> None:
         ({"base_domains": ["other.test"]}, f"base_domains+=NEW base_domains-={DOMAIN}"),
         ({"base_domains": None}, f"keep {DOMAIN}"),
         ({"acme.directories": ["letsencrpyt"]}, "is not a known CA"),
+        ({"acme.directories": ["https://ann:hunter2@ca.test/"]}, "a username or password"),
     ],
 )
 def test_invalid_value_changes_nothing(

@@ -425,7 +425,7 @@ def test_secrets_are_never_shown(tmp_path: Path, bus: dict[str, Any], through: s
     assert SECRET not in "".join(map(repr, problems))
 
 
-@pytest.mark.parametrize("url", ["redis://user:hunter2@h:1", "http://h.example/?key=hunter2"])
+@pytest.mark.parametrize("url", ["redis://user:hunter2@h:1/0", "http://h.example/?key=hunter2"])
 def test_a_url_in_the_wrong_setting_does_not_reveal_its_credentials(
     tmp_path: Path, url: str
 ) -> None:
