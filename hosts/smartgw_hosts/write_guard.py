@@ -21,7 +21,7 @@ from smartgw_hosts.ownership.source import (
     FetchedList,
     NoListReason,
 )
-from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
+from smartgw_hosts.protocol.addresses import AddressRefused, parse_address, quote_url
 from smartgw_hosts.protocol.headers import (
     APP_HEADER,
     DEPLOYMENT_HEADER,
@@ -465,7 +465,7 @@ def _sources(gateways: Sequence[str], tls: ssl.SSLContext | None) -> tuple[Clust
         try:
             addresses.append(parse_address(text))
         except AddressRefused as refused:
-            raise ValueError(f"gateway {text[:80]!a} {refused}") from None
+            raise ValueError(f"gateway {quote_url(text)} {refused}") from None
     if tls is None and any(address.scheme == "https" for address in addresses):
         tls = ssl.create_default_context()
     return tuple(ClustersSource(address, tls) for address in addresses)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from smartgw.client.output import WIDTH, print_error
 from smartgw.client.suggest import did_you_mean, nearest
-from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address
+from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address, quote_url
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 
 _LEADING_OPTIONS = ("--context", "--endpoint", "--token-file", "--token", "--dir", "--json")
@@ -114,7 +114,7 @@ def address(text: str) -> Address:
                     f"{scheme}://{short['host'] or '127.0.0.1'}:{short['port']}"
                 )
                 hint = f"; did you mean {full_address}?"
-        raise ValueError(f"{text[:80]!a} {error}{hint}") from None
+        raise ValueError(f"{quote_url(text)} {error}{hint}") from None
 
 
 def app_address(text: str) -> Address:

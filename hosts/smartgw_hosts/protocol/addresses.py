@@ -21,7 +21,7 @@ _FORBIDDEN = (
     (re.compile(r"[\x00-\x20\x7f-\x9f]"), "has a space or a control character"),
     (re.compile(r"[^\x00-\x7f]"), "is not ASCII (write a name as A-labels)"),
     (re.compile(r"%"), "has a percent sign (escapes and IPv6 zones are refused)"),
-    (re.compile(r"@"), "has userinfo"),
+    (re.compile(r"@"), "has userinfo (remove the username and password)"),
     (re.compile(r"\?"), "has a query"),
     (re.compile(r"#"), "has a fragment"),
     (re.compile(r"\\"), "has a backslash"),
@@ -90,6 +90,15 @@ def is_loopback(address: Address) -> bool:
         return ip_address(address.host).is_loopback
     except ValueError:
         return address.host.rpartition(".")[2] == "localhost"
+
+
+def quote_url(text: str) -> str:
+    """Return a rejected URL for an error message: short, escaped and without its userinfo."""
+    before, at, after = text.rpartition("@")
+    scheme, separator, _ = before.partition("://")
+    if at:
+        text = f"{scheme}://...@{after}" if separator else f"...@{after}"
+    return ascii(text[:80])
 
 
 def parse_address(text: str) -> Address:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
+from smartgw_hosts.protocol.addresses import quote_url
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
@@ -113,14 +114,16 @@ def read_server(text: str) -> tuple[str, str]:
     if not equals:
         deployment, url = ANY_DEPLOYMENT, text
         if ANY_DEPLOYMENT not in text:
-            raise ValueError(f"{text[:80]!a} must be ID=URL, or a URL with {ANY_DEPLOYMENT} in it")
+            raise ValueError(
+                f"{quote_url(text)} must be ID=URL, or a URL with {ANY_DEPLOYMENT} in it"
+            )
     else:
         check_id("deployment", deployment)
         url = expand_port(url.replace(ANY_DEPLOYMENT, deployment))
     try:
         read_app_address(url.replace(ANY_DEPLOYMENT, "x"))
     except ValueError as error:
-        raise ValueError(f"{text[:80]!a} {error}") from None
+        raise ValueError(f"{quote_url(text)} {error}") from None
     return deployment, url
 
 

@@ -29,7 +29,7 @@ from smartgw_hosts.joining.identity import pin_file_for
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.connection import NatsAddress
-from smartgw_hosts.protocol.addresses import Address, is_loopback
+from smartgw_hosts.protocol.addresses import Address, is_loopback, quote_url
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_cluster_id
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
@@ -529,7 +529,7 @@ def _app_address(text: str) -> AppAddress:
     try:
         return read_app_address(text)
     except ValueError as error:
-        raise ValueError(f"{text[:80]!a} {error}") from None
+        raise ValueError(f"{quote_url(text)} {error}") from None
 
 
 def _listener(text: str) -> Address:

@@ -256,7 +256,9 @@ def _report_earlier_hosts(args: argparse.Namespace, earlier: Mapping[str, _Role]
             former = ", ".join(dropped) or address
             note = f"no longer serves {former}. To run several hosts, give each its own --id."
         elif host_id != args.id and role.shares_apps(other):
-            note = f"still serves {address}. To remove it: smartgw host --uninstall {host_id}"
+            # Not --uninstall, which revokes the host, so that a rollback would need a new token.
+            stop = f"systemctl disable --now {Service(host_id).name}"
+            note = f"still serves {address}. To stop it once this host is ready: {stop}"
         else:
             continue
         print(f"Host {host_id} {note}", file=sys.stderr)
@@ -336,14 +338,24 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     print(f"  User:    {service.user}", file=sys.stderr)
     print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
     print(f"  Remove:  sudo {_program_for_sudo()} host --uninstall {args.id}", file=sys.stderr)
-    if args.app:
-        print(access.describe(args.app[0], enrolled.app_access, args.to), file=sys.stderr)
+    _report_access(args, enrolled)
     if enrolled.app_url and warning:
         # A deploy takes the URL on stdout as the signal to stop the previous host.
         print(f"This host is not ready to serve {enrolled.app_url} yet.", file=sys.stderr)
     elif enrolled.app_url:
         print(enrolled.app_url)
     return 0
+
+
+def _report_access(args: argparse.Namespace, enrolled: CheckInResponse) -> None:
+    """Say who can reach each app that the gateway has not refused."""
+    levels = dict.fromkeys(args.app[:1], enrolled.app_access)
+    if other_apps := args.app[1:]:
+        levels |= asyncio.run(access.access_levels(args, other_apps))
+    for app, level in levels.items():
+        may_be_refused = enrolled.app_refusal and level == access.UNKNOWN
+        if not may_be_refused:
+            print(access.describe(app, level, args.to), file=sys.stderr)
 
 
 def _wait_until_serving(service: Service) -> bool:

@@ -228,7 +228,8 @@ def test_installing_with_another_port_replaces_the_service(
     assert ports() == [3]
 
     assert "add --id" in run(1, "--app-version", "2", code=1)
-    assert "still serves http://127.0.0.1:3" in run(4, "--app-version", "2")
+    hint = "still serves http://127.0.0.1:3. To stop it .*: systemctl disable --now smartgw-host@"
+    assert re.search(hint, run(4, "--app-version", "2"))
     run(5, "--id", "replica")
     assert "replica (moved at http://127.0.0.1:5)" in run(6, code=1)
     run(6, "--id", "replica")
@@ -306,6 +307,17 @@ def test_sudo_installs_the_host_that_its_user_has_tried(
     assert install(capsys, *argv).key.read_text() == key.read_text()
 
 
+@pytest.mark.parametrize("url", ["http://ann:hunter2@127.0.0.1:1", "ann:hunter2@127.0.0.1:1"])
+def test_a_rejected_url_is_shown_without_its_password(
+    capsys: pytest.CaptureFixture[str], url: str
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["host", url, "--app", "shop", "--install"])
+    errors = capsys.readouterr().err
+    assert "...@127.0.0.1:1" in errors
+    assert "hunter2" not in errors
+
+
 def test_install_warns_about_a_wrong_port(
     tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -354,12 +366,15 @@ def test_install_names_a_refused_app_and_still_waits_for_the_service(
     token = join_string(tunnel_setup, capsys, *apps)
     argv = ["host", tunnel_setup.app.address, "--join", token, *apps, "--install"]
     assert main(argv) == 0
-    assert "warning" not in capsys.readouterr().err
+    errors = capsys.readouterr().err
+    assert "warning" not in errors
+    assert re.findall(r'App "(\w+)" serves .* is public', errors) == ["kept", "dropped"]
     smartgw(tunnel_setup, capsys, "apps", "delete", "dropped")
 
     assert main(argv) == 0
     output, errors = capsys.readouterr()
     assert re.search("warning: .*dropped", errors)
+    assert re.findall(r'App "(\w+)" serves', errors) == ["kept"]
     assert f"kept.{BASE_DOMAIN}" in output
 
     monkeypatch.setattr(systemd, "run", lambda *_: "ActiveState=failed")
