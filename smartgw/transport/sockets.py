@@ -1,6 +1,7 @@
 """Socket functions that asyncio lacks (Linux)."""
 
 import contextlib
+import ctypes
 import fcntl
 import select
 import socket
@@ -18,10 +19,18 @@ def reset_on_close(transport: BufferedWriter) -> None:
         system.reset_on_close(sock)
 
 
-def stop_receiving(transport: BufferedWriter) -> None:
-    """Have the kernel drop further data, because an aborted socket stays open for a moment."""
+_UNSPECIFIED_ADDRESS = bytes(16)  # a `struct sockaddr` of the family AF_UNSPEC
+
+
+def discard_buffers(transport: BufferedWriter) -> None:
+    """Reset a closing connection now, which frees the kernel's buffers for it.
+
+    The event loop closes the socket only after its current iteration, and the buffers would keep
+    growing until then. See AF_UNSPEC in connect(2), which the `socket` module does not offer.
+    """
     with contextlib.suppress(OSError, AttributeError, ValueError):
-        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+        descriptor = transport.get_extra_info("socket").fileno()
+        ctypes.pythonapi.connect(descriptor, _UNSPECIFIED_ADDRESS, len(_UNSPECIFIED_ADDRESS))
 
 
 # ioctl_tcp(7): SIOCOUTQ, the bytes that the other side has not acknowledged yet.

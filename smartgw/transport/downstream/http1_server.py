@@ -23,7 +23,12 @@ from smartgw.transport.downstream.last_resort import (
     Holder,
     connection_size,
 )
-from smartgw.transport.downstream.listener import Listener, serves_many_clients, slows_connection
+from smartgw.transport.downstream.listener import (
+    LARGE_READ_BYTES,
+    Listener,
+    serves_many_clients,
+    slows_connection,
+)
 from smartgw.transport.downstream.tls_server import TlsTransport
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -34,10 +39,10 @@ from smartgw.transport.exchange import (
 )
 from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
 from smartgw.transport.sockets import (
+    discard_buffers,
     has_hung_up,
     has_unread,
     reset_on_close,
-    stop_receiving,
     unsent,
 )
 from smartgw.transport.timeouts import TimedDownstream
@@ -195,6 +200,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Treat `data` as a new request, the current request's body, or pipelined requests."""
+        is_large = len(data) > LARGE_READ_BYTES
+        if is_large and not self._listener.survives_memory_check(self.transport):
+            return
         exchange = self.exchange
         if exchange is None:
             if self._closing:
@@ -355,9 +363,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if self._handler.shedding and len(pipelined) > _MAX_PIPELINED_REFUSED:
             # The kernel would go on receiving them, into a buffer that grows with each read.
             self._listener.count_closed()
-            stop_receiving(self.transport)
             reset_on_close(self.transport)
             self.abort()
+            discard_buffers(self.transport)
         else:
             self._await_turn(pipelined)
 

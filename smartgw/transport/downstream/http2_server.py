@@ -26,7 +26,12 @@ from smartgw.transport.downstream.last_resort import (
     Holder,
     connection_size,
 )
-from smartgw.transport.downstream.listener import Listener, serves_many_clients, slows_connection
+from smartgw.transport.downstream.listener import (
+    LARGE_READ_BYTES,
+    Listener,
+    serves_many_clients,
+    slows_connection,
+)
 from smartgw.transport.exchange import (
     Exchange,
     UpstreamStream,
@@ -159,6 +164,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def data_received(self, data: bytes) -> None:
         """Process frames now, unless this connection is waiting for its turn."""
+        if len(data) > LARGE_READ_BYTES and not self.listener.survives_memory_check(self.transport):
+            return
         if self._deferred_frames:
             # Earlier frames are still waiting, so queue these behind them and read no more.
             self._deferred_frames += data

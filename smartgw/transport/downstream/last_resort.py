@@ -176,7 +176,9 @@ class LastResort:
         unless the usage remains urgent, or `in_sockets`, its part in socket buffers, is large. The
         kernel frees those at once, so the last round must have closed the wrong connections.
         """
-        if not is_excessive(used, limit) or now < self._next_round:
+        is_overflowing = used > limit and is_much_in_sockets(in_sockets, limit)
+        is_paused = now < self._next_round and not is_overflowing
+        if not is_excessive(used, limit) or is_paused:
             return 0
         handled = 0 if self._needs_full_round(used, limit, now, in_sockets) else self._handled
         return max(0, used - max(int(limit * _TARGET), handled))

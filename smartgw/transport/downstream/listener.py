@@ -39,7 +39,13 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
 from smartgw.transport.headers import bounds_for_peers
 from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit, socket_memory
 from smartgw.transport.scheduling import FairScheduler
-from smartgw.transport.sockets import buffer_bytes, queued_bytes, reset_on_close
+from smartgw.transport.sockets import (
+    buffer_bytes,
+    discard_buffers,
+    has_unread,
+    queued_bytes,
+    reset_on_close,
+)
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
 from smartgw.transport.upgrade import UpgradeRelay
 from smartgw.transport.upstream.client_shares import RecentCauses, address_of
@@ -55,6 +61,9 @@ if TYPE_CHECKING:
 _MEMORY_INTERVAL = 0.1
 _MEMORY_NEAR_INTERVAL = 0.02
 _MEMORY_IDLE_INTERVAL = 2.0
+_MEMORY_OVERDUE_SECONDS = 2 * _MEMORY_NEAR_INTERVAL
+LARGE_READ_BYTES = 4_096
+"""Smaller reads, such as most requests, do not make the kernel enlarge a socket's buffer."""
 _BURST_SECONDS = 1.0
 """How long an overdue memory check counts as a sign of a burst."""
 # Batches use extra descriptors, and cannot stop exactly at the limit.
@@ -209,7 +218,7 @@ class Listener(BaseListener):
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
-        self._memory_overdue_at = self._burst_until = 0.0
+        self._memory_overdue_at = self._round_overdue_at = self._burst_until = 0.0
         self._closed_sockets = ClosedSockets(
             self, descriptors.auxiliary_file_limit(), self.is_memory_scarce
         )
@@ -522,7 +531,7 @@ class Listener(BaseListener):
         """
         pressure = self.pressure
         was_high = pressure.high
-        now = self.loop.time()
+        now = time.monotonic()  # the event loop's clock stands still during an iteration
         last_resort = self._last_resort
         used = self._memory_used()
         in_sockets = self._used_by_sockets()
@@ -530,23 +539,36 @@ class Listener(BaseListener):
             # Close nothing for memory that is already free, or that only garbage holds.
             self._reclaimer.step(now)
             memory.trim_heap()
-            now = self.loop.time()
+            now = time.monotonic()
             used = self._memory_used()
         last_resort.step(max(used, self._claimed_by_connections()), pressure.limit, now, in_sockets)
         high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
         if high:
             self._reclaimer.step(now)  # try to free unused memory
         self.handler.shedding = pressure.critical or self._is_container_full(used)
+        self._round_overdue_at = time.monotonic() + _MEMORY_OVERDUE_SECONDS
         if high and not was_high:
             _log.warning("Memory usage is near the limit; rejecting new connections with 503")
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
 
+    def survives_memory_check(self, transport: BufferedWriter) -> bool:
+        """Check memory if that is overdue, and return False if the check has closed `transport`.
+
+        A thousand connections that become readable at once can fill a container with socket
+        buffers before any timer runs. This may close any connection, so call it only before a
+        read is processed.
+        """
+        if self._socket_memory is None or (now := time.monotonic()) < self._round_overdue_at:
+            return True
+        self._burst_until = now + _BURST_SECONDS
+        self._check_memory()
+        return not transport.is_closing()
+
     def check_overdue_memory(self) -> None:
         """Start refusing requests if a long event loop iteration has filled memory.
 
-        Call this when a socket's buffer is full. A thousand connections that become readable at
-        once can fill a container with such buffers before any timer runs.
+        Call this when a socket's send buffer is full. It closes nothing, so it is safe in a write.
         """
         if self._socket_memory is not None and (now := time.monotonic()) >= self._memory_overdue_at:
             self._burst_until = now + _BURST_SECONDS
@@ -562,7 +584,7 @@ class Listener(BaseListener):
         return is_full and is_much_in_sockets(self._socket_memory.used(), limit)
 
     def _memory_used(self) -> int:
-        self._memory_overdue_at = time.monotonic() + 2 * _MEMORY_NEAR_INTERVAL
+        self._memory_overdue_at = time.monotonic() + _MEMORY_OVERDUE_SECONDS
         return memory.used(self.pressure.limit) + self._used_by_sockets()
 
     def _used_by_sockets(self) -> int:
@@ -609,7 +631,16 @@ class Listener(BaseListener):
         (holder,) = holders
         in_socket = buffer_bytes(transport.get_extra_info("socket"))
         size = holder.size + in_socket
-        return [Holder(holder.network, holder.activity, size, holder.close, in_socket)]
+
+        def close() -> None:
+            holder.close()
+            if not (transport.is_closing() and self.is_refused(connection.client_address.peer)):
+                return
+            # With data left, it would be reset anyway, but only after this loop iteration.
+            if queued_bytes(transport.get_extra_info("socket")) or has_unread(transport):
+                discard_buffers(transport)
+
+        return [Holder(holder.network, holder.activity, size, close, in_socket)]
 
     def _abort_preface(self, transport: asyncio.Transport | BufferedWriter) -> None:
         self.count_closed()

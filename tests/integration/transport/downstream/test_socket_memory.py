@@ -12,6 +12,7 @@ import uvloop
 from smartgw.base.os import resources
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
+from smartgw.transport.sockets import buffer_bytes
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.in_process_proxy import InProcessProxy
@@ -35,6 +36,7 @@ class Container:
         stack.callback(self.listener.close)
         self._statistics = statistics
         self._stack = stack
+        self.protocols: list[Http1Downstream] = []
         self._port = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
     async def send_response(self, address: str, *, close: bool) -> socket.socket:
@@ -47,6 +49,7 @@ class Container:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(RESPONSE))
         protocol = Http1Downstream(self.listener, b"http", address)
         await self.loop.connect_accepted_socket(lambda: protocol, server)
+        self.protocols.append(protocol)
         protocol.transport.write(RESPONSE)
         if close:
             open_connections = self.listener.accepted
@@ -54,8 +57,11 @@ class Container:
             await until(lambda: self.listener.accepted < open_connections)
         return client
 
-    async def fill(self, fraction: float) -> None:
+    def set_usage(self, fraction: float) -> None:
         self._statistics.write_text(f"sock {int(LIMIT * fraction)}\n")
+
+    async def fill(self, fraction: float) -> None:
+        self.set_usage(fraction)
         await self.listener.listen([], asyncio.Protocol)
 
     async def receives_response(self, client: socket.socket) -> bool:
@@ -95,6 +101,27 @@ def test_the_largest_network_loses_its_unread_responses(
             assert await container.receives_response(visitor)
             if close:
                 assert await container.loop.sock_recv(visitor, 1) == b""
+
+    uvloop.run(attack())
+
+
+@pytest.mark.parametrize("reader", [0, -1], ids=["visitor", "attacker"])
+def test_sockets_are_freed_during_a_long_event_loop_iteration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reader: int
+) -> None:
+    async def attack() -> None:
+        async with run_container(tmp_path, monkeypatch) as container:
+            visitor = await container.send_response(VISITOR, close=False)
+            for _ in range(20):
+                await container.send_response(ATTACKER, close=False)
+            await asyncio.sleep(0)  # lets the responses reach the kernel
+            sockets = [each.transport.get_extra_info("socket") for each in container.protocols]
+            assert all(map(buffer_bytes, sockets))
+            container.set_usage(0.85)
+            # No timer runs from here on, and no aborted transport closes its socket.
+            container.protocols[reader].data_received(b"GET / HTTP/1.1\r\nX: " + b"a" * 5_000)
+            assert 5 <= [buffer_bytes(each) for each in sockets].count(0) <= 15
+            assert await container.receives_response(visitor)
 
     uvloop.run(attack())
 

@@ -147,6 +147,17 @@ def test_sockets_that_cannot_free_enough_do_not_expose_a_download(
     assert not choose_victims_for_sockets(candidates, LIMIT // 5)
 
 
+def test_the_pause_after_a_round_ends_when_sockets_exceed_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("smartgw.transport.downstream.last_resort._PAUSE_FACTOR", 1e12)
+    rule = LastResort(lambda: holders("a", 900), lambda _: None)
+    rule.step(850 * CONNECTION_BYTES, LIMIT, now=0.0, in_sockets=LIMIT // 2)
+    assert not rule.excess(LIMIT, LIMIT, now=0.1, in_sockets=LIMIT // 2)
+    assert not rule.excess(LIMIT + 1, LIMIT, now=0.1, in_sockets=0)
+    assert rule.excess(LIMIT + 1, LIMIT, now=0.1, in_sockets=LIMIT // 2)
+
+
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
     rule = LastResort(lambda: holders("a", 900), lambda _: None)
     for number in range(3):
