@@ -19,6 +19,16 @@ def reset_on_close(transport: BufferedWriter) -> None:
         system.reset_on_close(sock)
 
 
+_FIXED_RECEIVE_BYTES = 65_536  # the kernel doubles this, which gives its usual initial size
+
+
+def fix_receive_buffer(transport: BufferedWriter) -> None:
+    """Return a socket's receive buffer to its initial size, and keep the kernel from growing it."""
+    with contextlib.suppress(OSError, AttributeError, ValueError):
+        sock = transport.get_extra_info("socket")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _FIXED_RECEIVE_BYTES)
+
+
 _UNSPECIFIED_ADDRESS = bytes(16)  # a `struct sockaddr` of the family AF_UNSPEC
 
 

@@ -299,6 +299,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             # `make_room` may end this request, so it must not run inside the current write.
             self._listener.loop.call_soon(self._listener.unread.make_room, self)
 
+    def _relay_backlog_changed(self) -> None:
+        if self._relay is not None and self._relay.up.blocked:  # so the client is paused
+            self._listener.limit_receive_buffer(self.client_address, self.transport)
+        self._count_unread()
+
     def resume_writing(self) -> None:
         """Continue the response, or the next request, because the client has caught up."""
         self._write_paused = False
@@ -766,7 +771,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._closing = True
         self._stop_charging()
         self._relay = relay
-        relay.on_backlog_changed = self._count_unread
+        relay.on_backlog_changed = self._relay_backlog_changed
         # Resume first, because writing the early data may pause reading again.
         self._resume()
         if self._write_paused:
@@ -936,6 +941,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if not self.paused and not self.transport.is_closing():
             self.paused = True
             self.transport.pause_reading()
+            self._listener.limit_receive_buffer(self.client_address, self.transport)
 
     def _resume(self) -> None:
         """Resume reading from the socket, whatever the reason for the pause was."""

@@ -170,6 +170,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             # Earlier frames are still waiting, so queue these behind them and read no more.
             self._deferred_frames += data
             self.transport.pause_reading()
+            self.listener.limit_receive_buffer(self.client_address, self.transport)
             self._account_deferred()
         elif self.throttled:
             self._deferred_frames = data

@@ -27,6 +27,7 @@ from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, Fo
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.downstream.closed_sockets import ClosedSockets
 from smartgw.transport.downstream.last_resort import (
+    PROTECTED_BYTES,
     PROXY_NETWORK,
     Activity,
     Holder,
@@ -42,6 +43,7 @@ from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.sockets import (
     buffer_bytes,
     discard_buffers,
+    fix_receive_buffer,
     has_unread,
     queued_bytes,
     reset_on_close,
@@ -64,6 +66,9 @@ _MEMORY_IDLE_INTERVAL = 2.0
 _MEMORY_OVERDUE_SECONDS = 2 * _MEMORY_NEAR_INTERVAL
 LARGE_READ_BYTES = 4_096
 """Smaller reads, such as most requests, do not make the kernel enlarge a socket's buffer."""
+_FILLING_DIVISOR = 8
+"""Receive buffers are limited once a container's sockets take an eighth of the memory limit."""
+_SMALL_NETWORK_CONNECTIONS = PROTECTED_BYTES // CONNECTION_BYTES
 _BURST_SECONDS = 1.0
 """How long an overdue memory check counts as a sign of a burst."""
 # Batches use extra descriptors, and cannot stop exactly at the limit.
@@ -219,6 +224,7 @@ class Listener(BaseListener):
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
         self._memory_overdue_at = self._round_overdue_at = self._burst_until = 0.0
+        self._are_sockets_filling = False
         self._closed_sockets = ClosedSockets(
             self, descriptors.auxiliary_file_limit(), self.is_memory_scarce
         )
@@ -535,7 +541,10 @@ class Listener(BaseListener):
         last_resort = self._last_resort
         used = self._memory_used()
         in_sockets = self._used_by_sockets()
-        if last_resort.excess(used, pressure.limit, now, in_sockets):
+        self._are_sockets_filling = in_sockets > pressure.limit // _FILLING_DIVISOR
+        has_excess = last_resort.excess(used, pressure.limit, now, in_sockets) > 0
+        # Sockets can fill the rest of a container before a garbage collection has finished.
+        if has_excess and not self._is_container_full(used):
             # Close nothing for memory that is already free, or that only garbage holds.
             self._reclaimer.step(now)
             memory.trim_heap()
@@ -564,6 +573,17 @@ class Listener(BaseListener):
         self._burst_until = now + _BURST_SECONDS
         self._check_memory()
         return not transport.is_closing()
+
+    def limit_receive_buffer(self, address: ClientAddress, transport: BufferedWriter) -> None:
+        """Keep a large network's unread data from filling a container. Call this on a pause.
+
+        Each read lets the kernel enlarge the socket's buffer. A thousand such buffers then fill at
+        the speed of the network, which no round of closing can match.
+        """
+        if not self._are_sockets_filling or serves_many_clients(address):
+            return
+        if self._count_by_network.get(address_of(address.peer), 0) > _SMALL_NETWORK_CONNECTIONS:
+            fix_receive_buffer(transport)
 
     def check_overdue_memory(self) -> None:
         """Start refusing requests if a long event loop iteration has filled memory.

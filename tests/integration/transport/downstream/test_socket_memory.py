@@ -126,6 +126,28 @@ def test_sockets_are_freed_during_a_long_event_loop_iteration(
     uvloop.run(attack())
 
 
+@pytest.mark.parametrize(
+    ("connections", "usage", "is_fixed"), [(65, 0.2, True), (64, 0.2, False), (65, 0.1, False)]
+)
+def test_receive_buffers_of_a_large_network_stop_growing_while_sockets_fill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, connections: int, usage: float, is_fixed: bool
+) -> None:
+    async def attack() -> None:
+        async with run_container(tmp_path, monkeypatch) as container:
+            for _ in range(connections):
+                await container.send_response(ATTACKER, close=False)
+            container.set_usage(usage)
+            protocol = container.protocols[0]
+            sock = protocol.transport.get_extra_info("socket")
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 100_000)  # as autotuning would
+            protocol.pause_writing()
+            protocol.data_received(b"GET / HTTP/1.1\r\n\r\n" * 1_000)
+            size = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+            assert size == (128 << 10 if is_fixed else 200_000)
+
+    uvloop.run(attack())
+
+
 def test_nothing_is_lost_below_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def download() -> None:
         async with run_container(tmp_path, monkeypatch) as container:
