@@ -93,12 +93,13 @@ def is_loopback(address: Address) -> bool:
 
 
 def quote_url(text: str) -> str:
-    """Return a rejected URL for an error message: short, escaped and without its userinfo."""
+    """Return a rejected URL for an error message: short, escaped, without userinfo or query."""
     before, at, after = text.rpartition("@")
     scheme, separator, _ = before.partition("://")
     if at:
         text = f"{scheme}://...@{after}" if separator else f"...@{after}"
-    return ascii(text[:80])
+    text, question_mark, _ = text.partition("?")
+    return ascii(text[:80] + ("?..." if question_mark else ""))
 
 
 def parse_address(text: str) -> Address:

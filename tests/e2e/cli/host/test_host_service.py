@@ -307,14 +307,22 @@ def test_sudo_installs_the_host_that_its_user_has_tried(
     assert install(capsys, *argv).key.read_text() == key.read_text()
 
 
-@pytest.mark.parametrize("url", ["http://ann:hunter2@127.0.0.1:1", "ann:hunter2@127.0.0.1:1"])
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ["http://ann:hunter2@127.0.0.1:1"],
+        ["ann:hunter2@127.0.0.1:1"],
+        ["http://127.0.0.1:1/?key=hunter2"],
+        ["3000", "--deployment", "http://ann:hunter2==@127.0.0.1:1/{id}"],
+    ],
+)
 def test_a_rejected_url_is_shown_without_its_password(
-    capsys: pytest.CaptureFixture[str], url: str
+    capsys: pytest.CaptureFixture[str], argv: list[str]
 ) -> None:
     with pytest.raises(SystemExit):
-        main(["host", url, "--app", "shop", "--install"])
+        main(["host", *argv, "--app", "shop", "--install"])
     errors = capsys.readouterr().err
-    assert "...@127.0.0.1:1" in errors
+    assert "127.0.0.1:1" in errors
     assert "hunter2" not in errors
 
 
