@@ -201,7 +201,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Treat `data` as a new request, the current request's body, or pipelined requests."""
         is_large = len(data) > LARGE_READ_BYTES
-        if is_large and not self._listener.survives_memory_check(self.transport):
+        if is_large and not self._listener.before_large_read(self.client_address, self.transport):
             return
         exchange = self.exchange
         if exchange is None:
@@ -941,7 +941,6 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if not self.paused and not self.transport.is_closing():
             self.paused = True
             self.transport.pause_reading()
-            self._listener.limit_receive_buffer(self.client_address, self.transport)
 
     def _resume(self) -> None:
         """Resume reading from the socket, whatever the reason for the pause was."""

@@ -160,17 +160,20 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         """Take over a connection admitted as HTTP/1, whose `data` starts with our preface."""
         self.transport = BufferedWriter(transport, self.handler.flush_queue)
         self._set_head_deadline(incomplete=True)  # the preface has the same timeout as a head
-        self.data_received(data)
+        self._process_or_defer(data)  # without a memory check, because this may run inside a write
 
     def data_received(self, data: bytes) -> None:
-        """Process frames now, unless this connection is waiting for its turn."""
-        if len(data) > LARGE_READ_BYTES and not self.listener.survives_memory_check(self.transport):
+        is_large = len(data) > LARGE_READ_BYTES
+        if is_large and not self.listener.before_large_read(self.client_address, self.transport):
             return
+        self._process_or_defer(data)
+
+    def _process_or_defer(self, data: bytes) -> None:
+        """Process frames now, unless this connection is waiting for its turn."""
         if self._deferred_frames:
             # Earlier frames are still waiting, so queue these behind them and read no more.
             self._deferred_frames += data
             self.transport.pause_reading()
-            self.listener.limit_receive_buffer(self.client_address, self.transport)
             self._account_deferred()
         elif self.throttled:
             self._deferred_frames = data

@@ -27,7 +27,6 @@ from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, Fo
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.downstream.closed_sockets import ClosedSockets
 from smartgw.transport.downstream.last_resort import (
-    PROTECTED_BYTES,
     PROXY_NETWORK,
     Activity,
     Holder,
@@ -66,9 +65,8 @@ _MEMORY_IDLE_INTERVAL = 2.0
 _MEMORY_OVERDUE_SECONDS = 2 * _MEMORY_NEAR_INTERVAL
 LARGE_READ_BYTES = 4_096
 """Smaller reads, such as most requests, do not make the kernel enlarge a socket's buffer."""
-_FILLING_DIVISOR = 8
-"""Receive buffers are limited once a container's sockets take an eighth of the memory limit."""
-_SMALL_NETWORK_CONNECTIONS = PROTECTED_BYTES // CONNECTION_BYTES
+_GROWING_SOCKET_BYTES = 2 << 20
+"""In a container, a network's receive buffers grow only while each connection could have this."""
 _BURST_SECONDS = 1.0
 """How long an overdue memory check counts as a sign of a burst."""
 # Batches use extra descriptors, and cannot stop exactly at the limit.
@@ -224,7 +222,6 @@ class Listener(BaseListener):
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
         self._max_postponed = descriptors.auxiliary_file_limit()
         self._memory_overdue_at = self._round_overdue_at = self._burst_until = 0.0
-        self._are_sockets_filling = False
         self._closed_sockets = ClosedSockets(
             self, descriptors.auxiliary_file_limit(), self.is_memory_scarce
         )
@@ -541,7 +538,6 @@ class Listener(BaseListener):
         last_resort = self._last_resort
         used = self._memory_used()
         in_sockets = self._used_by_sockets()
-        self._are_sockets_filling = in_sockets > pressure.limit // _FILLING_DIVISOR
         has_excess = last_resort.excess(used, pressure.limit, now, in_sockets) > 0
         # Sockets can fill the rest of a container before a garbage collection has finished.
         if has_excess and not self._is_container_full(used):
@@ -561,28 +557,32 @@ class Listener(BaseListener):
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
 
-    def survives_memory_check(self, transport: BufferedWriter) -> bool:
-        """Check memory if that is overdue, and return False if the check has closed `transport`.
+    def before_large_read(self, address: ClientAddress, transport: BufferedWriter) -> bool:
+        """Keep socket buffers from filling a container. Return False if `transport` was closed.
 
-        A thousand connections that become readable at once can fill a container with socket
-        buffers before any timer runs. This may close any connection, so call it only before a
-        read is processed.
+        A thousand connections that become readable at once can do that before any timer runs. This
+        may close any connection, so call it only from the event loop's own read.
         """
-        if self._socket_memory is None or (now := time.monotonic()) < self._round_overdue_at:
+        if self._socket_memory is None:
+            return True
+        self.limit_receive_buffer(address, transport)
+        if (now := time.monotonic()) < self._round_overdue_at:
             return True
         self._burst_until = now + _BURST_SECONDS
         self._check_memory()
         return not transport.is_closing()
 
     def limit_receive_buffer(self, address: ClientAddress, transport: BufferedWriter) -> None:
-        """Keep a large network's unread data from filling a container. Call this on a pause.
+        """Stop a receive buffer from growing, if its network has too many for the container.
 
-        Each read lets the kernel enlarge the socket's buffer. A thousand such buffers then fill at
-        the speed of the network, which no round of closing can match.
+        One read lets the kernel enlarge the buffer to several MiB. Hundreds of such buffers then
+        fill at the speed of the network, which no round of closing can match.
         """
-        if not self._are_sockets_filling or serves_many_clients(address):
+        is_exempt = serves_many_clients(address) or address.peer_connection is not None
+        if self._socket_memory is None or is_exempt:
             return
-        if self._count_by_network.get(address_of(address.peer), 0) > _SMALL_NETWORK_CONNECTIONS:
+        connections = self._count_by_network.get(address_of(address.peer), 0)
+        if connections * _GROWING_SOCKET_BYTES > self.pressure.limit:
             fix_receive_buffer(transport)
 
     def check_overdue_memory(self) -> None:
@@ -654,10 +654,12 @@ class Listener(BaseListener):
 
         def close() -> None:
             holder.close()
-            if not (transport.is_closing() and self.is_refused(connection.client_address.peer)):
-                return
-            # With data left, it would be reset anyway, but only after this loop iteration.
-            if queued_bytes(transport.get_extra_info("socket")) or has_unread(transport):
+            if not self.is_refused(connection.client_address.peer):
+                return  # a proxy's connection carries other clients too
+            if not transport.is_closing():
+                fix_receive_buffer(transport)  # it lingers, so that the client gets its response
+            elif queued_bytes(transport.get_extra_info("socket")) or has_unread(transport):
+                # It would be reset anyway, but only after this iteration of the event loop.
                 discard_buffers(transport)
 
         return [Holder(holder.network, holder.activity, size, close, in_socket)]

@@ -20,6 +20,7 @@ from tests.support.local_plane import until
 
 LIMIT = 64 << 20
 RESPONSE = bytes(200_000)
+LARGE_READ = b"GET / HTTP/1.1\r\nX: " + b"a" * 5_000
 ATTACKER, VISITOR = "192.0.2.1", "192.0.2.2"
 
 
@@ -119,29 +120,25 @@ def test_sockets_are_freed_during_a_long_event_loop_iteration(
             assert all(map(buffer_bytes, sockets))
             container.set_usage(0.85)
             # No timer runs from here on, and no aborted transport closes its socket.
-            container.protocols[reader].data_received(b"GET / HTTP/1.1\r\nX: " + b"a" * 5_000)
+            container.protocols[reader].data_received(LARGE_READ)
             assert 5 <= [buffer_bytes(each) for each in sockets].count(0) <= 15
             assert await container.receives_response(visitor)
 
     uvloop.run(attack())
 
 
-@pytest.mark.parametrize(
-    ("connections", "usage", "is_fixed"), [(65, 0.2, True), (64, 0.2, False), (65, 0.1, False)]
-)
-def test_receive_buffers_of_a_large_network_stop_growing_while_sockets_fill(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, connections: int, usage: float, is_fixed: bool
+@pytest.mark.parametrize(("connections", "is_fixed"), [(32, False), (33, True)])
+def test_receive_buffers_stop_growing_if_a_network_has_too_many_for_the_container(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, connections: int, is_fixed: bool
 ) -> None:
     async def attack() -> None:
         async with run_container(tmp_path, monkeypatch) as container:
             for _ in range(connections):
                 await container.send_response(ATTACKER, close=False)
-            container.set_usage(usage)
             protocol = container.protocols[0]
             sock = protocol.transport.get_extra_info("socket")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 100_000)  # as autotuning would
-            protocol.pause_writing()
-            protocol.data_received(b"GET / HTTP/1.1\r\n\r\n" * 1_000)
+            protocol.data_received(LARGE_READ)
             size = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
             assert size == (128 << 10 if is_fixed else 200_000)
 
