@@ -95,11 +95,12 @@ def is_loopback(address: Address) -> bool:
 def quote_url(text: str) -> str:
     """Return a rejected URL for an error message: short, escaped, without userinfo or query."""
     before, at, after = text.rpartition("@")
+    if "?" in before or "#" in before:
+        after = ""  # the @ may belong to the query, and then so does all that follows it
     scheme, separator, _ = before.partition("://")
     if at:
         text = f"{scheme}://...@{after}" if separator else f"...@{after}"
-    text, question_mark, _ = text.partition("?")
-    return ascii(text[:80] + ("?..." if question_mark else ""))
+    return ascii(re.sub(r"(?s)([?#]).*", r"\1...", text)[:80])
 
 
 def parse_address(text: str) -> Address:

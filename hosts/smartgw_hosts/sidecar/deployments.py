@@ -111,7 +111,7 @@ def read_server(text: str) -> tuple[str, str]:
     Return id and address. Raises ValueError.
     """
     deployment, equals, url = text.partition("=")
-    if not equals or "://" in deployment:  # that = is part of the URL
+    if not equals or ":" in deployment:  # that = is part of the URL
         deployment, url = ANY_DEPLOYMENT, text
         if ANY_DEPLOYMENT not in text:
             raise ValueError(

@@ -313,6 +313,8 @@ def test_sudo_installs_the_host_that_its_user_has_tried(
         ["http://ann:hunter2@127.0.0.1:1"],
         ["ann:hunter2@127.0.0.1:1"],
         ["http://127.0.0.1:1/?key=hunter2"],
+        ["http://127.0.0.1:1/?email=ann@example.com&key=hunter2"],
+        ["3000", "--deployment", "ann:hunter2==@127.0.0.1:1/{id}"],
         ["3000", "--deployment", "http://ann:hunter2==@127.0.0.1:1/{id}"],
     ],
 )
@@ -322,7 +324,7 @@ def test_a_rejected_url_is_shown_without_its_password(
     with pytest.raises(SystemExit):
         main(["host", *argv, "--app", "shop", "--install"])
     errors = capsys.readouterr().err
-    assert "127.0.0.1:1" in errors
+    assert "..." in errors
     assert "hunter2" not in errors
 
 
