@@ -65,7 +65,7 @@ _MEMORY_IDLE_INTERVAL = 2.0
 _MEMORY_OVERDUE_SECONDS = 2 * _MEMORY_NEAR_INTERVAL
 LARGE_READ_BYTES = 4_096
 """Smaller reads, such as most requests, do not make the kernel enlarge a socket's buffer."""
-_GROWING_SOCKET_BYTES = 2 << 20
+_GROWING_SOCKET_BYTES = 4 << 20
 """In a container, a network's receive buffers grow only while each connection could have this."""
 _BURST_SECONDS = 1.0
 """How long an overdue memory check counts as a sign of a burst."""

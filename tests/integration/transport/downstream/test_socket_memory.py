@@ -127,7 +127,7 @@ def test_sockets_are_freed_during_a_long_event_loop_iteration(
     uvloop.run(attack())
 
 
-@pytest.mark.parametrize(("connections", "is_fixed"), [(32, False), (33, True)])
+@pytest.mark.parametrize(("connections", "is_fixed"), [(16, False), (17, True)])
 def test_receive_buffers_stop_growing_if_a_network_has_too_many_for_the_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, connections: int, is_fixed: bool
 ) -> None:
