@@ -115,6 +115,6 @@ class Extensions:
     lost_quorum: Callable[[], LostQuorum | None] = lambda: None
     """Explains a lost quorum in terms of machines, which a manual setup does not have."""
     is_expected_problem: Callable[[str], bool] = lambda problem_id: False
-    """Returns whether a problem is a normal step of this machine's join or departure."""
+    """Returns whether a problem is a normal step of this machine's setup, join or departure."""
     runtime: Runtime = field(default_factory=Runtime)
     """What runs the gateway, which decides the commands in advice."""

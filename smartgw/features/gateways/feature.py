@@ -16,7 +16,7 @@ from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature, Tag
 from smartgw.control.health.heartbeat import gateway_subject
-from smartgw.control.health.problems import PROCESS_FAILING
+from smartgw.control.health.problems import PROCESS_FAILING, SETTING_MISSING
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways import locked_out, redundancy
 from smartgw.features.gateways.api import MembershipApi
@@ -197,7 +197,12 @@ class GatewaysFeature(Feature):
         return redundancy.remove_command(membership, machines, self._targets().get(cluster))
 
     def _is_expected_problem(self, problem_id: str) -> bool:
-        if self._directory is None or problem_id not in _TRANSITION_PROBLEMS:
+        if self._directory is None:
+            return False
+        if problem_id == SETTING_MISSING.id:
+            # The supervisor stores the first settings and the membership in one change.
+            return self._membership() is None
+        if problem_id not in _TRANSITION_PROBLEMS:
             return False
         # The supervisor's copy exists before the gateway has reached NATS for the first time.
         try:

@@ -24,7 +24,7 @@ from smartgw.features.gateways.local.status import SupervisorStatus, read_status
 from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.start import wait_until_ready
 from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
+from tests.support.installation import InstalledMachine, patch_at_startup
 from tests.support.installed_shop import serves_shop, tunnel_host
 from tests.support.programs import SMARTGW, Program
 from tests.support.servers import WAIT_TIMEOUT, alive, command, free_port
@@ -127,6 +127,32 @@ def test_a_failure_at_the_end_of_init_stops_the_machine(tmp_path: Path) -> None:
         result = subprocess.run(init, capture_output=True, text=True, timeout=120, check=False)
     assert result.returncode == 1
     assert "smartgw init: injected failure" in result.stderr
+
+
+@pytest.mark.slow
+def test_no_setting_is_missing_until_init_has_stored_the_settings(tmp_path: Path) -> None:
+    # On a busy machine, the gateway checks itself several times before it gets its first records.
+    patch_at_startup(
+        tmp_path,
+        "import time\n"
+        "from smartgw.machine.supervisor import sync\n"
+        "read = sync.read_initial_settings\n"
+        "sync.read_initial_settings = lambda directory: time.sleep(4) or read(directory)\n",
+    )
+    with InstalledMachine(tmp_path, env={"PYTHONPATH": str(tmp_path)}) as machine:
+
+        def missing_settings() -> list[str]:
+            problems = machine.api.get("/api/v3/problems")["problems"]
+            return [item["message"] for item in problems if item["id"] == "setting_missing"]
+
+        machine.init()
+        assert missing_settings() == []
+        assert "setting_missing" not in (machine.directory.root / "logs/gateway.log").read_text()
+
+        code, _, errors = machine.run("config", "unset", "acme.directories")
+        assert code == 0, errors
+        wait_until(missing_settings)
+        assert "acme.directories" in missing_settings()[0]
 
 
 def test_a_second_supervisor_is_refused(machine: InstalledMachine) -> None:
