@@ -161,6 +161,17 @@ def test_another_cluster_comes_back_with_its_key(tmp_path: Path) -> None:
         wait_until(lambda: not new_east.directory.restored_cluster_key("west").exists())
 
 
+@pytest.mark.slow
+def test_no_setting_is_missing_during_a_restore(tmp_path: Path) -> None:
+    backup = tmp_path / "monday.backup"
+    with InstalledMachine(tmp_path, "old") as old:
+        old.init()
+        _back_up(old, backup)
+    with InstalledMachine(tmp_path, "new") as new:
+        new.set_up("init", "--restore", str(backup), "--backup-key", str(old.directory.backup_key))
+        assert "setting_missing" not in (new.directory.root / "logs/gateway.log").read_text()
+
+
 def _issued(machine: InstalledMachine) -> bool:
     certificates = machine.api.get("/api/v3/certificates")["certificates"]
     return any(entry["state"] not in ("missing", "ordering") for entry in certificates)
