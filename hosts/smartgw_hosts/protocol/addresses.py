@@ -98,8 +98,9 @@ def quote_url(text: str) -> str:
     if "?" in before or "#" in before:
         after = ""  # the @ may belong to the query, and then so does all that follows it
     scheme, separator, _ = before.partition("://")
+    has_scheme = separator and not re.search("[:@]", scheme)  # else :// follows the userinfo
     if at:
-        text = f"{scheme}://...@{after}" if separator else f"...@{after}"
+        text = f"{scheme}://...@{after}" if has_scheme else f"...@{after}"
     return ascii(re.sub(r"(?s)([?#]).*", r"\1...", text)[:80])
 
 

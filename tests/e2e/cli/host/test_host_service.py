@@ -312,6 +312,7 @@ def test_sudo_installs_the_host_that_its_user_has_tried(
     [
         ["http://ann:hunter2@127.0.0.1:1"],
         ["ann:hunter2@127.0.0.1:1"],
+        ["ann:hunter2@127.0.0.1:1/?next=http://shop&email=ann@example.com"],
         ["http://127.0.0.1:1/?key=hunter2"],
         ["http://127.0.0.1:1/?email=ann@example.com&key=hunter2"],
         ["3000", "--deployment", "ann:hunter2==@127.0.0.1:1/{id}"],
