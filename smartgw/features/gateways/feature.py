@@ -51,7 +51,6 @@ from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.problems import DISK_FULL, NATS_DOWN
 from smartgw.state.quorum import LostQuorum
-from smartgw.state.settings import SETTINGS_KEY
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, Subject
@@ -201,8 +200,8 @@ class GatewaysFeature(Feature):
         if self._directory is None:
             return False
         if problem_id == SETTING_MISSING.id:
-            # `smartgw init` can store or restore the settings only once the gateway is running.
-            return SETTINGS_KEY not in self.context.state.records
+            # The first settings arrive with the membership, or afterward from a backup.
+            return self._membership() is None or self._directory.restore_pending.exists()
         if problem_id not in _TRANSITION_PROBLEMS:
             return False
         # The supervisor's copy exists before the gateway has reached NATS for the first time.

@@ -171,6 +171,9 @@ def test_no_setting_is_missing_during_a_restore(tmp_path: Path) -> None:
         new.set_up("init", "--restore", str(backup), "--backup-key", str(old.directory.backup_key))
         assert "setting_missing" not in (new.directory.root / "logs/gateway.log").read_text()
 
+        assert new.run("config", "unset", "acme.directories")[0] == 0
+        wait_until(lambda: "setting_missing" in str(new.api.get("/api/v3/problems")))
+
 
 def _issued(machine: InstalledMachine) -> bool:
     certificates = machine.api.get("/api/v3/certificates")["certificates"]
