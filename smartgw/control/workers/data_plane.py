@@ -158,7 +158,7 @@ class DataPlane:
 
     @property
     def filling(self) -> bool:
-        """Whether a routing table still lacks some apps of hosts that have joined."""
+        """Whether a routing table has yet to catch up with the hosts or with `set_complete`."""
         return self.local.routes.table.filling
 
     @property
@@ -217,6 +217,7 @@ class WorkerPool(DataPlane):
         self._state = PoolState(settings, api, process, listeners, as_json, self.handlers)
         self.slots = [WorkerSlot(n + 1, self._state) for n in range(settings.processes.workers)]
         self._ticks: asyncio.Task[None] | None = None
+        self._is_completion_applied: Callable[[], bool] = lambda: True
         self.handlers.subscribe(HOST_RESULT, partial(self.broadcast, HOST_RESULT))
 
     async def start(self) -> None:
@@ -273,6 +274,12 @@ class WorkerPool(DataPlane):
     def broadcast(self, event: ChannelEvent[T], value: T) -> None:
         for feed in self._feeds():
             feed.channel.notify(event, value)
+
+    def set_complete(self, complete: bool) -> None:
+        super().set_complete(complete)
+        # A worker answers `not_ready` until it has applied this value and the apps before it.
+        self.publish(APPLIED_BARRIER, None)
+        self._is_completion_applied = self.delivered(APPLIED_BARRIER)
 
     def register(
         self,
@@ -332,7 +339,7 @@ class WorkerPool(DataPlane):
     @property
     def filling(self) -> bool:
         # A worker reports that its table is filling before it acknowledges the hosts.
-        if not self.delivered(HOSTS)():
+        if not self.delivered(HOSTS)() or not self._is_completion_applied():
             return True
         return any(slot.report.filling for slot in self.slots if slot.serving.is_set())
 

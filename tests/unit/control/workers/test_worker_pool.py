@@ -115,6 +115,8 @@ async def test_a_new_worker_gets_the_current_values_in_order() -> None:
         Publication(topics.APPS.name, {"shop": None}),
         Publication(topics.APPS_COMMITTED.name, []),
         Publication(topics.COMPLETE.name, True),
+        Publication(topics.APPLIED_BARRIER.name, None),
+        Ack(topics.APPLIED_BARRIER.name, 2),
     ]
 
 
@@ -230,4 +232,22 @@ async def test_the_table_is_filling_until_the_workers_have_the_hosts() -> None:
     assert channel.sent[-1] == Ack(topics.HOSTS.name, 1)
     assert worker_pool.filling
     feed.acknowledged[topics.HOSTS.name] = 1
+    assert not worker_pool.filling
+
+
+async def test_the_table_is_filling_until_the_workers_know_that_it_is_complete() -> None:
+    """The gateway is not ready while a worker would still answer `not_ready`."""
+    worker_pool = pool()
+    feed, channel = attach(worker_pool)
+    slot = worker_pool.slots[0]
+    slot.serving.set()
+    channel.free.set()
+    worker_pool.set_complete(complete=True)
+    await feed._send_due()
+    assert worker_pool.filling
+    slot._receive(channel.sent[-1])
+    assert not worker_pool.filling
+
+    # The barriers of later changes do not count.
+    worker_pool.publish(topics.APPLIED_BARRIER, None)
     assert not worker_pool.filling
