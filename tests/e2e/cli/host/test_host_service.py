@@ -44,6 +44,8 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(service, "SYSTEMD_RUNNING", tmp_path)
     monkeypatch.setattr(service, "UNITS", tmp_path / "units")
     monkeypatch.setattr(service, "STATE", tmp_path / "state")
+    # No service user is created, and the checkout may be readable only by its owner.
+    monkeypatch.setattr(systemd, "check_code_readable", lambda _user: None)
     monkeypatch.chdir(tmp_path)
     return log
 
