@@ -58,6 +58,8 @@ def edge(platform: Platform) -> Gateway:
     instance = platform.remote_gateway("edge-1", "acme", "http://127.0.0.1:9", platform.url)
     platform.cluster.start(instance)
     wait_until(lambda: instance.request(SHOP).status == 200 and platform.row("edge-1"))
+    # The source shows the gateway's last report, which may date from before it was ready.
+    wait_until(lambda: platform.row("edge-1")["state"] == "ready")
     return instance
 
 
