@@ -56,6 +56,8 @@ from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, Subject
 
 _TRANSITION_PROBLEMS = frozenset((NATS_DOWN.id, DIRECTORY_ERROR.id))
+_RESTORE_SECONDS = 120.0
+"""After this long, `init --restore` may have been interrupted, and no longer excuses a problem."""
 """While a machine joins or leaves, its NATS server is locked, and its cluster may be unlisted."""
 
 
@@ -201,7 +203,7 @@ class GatewaysFeature(Feature):
             return False
         if problem_id == SETTING_MISSING.id:
             # The first settings arrive with the membership, or afterward from a backup.
-            return self._membership() is None or self._directory.restore_pending.exists()
+            return self._membership() is None or _is_restoring(self._directory, time.time())
         if problem_id not in _TRANSITION_PROBLEMS:
             return False
         # The supervisor's copy exists before the gateway has reached NATS for the first time.
@@ -283,3 +285,11 @@ class GatewaysFeature(Feature):
             }
             findings.append(Finding(PROCESS_FAILING, facts))
         return findings
+
+
+def _is_restoring(directory: MachineDirectory, now: float) -> bool:
+    """Return whether `init --restore` began shortly before this Unix time and has not finished."""
+    try:
+        return now - directory.restore_pending.stat().st_mtime < _RESTORE_SECONDS
+    except OSError:
+        return False

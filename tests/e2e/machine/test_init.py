@@ -1,6 +1,7 @@
 """`smartgw init`, `backup` and `init --restore` with real servers."""
 
 import contextlib
+import os
 import shutil
 import signal
 import socket
@@ -173,6 +174,17 @@ def test_no_setting_is_missing_during_a_restore(tmp_path: Path) -> None:
 
         assert new.run("config", "unset", "acme.directories")[0] == 0
         wait_until(lambda: "setting_missing" in str(new.api.get("/api/v3/problems")))
+
+
+@pytest.mark.slow
+def test_an_interrupted_restore_does_not_hide_a_missing_setting(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        machine.directory.restore_pending.touch()
+        os.utime(machine.directory.restore_pending, (0, 0))
+
+        assert machine.run("config", "unset", "acme.directories")[0] == 0
+        wait_until(lambda: "setting_missing" in str(machine.api.get("/api/v3/problems")))
 
 
 def _issued(machine: InstalledMachine) -> bool:
