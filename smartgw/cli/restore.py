@@ -9,6 +9,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.wording import pluralize
 from smartgw.cli.backup import (
     BACKUP_KEY,
     CONFIG_OPTIONS,
@@ -159,8 +160,8 @@ async def _restore(
             print_progress(f"{name}: up to date")
             continue
         print_progress(
-            f"{name}: {len(plan.add):,} records to add, {len(plan.overwrite):,} to overwrite, "
-            f"{len(plan.delete):,} to delete"
+            f"{name}: {pluralize(len(plan.add), 'record')} to add, "
+            f"{len(plan.overwrite):,} to overwrite, {len(plan.delete):,} to delete"
         )
         pending.append(kind)
         changes[name] = {

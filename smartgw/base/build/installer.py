@@ -818,7 +818,7 @@ def _report(installation: _Installation, environment: Path) -> None:
     if current != environment:
         _say(f"The `smartgw` command stays on version {_version_of(current)}.")
         if not is_older(_version_of(environment), _version_of(current)):
-            _say("To upgrade it and the gateway, run the installer with only: --role gateway")
+            _say("To upgrade it and the gateway, run the installer with just `--role gateway`.")
         return
     _say(f"Installed {installation.link}")
     if str(installation.link.parent) not in os.get_exec_path():

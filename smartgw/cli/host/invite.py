@@ -211,7 +211,7 @@ def _token(args: argparse.Namespace) -> int:
         access.insert(0, f"Policy {args.policy} guards every app of the host.")
     notes = [
         _INSTRUCTIONS[args.agent],
-        f"It is shown only once, and can join cluster {result['cluster']} until "
+        f"The line is shown only once, and is valid for cluster {result['cluster']} until "
         f"{result['expires']}.{_dns_hint(result, command)}",
         " ".join(line.strip() for line in access),
     ]

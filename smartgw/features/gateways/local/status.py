@@ -117,14 +117,15 @@ def explain_departure(directory: MachineDirectory) -> str:
         return (
             "this machine could not finish joining, and was removed. Look for the cause in "
             f"{directory.logs} and in the other machines' logs, and check that the network allows "
-            "the NATS ports and large packets (MTU). Then run here the line that `smartgw invite "
-            f"gateway` prints on another gateway. To delete its data instead, run `{leave}`"
+            "the NATS ports and large packets (MTU). Then run `smartgw invite gateway` on another "
+            "gateway, and paste its line here. To delete this machine's data instead, run "
+            f"`{leave}`"
         )
     if machine is None or reason not in (Departure.OUTDATED, Departure.COPY):
         return (
             "this machine has left its installation or was removed from it. Take it out of DNS. "
-            "To bring it back, run here the line that `smartgw invite gateway` prints on another "
-            f"gateway. To delete its data instead, run `{leave}`"
+            "To bring it back, run `smartgw invite gateway` on another gateway, and paste its line "
+            f"here. If {directory.root} still has data, you can delete it with `{leave}`"
         )
     join = f"smartgw join TOKEN --cluster {machine.cluster} --dir {directory.root}"
     if reason is Departure.COPY:
