@@ -118,32 +118,3 @@ def connection_limits(files: int, configured: int) -> tuple[int, int]:
     usable = max(2, files - _RESERVED_FILES - _AUXILIARY_COMPONENTS * auxiliary_limit(files))
     clients = min(configured, usable // 2)
     return clients, usable - clients
-
-
-class MemoryPressure:
-    """Detects memory pressure, with hysteresis so that the levels do not flap.
-
-    Attributes:
-        high: New connections are rejected.
-        critical: New requests on existing connections are rejected too.
-        near_limit: More than half of the limit is in use, so memory is sampled more often.
-    """
-
-    __slots__ = ("critical", "high", "limit", "near_limit")
-
-    def __init__(self, limit: int) -> None:
-        """Set the process's memory limit in bytes."""
-        self.limit = limit
-        self.high = self.critical = self.near_limit = False
-
-    def update(self, used: int, *, is_freeing: bool = False) -> bool:
-        """Update the levels from the bytes in use, and return `high`.
-
-        `is_freeing` means that connections are being closed, which comes before any refusal.
-        """
-        self.near_limit = used > self.limit * 0.5
-        is_high = used > self.limit * (0.80 if self.high else 0.90)
-        is_critical = used > self.limit * (0.90 if self.critical else 0.95)
-        self.high = is_high and not is_freeing
-        self.critical = is_critical and not is_freeing
-        return self.high

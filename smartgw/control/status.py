@@ -115,7 +115,7 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
     """Return the numeric sections of the status."""
     client = context.nats_client
     written, dropped = context.data_plane.log_lines()
-    memory = context.data_plane.local.listeners.server.memory_limit
+    memory = context.data_plane.local.listeners.server.overload.limit
     max_connections, _ = memory.connections(context.settings.limits)
     sections: dict[str, Any] = {
         "nats_client": {

@@ -535,3 +535,9 @@ def remote_address(transport: asyncio.BaseTransport) -> str:
     peername = transport.get_extra_info("peername")
     address = str(peername[0]) if isinstance(peername, tuple) else ""
     return address.removeprefix("::ffff:") if "." in address else address
+
+
+def serves_many_clients(address: ClientAddress) -> bool:
+    """Return whether a connection comes from a proxy, a CDN or another gateway."""
+    # `edge` is set on the listener that only configured front proxies may connect to.
+    return address.edge is not None or address.trusted or address.cdn or address.verified_peer

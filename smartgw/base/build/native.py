@@ -57,6 +57,8 @@ MODULES = (
     "smartgw.telemetry.counters",
     "smartgw.transport.downstream.http1_server",
     "smartgw.transport.downstream.listener",
+    "smartgw.transport.downstream.memory_levels",
+    "smartgw.transport.downstream.overload",
     "smartgw.transport.http2_fields",
     "smartgw.transport.http2_frames",
     "smartgw_hosts.http.buffer_budget",

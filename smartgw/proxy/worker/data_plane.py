@@ -439,7 +439,7 @@ class LocalDataPlane:
         return self.pools.causes.addresses(self.pools.loop.time())
 
     async def _memory_holders(self, _: None) -> list[str]:
-        return self.listeners.server.memory_holders.addresses(self.pools.loop.time())
+        return self.listeners.server.overload.memory_holders.addresses(self.pools.loop.time())
 
     async def _lost_hosts(self, _: None) -> tuple[str, list[str]]:
         return self.process.replica_id, self.pools.lost_hosts()

@@ -17,6 +17,7 @@ from smartgw.base.errors import ERROR_SPECS, PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.routing.clusters.peer_hello import PADDED_RESPONSE_BYTES
 from smartgw.transport import scheduling
+from smartgw.transport.client_address import serves_many_clients
 from smartgw.transport.downstream.last_resort import (
     PROXY_NETWORK,
     Activity,
@@ -24,11 +25,10 @@ from smartgw.transport.downstream.last_resort import (
     connection_size,
 )
 from smartgw.transport.downstream.listener import (
-    LARGE_READ_BYTES,
     Listener,
-    serves_many_clients,
     slows_connection,
 )
+from smartgw.transport.downstream.overload import LARGE_READ_BYTES
 from smartgw.transport.downstream.tls_server import TlsTransport
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -201,7 +201,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Treat `data` as a new request, the current request's body, or pipelined requests."""
         is_large = len(data) > LARGE_READ_BYTES
-        if is_large and not self._listener.before_large_read(self.client_address, self.transport):
+        if is_large and not self._listener.overload.before_large_read(
+            self.client_address, self.transport
+        ):
             return
         exchange = self.exchange
         if exchange is None:
@@ -282,7 +284,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Stop reading the upstream's response, because the client is not keeping up."""
         self._write_paused = True
         self._count_unread()
-        self._listener.check_overdue_memory()
+        self._listener.overload.check_overdue_memory()
         exchange = self.exchange
         if exchange is None or exchange.upstream is None:
             return
@@ -301,7 +303,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _relay_backlog_changed(self) -> None:
         if self._relay is not None and self._relay.up.blocked:  # so the client is paused
-            self._listener.limit_receive_buffer(self.client_address, self.transport)
+            self._listener.overload.limit_receive_buffer(self.client_address, self.transport)
         self._count_unread()
 
     def resume_writing(self) -> None:
@@ -367,7 +369,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Handle the requests behind one that was refused because of load."""
         if self._handler.shedding and len(pipelined) > _MAX_PIPELINED_REFUSED:
             # The kernel would go on receiving them, into a buffer that grows with each read.
-            self._listener.count_closed()
+            self._listener.overload.count_closed()
             reset_on_close(self.transport)
             self.abort()
             discard_buffers(self.transport)
@@ -635,11 +637,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             if not self._write_paused:
                 return  # it lingers, so that the client can read the response
         elif self._relay is not None:
-            self._listener.count_closed()
+            self._listener.overload.count_closed()
             self._relay.abort()
             return
         elif not self._closing:
-            self._listener.count_closed()
+            self._listener.overload.count_closed()
         self.abort()
 
     def is_write_blocked(self) -> bool:

@@ -18,7 +18,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
-from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.client_address import ClientAddress, serves_many_clients
 from smartgw.transport.downstream.last_resort import (
     PROXY_NETWORK,
     STREAM_BYTES,
@@ -27,11 +27,10 @@ from smartgw.transport.downstream.last_resort import (
     connection_size,
 )
 from smartgw.transport.downstream.listener import (
-    LARGE_READ_BYTES,
     Listener,
-    serves_many_clients,
     slows_connection,
 )
+from smartgw.transport.downstream.overload import LARGE_READ_BYTES
 from smartgw.transport.exchange import (
     Exchange,
     UpstreamStream,
@@ -164,7 +163,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def data_received(self, data: bytes) -> None:
         is_large = len(data) > LARGE_READ_BYTES
-        if is_large and not self.listener.before_large_read(self.client_address, self.transport):
+        if is_large and not self.listener.overload.before_large_read(
+            self.client_address, self.transport
+        ):
             return
         self._process_or_defer(data)
 
@@ -353,7 +354,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self.listener.check_overdue_memory()
+        self.listener.overload.check_overdue_memory()
 
     def own_transport(self) -> BufferedWriter | None:
         return self.transport
@@ -380,7 +381,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.transport.abort()  # the client has not read the last frames
             return
         if not self._streams:
-            self.listener.count_closed()
+            self.listener.overload.count_closed()
         for stream in list(self._streams.values()):
             stream.close_for_memory()
         self._flush()
@@ -585,7 +586,7 @@ class Http2Stream(TimedDownstream):
         if exchange is not None and not exchange.ended:
             connection.handler.run(exchange, connection.handler.evict, CapacityLimit.MEMORY)
             return
-        connection.listener.count_closed()
+        connection.listener.overload.count_closed()
         if self._bodyless_exchange is not None:
             self.evict()
         elif self._relay is not None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST, REFUSE_CONNECTIONS
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 
 BACKED_UP_BYTES: Final = 8 * CONNECTION_BYTES
@@ -31,15 +32,10 @@ process is measured again before much smaller networks lose anything.
 PROXY_NETWORK: Final = ""
 """The network of a proxy's connections while they carry no client's request."""
 
-# Fractions of the memory limit.
-_TARGET: Final = 0.75
-_START: Final = 0.80
-_URGENT: Final = 0.90
-
 _SETTLE_SECONDS: Final = 0.25
 """How long it takes until a round's effect can be measured."""
 _GRACE_SECONDS: Final = 2.0
-"""How long usage may stay above `_URGENT` before other clients are refused after all."""
+"""How long usage may stay urgent before other clients are refused after all."""
 _REFUSE_SECONDS: Final = 1.0
 """How long a network that has lost connections cannot open new ones."""
 _PAUSE_FACTOR: Final = 4
@@ -85,11 +81,11 @@ def connection_size(counted: int, *, is_backed_up: bool) -> int:
 
 def is_excessive(used: int, limit: int) -> bool:
     """Return whether so many bytes are in use that connections must be closed."""
-    return used > limit * _START
+    return CLOSE_LARGEST.is_reached(used, limit)
 
 
 def is_urgent(used: int, limit: int) -> bool:
-    return used > limit * _URGENT
+    return REFUSE_CONNECTIONS.is_reached(used, limit)
 
 
 def is_much_in_sockets(in_sockets: int, limit: int) -> bool:
@@ -181,7 +177,7 @@ class LastResort:
         if not is_excessive(used, limit) or is_paused:
             return 0
         handled = 0 if self._needs_full_round(used, limit, now, in_sockets) else self._handled
-        return max(0, used - max(int(limit * _TARGET), handled))
+        return max(0, used - max(int(limit * CLOSE_LARGEST.end), handled))
 
     def _needs_full_round(self, used: int, limit: int, now: float, in_sockets: int) -> bool:
         has_settled = now >= self._last_full_round + _SETTLE_SECONDS

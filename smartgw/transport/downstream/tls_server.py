@@ -281,7 +281,7 @@ class Handshakes(HandshakeQueue):
 
     def _make_room(self, connection: "TlsTransport", address: str) -> bool:
         listener = self._clients
-        is_refused = listener.is_refused(address)
+        is_refused = listener.overload.is_refused(address)
         if is_refused or not listener.has_capacity():
             limit = CapacityLimit.MEMORY if is_refused else listener.exceeded_limit()
             self._counters.connections_rejected += 1

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.base.fair_share import MemoryPressure, can_acquire_share, connection_limits
+from smartgw.base.fair_share import can_acquire_share, connection_limits
 
 
 def fill(limit: int, holders: int) -> list[int]:
@@ -44,29 +44,3 @@ def test_shares_stay_within_the_limit_and_leave_room(limit: int, holders: int) -
 def test_descriptors_are_divided(files: int, requested: int, limits: tuple[int, int]) -> None:
     """Descriptors are split between clients, hosts and a reserve."""
     assert connection_limits(files, requested) == limits
-
-
-def test_memory_pressure_has_hysteresis() -> None:
-    """Connections are rejected above 90% and accepted again below 80%."""
-    pressure = MemoryPressure(1000)
-    assert [pressure.update(size) for size in (899, 901, 850, 801, 799, 850)] == [
-        *(False, True, True, True, False, False)
-    ]
-
-
-def test_requests_are_refused_after_connections() -> None:
-    """New requests are rejected above 95% and accepted again below 90%."""
-    pressure = MemoryPressure(1000)
-    found = []
-    for size in (499, 501, 940, 951, 910, 899, 940):
-        pressure.update(size)
-        found.append((pressure.near_limit, pressure.high, pressure.critical))
-    assert found == [
-        (False, False, False),
-        (True, False, False),
-        (True, True, False),
-        (True, True, True),
-        (True, True, True),
-        (True, True, False),
-        (True, True, False),
-    ]

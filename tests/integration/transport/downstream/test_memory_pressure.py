@@ -85,7 +85,7 @@ class Gateway:
         return [exchange.client for exchange in self.listener.exchanges()]
 
     def named(self) -> list[str]:
-        return self.listener.memory_holders.addresses(self.loop.time())
+        return self.listener.overload.memory_holders.addresses(self.loop.time())
 
 
 @pytest.fixture
