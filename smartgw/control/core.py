@@ -25,6 +25,7 @@ from smartgw.control.health.nats_monitor import NatsMonitor
 from smartgw.control.limit_table import open_limit_table
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.readiness import ReadinessTracker
+from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.services import AppLookup, ClusterSource, HostSource
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.status import GatewayHealth
@@ -116,6 +117,7 @@ class Core(Context):
         )
         self.applier = ChangeApplier(self, self._apply, self.audit.event)
         self.applier.rejected_settings = lambda: self.resolver.rejected
+        self.recovery = MemoryRecovery(settings.state.dir)
         self.readiness = ReadinessTracker(self, lambda: self.health.findings())
         self.nats = NatsMonitor(settings)
         self.nats_client = self.connect("discovery", self.readiness.on_nats_state)

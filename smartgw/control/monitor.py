@@ -93,6 +93,8 @@ class HealthMonitor(BackgroundService):
         context = self._context
         now = time.monotonic()
         wall_time = time.time()
+        if not context.drain.final:  # its processes are about to exit anyway
+            await context.recovery.check(context.data_plane, wall_time)
         context.applier.tick(sum(slot.restarts.count for slot in context.data_plane.slots))
         self._collect_traffic()
         context.heartbeat.update_outages(now)

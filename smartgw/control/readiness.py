@@ -100,6 +100,7 @@ class ReadinessTracker:
             serving=not workers or any(worker.serving.is_set() for worker in workers),
             without_table=context.hosts.missing(),
             undecided=pending,
+            full=context.recovery.missing(),
             problems=problems,
             state=context.shared.summary() | {"settled": self._is_state_settled()},
         )

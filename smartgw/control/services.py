@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from smartgw.control.health.changes import ChangeFeed
     from smartgw.control.health.heartbeat_service import Heartbeat
     from smartgw.control.health.nats_monitor import NatsMonitor
+    from smartgw.control.recovery import MemoryRecovery
     from smartgw.control.settings import SettingsResolver
     from smartgw.control.sync.applier import ChangeApplier
     from smartgw.control.workers.data_plane import DataPlane
@@ -121,6 +122,8 @@ class Services:
     """Applies the shared state and acknowledges changes."""
     heartbeat: Heartbeat
     """Exchanges reports and queries with the other gateways."""
+    recovery: MemoryRecovery
+    """Replaces processes whose memory stays full."""
     changes: ChangeFeed
     """The changes of all gateways, and the events of this gateway."""
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any
@@ -55,6 +56,7 @@ class GatewayHealth:
         yield from context.nats.findings()
         yield from self._issuer_findings()
         yield from context.data_plane.findings()
+        yield from context.recovery.findings(time.time())
         yield from context.applier.findings()
         yield from self._redis.findings(counters)
         yield from self._context.resolver.findings()

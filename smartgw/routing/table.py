@@ -237,6 +237,11 @@ class RoutingTable:
         return bool(self._due or self._waiting)
 
     @property
+    def host_count(self) -> int:
+        """The number of hosts whose apps are in the table."""
+        return len(self._placed)
+
+    @property
     def waiting(self) -> int:
         """The number of changed hosts that have not been processed yet."""
         return len(self._waiting)

@@ -56,6 +56,7 @@ def evaluate_readiness(
     serving: bool,
     without_table: Sequence[str],
     undecided: Sequence[str],
+    full: Sequence[str],
     problems: Sequence[Problem],
     state: Mapping[str, Any] | None = None,
 ) -> Readiness:
@@ -67,6 +68,7 @@ def evaluate_readiness(
         serving: At least one process is serving traffic.
         without_table: What the routing table is still waiting for, if it is not known.
         undecided: Why the shared state or the hosts have not been applied yet, or empty.
+        full: The processes that keep refusing connections for lack of memory.
         problems: This gateway's problems, which never make it unready.
     """
     missing: list[str] = []
@@ -82,5 +84,6 @@ def evaluate_readiness(
         missing.append("nats: not connected")
     if not serving:
         missing.append("workers: no worker is serving")
+    missing += full
     degraded = tuple(f"{problem.id}: {problem.message}" for problem in problems)
     return Readiness(not missing, tuple(missing), degraded, state)

@@ -34,9 +34,9 @@ from smartgw.telemetry.metrics import Family
 
 
 class Alive(Model):
-    """The process is running."""
+    """Whether the process should keep running."""
 
-    status: Literal["alive"]
+    status: Literal["alive", "memory_full"]
 
 
 class StateDigest(Model):
@@ -182,13 +182,19 @@ class HealthApi(Endpoints, tag="health"):
         self._gateway = gateway
 
     @endpoint(
-        "GET", "/healthz", ResponseSpec(200, "The process is alive.", Alive), access=Access.OPEN
+        "GET",
+        "/healthz",
+        ResponseSpec(200, "The process is alive.", Alive),
+        ResponseSpec(503, "The process stays out of memory, and should be restarted.", Alive),
+        access=Access.OPEN,
     )
     async def healthz(self, call: ApiRequest) -> Reply:
         """Check liveness.
 
         Intended for process supervisors. Use `/readyz` to decide whether to send traffic.
         """
+        if not self._gateway.recovery.is_alive:
+            return Reply({"status": "memory_full"}, 503)
         return Reply({"status": "alive"})
 
     @endpoint(

@@ -97,6 +97,23 @@ LOGS_DROPPED = ProblemType(
     effect="Clients are not affected.",
     next="Check whether the disk on {gateway} is full or slow: df -h; iostat -x 1",
 )
+MEMORY_FULL = ProblemType(
+    id="memory_full",
+    severity=Severity.CRITICAL,
+    message="On {gateway}, {why}.",
+    effect="New connections are refused, and the gateway is not ready.",
+    next="{next}",
+)
+PROCESS_REPLACED = ProblemType(
+    id="process_replaced",
+    severity=Severity.WARNING,
+    message="{gateway} has replaced a full process {times} in the last hour: {why}.",
+    effect="The old process's connections were lost. This notice ends after an hour.",
+    next=(
+        "If this keeps happening, give the gateway more memory. If it fills that too, report a "
+        "memory leak, and include the gateway's log."
+    ),
+)
 NOT_COMPILED = ProblemType(
     id="not_compiled",
     severity=Severity.INFO,
@@ -171,6 +188,7 @@ CORE_PROBLEMS = (
     REDIS_DOWN,
     LIMIT_REACHED,
     LOGS_DROPPED,
+    MEMORY_FULL,
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
     NOT_COMPILED,
@@ -180,4 +198,5 @@ CORE_PROBLEMS = (
     ROTATION_UNFINISHED,
     SETTING_MISSING,
     PROCESS_FAILING,
+    PROCESS_REPLACED,
 )

@@ -35,6 +35,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters, add, export_counters
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw.telemetry.traffic_counts import TrafficCounts
+from smartgw.transport.downstream.fullness import Fullness
 from smartgw.transport.listeners import ListeningSocket
 from smartgw.transport.upstream.dialer import ChallengeFields
 
@@ -43,6 +44,8 @@ SCRAPE_SECONDS = 0.5
 EXPLAIN_SECONDS = 1.0
 CALL_SECONDS = 1.0
 STOP_SECONDS = 5.0
+OWN_PROCESS = 0
+"""Stands for this process where a worker's number is expected."""
 
 
 class DataPlane:
@@ -189,6 +192,15 @@ class DataPlane:
     def findings(self) -> Iterator[Finding]:
         """Yield the findings of the extensions and the workers."""
         return self.local.faults()
+
+    def full_processes(self) -> dict[int, Fullness]:
+        """Return the processes that refuse all new connections, by worker number."""
+        fullness = self.local.listeners.server.overload.fullness()
+        return {} if fullness is None else {OWN_PROCESS: fullness}
+
+    def replace_worker(self, number: int) -> None:
+        """Kill a worker, so that a new one is started."""
+        self.slots[number - 1].kill()
 
     async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         """Explain how a request would be routed, or return None if no process responds."""
@@ -383,6 +395,9 @@ class WorkerPool(DataPlane):
             }
             severity = None if serving else Severity.CRITICAL
             yield Finding(PROCESS_FAILING, facts, severity=severity)
+
+    def full_processes(self) -> dict[int, Fullness]:
+        return {slot.number: slot.report.fullness for slot in self.slots if slot.report.fullness}
 
     async def explain(self, query: ExplainRequest) -> dict[str, Any] | None:
         for slot in self.slots:

@@ -302,7 +302,7 @@ class WorkerSlot:
             self._supervisor.cancel()
         _, pending = await asyncio.wait([self._supervisor], timeout=timeout)
         if pending:
-            self._kill()
+            self.kill()
             await asyncio.wait([self._supervisor])
 
     def send(self, message: Message) -> None:
@@ -317,6 +317,12 @@ class WorkerSlot:
             self.send(Signal.REPORT)
         return asyncio.shield(self._next_report)
 
+    def kill(self) -> None:
+        """Kill the worker. It is replaced, unless the slot is stopping."""
+        if self._process is not None and self._process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                self._process.kill()
+
     def tick(self) -> None:
         """Kill the worker if it has been silent for too long. Called once a second."""
         if self.feed is not None and self._watchdog.tick():
@@ -327,7 +333,7 @@ class WorkerSlot:
                 self.pid,
                 kernel_state,
             )
-            self._kill()
+            self.kill()
 
     async def _supervise(self) -> None:
         loop = asyncio.get_running_loop()
@@ -395,7 +401,7 @@ class WorkerSlot:
             finally:
                 channel.close()
         finally:
-            self._kill()
+            self.kill()
             code = await self._process.wait()
         exit_text = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
         return f"(pid {self.pid}) {exit_text}"
@@ -456,12 +462,7 @@ class WorkerSlot:
     def _closed(self) -> None:
         # A worker without a channel can no longer be controlled.
         if not self._stopping:
-            self._kill()
-
-    def _kill(self) -> None:
-        if self._process is not None and self._process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                self._process.kill()
+            self.kill()
 
     def _clean_up(self) -> None:
         """Forget a worker that has exited, and add its last report to the totals."""

@@ -1,4 +1,4 @@
-"""Detects a server that accepts a connection and then never responds."""
+"""Detects a server that accepts a connection and then never responds or reports a failure."""
 
 import asyncio
 import os
@@ -11,14 +11,20 @@ HUNG_SECONDS: Final = 30.0
 """How long a server may leave a probe unanswered, not counting its waits for a CPU or a disk."""
 _TICK_SECONDS: Final = 1.0
 _CONNECT_SECONDS: Final = 5.0
+_RESPONSE_BYTES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A request that any running server responds to, at a Unix socket or a host and port."""
+    """A request that any running server responds to, at a Unix socket or a host and port.
+
+    Attributes:
+        failure: How the response of a server that wants to be replaced begins, if it has one.
+    """
 
     address: Path | tuple[str, int]
     request: bytes
+    failure: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,8 +60,8 @@ def seconds_available(before: Activity, after: Activity, tick: float) -> float:
     return min(tick, after.cpu_seconds - before.cpu_seconds) if after.busy else tick
 
 
-async def is_hung(pid: int, probe: Probe) -> bool:
-    """Send a probe, and wait until the process responds or counts as hung.
+async def find_failure(pid: int, probe: Probe) -> str | None:
+    """Send a probe, and return why the process must be replaced, or None if it is alive.
 
     A server that cannot be reached is not hung: it may still be loading its data.
     """
@@ -67,24 +73,29 @@ async def is_hung(pid: int, probe: Probe) -> bool:
                 reader, writer = await asyncio.open_connection(*probe.address)
         with closing(writer):
             writer.write(probe.request)
-            return await _stays_silent(pid, reader)
+            response = await _read_response(pid, reader)
     except OSError:
-        return False
+        return None
+    if response is None:
+        return "is not responding"
+    if probe.failure is not None and response.startswith(probe.failure):
+        return "has failed its liveness check"
+    return None
 
 
-async def _stays_silent(pid: int, reader: asyncio.StreamReader) -> bool:
+async def _read_response(pid: int, reader: asyncio.StreamReader) -> bytes | None:
+    """Return the beginning of the response, or None once the process counts as hung."""
     # Ticks are counted instead of time, because the whole machine may have been suspended.
     silence = 0.0
     before = Activity.of(pid)
     while silence < HUNG_SECONDS:
         with suppress(TimeoutError):
             async with asyncio.timeout(_TICK_SECONDS):
-                await reader.read(1)
-            return False
+                return await reader.read(_RESPONSE_BYTES)
         after = Activity.of(pid)
         silence += seconds_available(before, after, _TICK_SECONDS)
         before = after
-    return True
+    return None
 
 
 def _stat_fields(folder: Path) -> list[bytes]:

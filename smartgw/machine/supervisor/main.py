@@ -334,7 +334,7 @@ class Supervisor:
         while True:
             await next_tick(_PROBE_SECONDS)
             async with self._attempt("probes", timeout=None):
-                await self._services.restart_hung(self._local_machine())
+                await self._services.restart_failed(self._local_machine())
 
     async def _report_start(self) -> None:
         """Tell systemd once the gateway serves, or stop if it cannot.

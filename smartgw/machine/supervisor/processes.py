@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 
 from smartgw.base.os import notify
 from smartgw.base.os.parent import die_with
-from smartgw.machine.supervisor.liveness import Probe, is_hung
+from smartgw.machine.supervisor.liveness import Probe, find_failure
 from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.tasks import wait_at_most
 
@@ -199,11 +199,14 @@ class Service:
         if self.process is not None:
             self.process.signal(signal.SIGHUP)
 
-    async def restart_if_hung(self, probe: Probe) -> None:
-        """Probe the process, and kill it if it never responds."""
+    async def restart_if_failed(self, probe: Probe) -> None:
+        """Probe the process, and kill it if it never responds or asks to be replaced."""
         process = self.process
-        if process is not None and await is_hung(process.pid, probe) and process is self.process:
-            _log.warning("%s (pid %d) is not responding; killing it", self.name, process.pid)
+        if process is None:
+            return
+        failure = await find_failure(process.pid, probe)
+        if failure is not None and process is self.process:
+            _log.warning("%s (pid %d) %s; killing it", self.name, process.pid, failure)
             process.kill()
 
     def export(self) -> dict[str, Any]:

@@ -300,17 +300,21 @@ class MachineServices:
             return False
         return True
 
-    async def restart_hung(self, machine: LocalMachine) -> None:
-        """Probe the gateway, NATS and Valkey, and restart those that never respond."""
+    async def restart_failed(self, machine: LocalMachine) -> None:
+        """Probe the gateway, NATS and Valkey, and restart those that fail."""
         probes = {
             # NATS responds with its greeting. It would log an error for a client that sent nothing.
             NATS: Probe((machine.nats_local_address, machine.record.ports.nats), b"PING\r\n"),
             VALKEY: Probe(self._directory.valkey_socket, b"PING\r\n"),
         }
         if (api := self.gateway.endpoint()) is not None:
-            probes[GATEWAY] = Probe(split_host_port(api.address), b"GET /healthz HTTP/1.0\r\n\r\n")
+            probes[GATEWAY] = Probe(
+                split_host_port(api.address),
+                b"GET /healthz HTTP/1.0\r\n\r\n",
+                failure=b"HTTP/1.0 503 ",
+            )
         await asyncio.gather(
-            *(self._service(name).restart_if_hung(probe) for name, probe in probes.items())
+            *(self._service(name).restart_if_failed(probe) for name, probe in probes.items())
         )
 
     async def stop_servers(self) -> None:

@@ -33,6 +33,7 @@ from smartgw.routing.app_config import AppConfig, Sticky
 from smartgw.routing.rules.document import UpstreamUrl, UrlUpstream
 from smartgw.telemetry.counters import Histogram
 from smartgw.telemetry.traffic_counts import HostCounts, TrafficCounts
+from smartgw.transport.downstream.fullness import Fullness
 from smartgw_hosts.protocol import messages as host_messages
 
 
@@ -99,6 +100,7 @@ class WorkerReport(NamedTuple):
     filling: bool = False
     memory: int = 0
     cpu: float = 0.0
+    fullness: Fullness | None = None
 
 
 Message = (

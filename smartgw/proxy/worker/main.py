@@ -207,5 +207,6 @@ class Worker:
             filling=self._reported_filling,
             memory=memory.resident(),
             cpu=usage.ru_utime + usage.ru_stime,
+            fullness=plane.listeners.server.overload.fullness(),
         )
         self._channel.send(report)

@@ -16,6 +16,7 @@ from smartgw.base.capacity import CapacityLimit
 from smartgw.base.os import descriptors, memory
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, serves_many_clients
 from smartgw.transport.downstream.closed_sockets import ClosedSockets
+from smartgw.transport.downstream.fullness import Fullness, FullnessWatch
 from smartgw.transport.downstream.last_resort import (
     PROXY_NETWORK,
     Activity,
@@ -100,6 +101,7 @@ class OverloadManager:
     Attributes:
         limit: The gateway's memory limit.
         pressure: The levels that are active.
+        watch: Tells why the process is full, if it stays so.
         holder_sources: Callbacks that return what can be closed to free memory.
         memory_holders: The client addresses that have recently lost requests or connections
             because they held the most memory, for `smartgw status`.
@@ -116,6 +118,7 @@ class OverloadManager:
         self._measurement_overdue_at = 0.0
         self._check_overdue_at = 0.0
         self._burst_until = 0.0
+        self.watch = FullnessWatch()
         self._reclaimer = memory.MemoryReclaimer()
         self._last_resort = LastResort(self._holders, self._record_memory_holder)
         self._closed_sockets = ClosedSockets(
@@ -150,6 +153,13 @@ class OverloadManager:
             self._timer.cancel()
         self._socket_memory = None  # aborted connections are reported later
         self._closed_sockets.release_all()
+
+    def fullness(self) -> Fullness | None:
+        """Return why all new connections are being refused, if they are. That takes O(n)."""
+        if not self.pressure.high:
+            return None
+        held = sum(holder.size for holder in self._holders())
+        return self.watch.fullness(held, time.monotonic())
 
     # ---- called for connections ----
 
@@ -272,7 +282,10 @@ class OverloadManager:
             now = time.monotonic()
             used = self._measure()
         last_resort.step(max(used, self._clients.claimed_memory()), pressure.limit, now, in_sockets)
-        high = pressure.update(used, is_freeing=last_resort.is_freeing(now))
+        high = pressure.update(
+            used, is_freeing=last_resort.is_freeing(now), has_had_room=self.watch.has_had_room
+        )
+        self.watch.record_usage(used, pressure.limit, now, is_refusing=high)
         if high:
             self._reclaimer.step(now)  # try to free unused memory
         self._handler.shedding = pressure.critical or self._is_container_full(used)

@@ -33,6 +33,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.reserved_names import Reserved
 from smartgw.cli.main import COMMANDS, main, make_parser
 from smartgw.control.api.services import problem_types
+from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.settings import restart_only_settings
 from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.changes.cli.config import parse_value
@@ -575,6 +576,7 @@ def test_readiness_components_are_documented() -> None:
         cache.StateFileWriter.missing_reason,
         service.SharedState.missing,
         ClustersFeature.missing,
+        MemoryRecovery.missing,
     ]
     for source in sources:
         reported |= {

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.machine.supervisor import liveness
-from smartgw.machine.supervisor.liveness import Activity, Probe, is_hung
+from smartgw.machine.supervisor.liveness import Activity, Probe, find_failure
 
+HUNG = "is not responding"
 SERVER = """\
 import os, socket, sys, time
 listener = socket.socket(socket.AF_UNIX)
@@ -22,23 +23,24 @@ client, _ = listener.accept()
 
 
 @pytest.mark.parametrize(
-    ("behavior", "hung"),
+    ("behavior", "failure"),
     [
-        ("client.send(client.recv(4))", False),
-        ("client.close()", False),
-        ("pass", True),
-        ("while True: pass", True),
-        (f"os.kill(os.getpid(), {signal.SIGSTOP})", True),
+        ("client.send(client.recv(4))", None),
+        ("client.close()", None),
+        ("client.send(b'FULL since noon')", "has failed its liveness check"),
+        ("pass", HUNG),
+        ("while True: pass", HUNG),
+        (f"os.kill(os.getpid(), {signal.SIGSTOP})", HUNG),
     ],
 )
-def test_only_a_silent_server_is_hung(
+def test_only_a_silent_or_failed_server_is_replaced(
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,
     behavior: str,
-    hung: bool,
+    failure: str | None,
 ) -> None:
     monkeypatch.setattr(liveness, "_TICK_SECONDS", 0.02)
-    if hung:
+    if failure == HUNG:
         monkeypatch.setattr(liveness, "HUNG_SECONDS", 0.1)
     path = tmp_path_factory.mktemp("probe") / "socket"
     command = [sys.executable, "-c", f"{SERVER}{behavior}\ntime.sleep(120)", str(path)]
@@ -46,13 +48,14 @@ def test_only_a_silent_server_is_hung(
         try:
             assert server.stdout is not None
             server.stdout.readline()
-            assert asyncio.run(is_hung(server.pid, Probe(path, b"PING"))) == hung
+            probe = Probe(path, b"PING", failure=b"FULL")
+            assert asyncio.run(find_failure(server.pid, probe)) == failure
         finally:
             server.kill()
 
 
 async def test_a_server_that_does_not_listen_yet_is_not_hung(tmp_path: Path) -> None:
-    assert not await is_hung(1, Probe(tmp_path / "missing", b"PING"))
+    assert await find_failure(1, Probe(tmp_path / "missing", b"PING")) is None
 
 
 @pytest.mark.parametrize(

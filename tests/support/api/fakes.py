@@ -26,6 +26,7 @@ from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.outages import Outage
 from smartgw.control.health.queries import GatewayQueries
 from smartgw.control.monitor import HealthMonitor
+from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.sync.acks import AckResults
 from smartgw.features.certificates.probes.feature import ProbesFeature
@@ -201,6 +202,7 @@ class FakeGateway:
     shown: Mapping[str, Any] = field(default_factory=lambda: SHOWN)
 
     def __post_init__(self) -> None:
+        self.recovery = MemoryRecovery(None, end_probation=lambda: None)
         self.heartbeat = FakeHeartbeat(lambda: self.monitor.history.tracked)
         self.monitor: HealthMonitor = HealthMonitor(cast(Context, self), cast(Any, self), Runtime)
 

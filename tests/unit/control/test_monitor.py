@@ -23,6 +23,7 @@ def process(role: str) -> Services:
     context.heartbeat = MagicMock(reporting=role in ("serving", "stopping"))
     context.applier, context.changes, context.data_plane = MagicMock(), MagicMock(), MagicMock()
     context.data_plane.call_all = AsyncMock(return_value=[])
+    context.recovery = AsyncMock()
     return context
 
 

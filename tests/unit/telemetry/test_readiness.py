@@ -17,6 +17,7 @@ HEALTHY_FACTS: dict[str, Any] = {
     "serving": True,
     "without_table": (),
     "undecided": (),
+    "full": (),
     "problems": (),
 }
 OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
@@ -38,6 +39,7 @@ OVERLOADED = render_finding(Finding(GATEWAY_OVERLOADED, {"late": 90}), GATEWAY)
         ({"known": False, "without_table": ["snapshot: none yet"]}, ["table", "snapshot"], []),
         ({"undecided": ["state: x"]}, ["state: x"], []),
         ({"serving": False}, ["workers: no worker is serving"], []),
+        ({"full": ["memory: worker 2 is full"]}, ["memory: worker 2 is full"], []),
         ({"problems": [OVERLOADED]}, [], ["gateway_overloaded: gw-1 is overloaded"]),
     ],
 )

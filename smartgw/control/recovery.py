@@ -1,0 +1,177 @@
+"""Replaces a process that stays full, whatever has filled it.
+
+The control process kills a full worker. If the gateway's only process is full, it fails its
+liveness check, and whatever runs the gateway replaces it. The record of a replacement is kept in
+`state.dir`, so that the next process can report it.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from pydantic import TypeAdapter
+
+from smartgw.base.os import notify
+from smartgw.control.health.problems import MEMORY_FULL, PROCESS_REPLACED
+from smartgw.control.workers.data_plane import OWN_PROCESS, DataPlane
+from smartgw.telemetry.problem import Finding
+from smartgw.transport.downstream.fullness import FullCause, Fullness
+from smartgw_hosts.files import write_atomic
+
+FILE_NAME: Final = "replacements.json"
+_STUCK_SECONDS: Final = 3.0
+"""A shorter refusal is an ordinary response to a burst, and leaves the gateway ready."""
+REPLACE_SECONDS: Final = 12.0
+"""The wait before a replacement that will help. It includes a full garbage collection."""
+_LAST_ATTEMPT_SECONDS: Final = 600.0
+"""The wait before a replacement that is unlikely to help, in case we have misjudged the cause."""
+_REPORT_SECONDS: Final = 3_600.0
+_REMEMBER_SECONDS: Final = 86_400.0
+_MAX_REMEMBERED: Final = 200
+_SAVE_SECONDS: Final = 1.0
+
+_REASONS: Final = {
+    FullCause.CONNECTIONS: "many clients held connections",
+    FullCause.CONFIGURATION: "its apps and hosts alone need nearly all of it",
+    FullCause.UNKNOWN: "closing connections did not free enough",
+}
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Replacement:
+    """A process that was replaced.
+
+    Attributes:
+        time: The Unix time.
+        process: The worker's number, or `OWN_PROCESS`.
+    """
+
+    time: float
+    process: int
+    fullness: Fullness
+
+
+_RECORDS: Final = TypeAdapter(list[Replacement])
+
+
+def replacement_delay(process: int, cause: FullCause, earlier: Sequence[Replacement]) -> float:
+    """Return how many seconds a process may stay full, given the last day's replacements.
+
+    A replacement that is unlikely to help doubles the wait for the next, so there is no loop.
+    """
+    if cause is FullCause.UNKNOWN:
+        return REPLACE_SECONDS
+    attempts = sum(
+        item.process == process and item.fullness.cause is not FullCause.UNKNOWN for item in earlier
+    )
+    return _LAST_ATTEMPT_SECONDS * 2.0**attempts
+
+
+class MemoryRecovery:
+    """Decides which processes to replace. Call `check` every second.
+
+    Args:
+        state_dir: The gateway's `state.dir`. Without one, a new gateway knows of no replacement.
+    """
+
+    def __init__(self, state_dir: Path | None) -> None:
+        self._file = None if state_dir is None else state_dir / FILE_NAME
+        self._replacements: list[Replacement] = []
+        self._stuck: Mapping[int, Fullness] = {}
+        self._own_replacement: Replacement | None = None
+        if self._file is not None:
+            with suppress(OSError, ValueError):
+                self._replacements = _RECORDS.validate_json(self._file.read_bytes())
+
+    @property
+    def is_alive(self) -> bool:
+        """False while this process is waiting to be replaced."""
+        return self._own_replacement is None
+
+    async def check(self, plane: DataPlane, wall_time: float) -> None:
+        """Replace the processes that have been full for too long."""
+        full = plane.full_processes()
+        # A gateway that is full of clients stays ready. Otherwise a crowd could make a load
+        # balancer drop every gateway.
+        self._stuck = {
+            process: fullness
+            for process, fullness in full.items()
+            if fullness.seconds >= _STUCK_SECONDS and fullness.cause is not FullCause.CONNECTIONS
+        }
+        self._replacements = self._since(wall_time - _REMEMBER_SECONDS)[-_MAX_REMEMBERED:]
+        due = {
+            process: Replacement(wall_time, process, fullness)
+            for process, fullness in full.items()
+            if fullness.seconds >= replacement_delay(process, fullness.cause, self._replacements)
+        }
+        own = due.pop(OWN_PROCESS, None)
+        has_liveness_changed = (own is None) != self.is_alive
+        for process, replacement in due.items():
+            _log.error("%s; replacing it", _describe(process, replacement.fullness))
+            self._replacements.append(replacement)
+            plane.replace_worker(process)
+        if due or has_liveness_changed:
+            await self._save([*self._replacements, *([own] if own else [])])
+        self._own_replacement = own
+        if own is not None and has_liveness_changed:
+            description = _describe(OWN_PROCESS, own.fullness)
+            _log.error("%s; failing the liveness check, so that it gets replaced", description)
+            notify.send("WATCHDOG=trigger")
+
+    def missing(self) -> list[str]:
+        """Return why the gateway is not ready."""
+        return [f"memory: {_name(process)} is full" for process in self._stuck]
+
+    def findings(self, wall_time: float) -> Iterator[Finding]:
+        """Yield the processes that are full now, and the last hour's replacements."""
+        if self._stuck:
+            process, fullness = next(iter(self._stuck.items()))
+            facts = {"why": _describe(process, fullness), "next": _advice(process, fullness)}
+            yield Finding(MEMORY_FULL, facts)
+        if recent := self._since(wall_time - _REPORT_SECONDS):
+            last = recent[-1]
+            times = "once" if len(recent) == 1 else f"{len(recent)} times"
+            why = _describe(last.process, last.fullness)
+            yield Finding(PROCESS_REPLACED, {"times": times, "why": why})
+
+    def _since(self, wall_time: float) -> list[Replacement]:
+        return [item for item in self._replacements if item.time > wall_time]
+
+    async def _save(self, replacements: list[Replacement]) -> None:
+        """Write the records, but let no full or stalled disk prevent a replacement."""
+        if self._file is not None:
+            with suppress(OSError, RuntimeError):  # the latter if no thread can be started
+                async with asyncio.timeout(_SAVE_SECONDS):
+                    content = _RECORDS.dump_json(replacements)
+                    await asyncio.to_thread(write_atomic, self._file, content, sync=False)
+
+
+def _name(process: int) -> str:
+    return "the gateway process" if process == OWN_PROCESS else f"worker {process}"
+
+
+def _describe(process: int, fullness: Fullness) -> str:
+    return (
+        f"{_name(process)} refused all new connections at {fullness.used >> 20} MiB of its "
+        f"{fullness.limit >> 20} MiB memory limit, because {_REASONS[fullness.cause]}"
+    )
+
+
+def _advice(process: int, fullness: Fullness) -> str:
+    if fullness.cause is FullCause.CONFIGURATION:
+        return (
+            "A restart would not help. Give the gateway more memory, or raise limits.memory_mib if "
+            "it is set. With fewer workers (processes.workers), each gets more."
+        )
+    if process == OWN_PROCESS:
+        return (
+            "The supervisor, systemd or a liveness probe on /healthz replaces it within a minute. "
+            "If you use none of them, restart the gateway."
+        )
+    return "No action is needed, because the worker is about to be replaced."

@@ -1,0 +1,67 @@
+"""When a full process is replaced."""
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from smartgw.control.recovery import FILE_NAME, MemoryRecovery
+from smartgw.control.workers.data_plane import OWN_PROCESS, DataPlane
+from smartgw.transport.downstream.fullness import FullCause, Fullness
+
+NOW = 1_800_000_000.0
+
+
+def plane_with(process: int, cause: FullCause, seconds: float) -> Mock:
+    plane = Mock(spec=DataPlane)
+    plane.full_processes.return_value = {process: Fullness(cause, seconds, 330 << 20, 352 << 20)}
+    return plane
+
+
+@pytest.mark.parametrize(
+    ("cause", "seconds", "is_ready", "is_replaced"),
+    [
+        (FullCause.UNKNOWN, 2, True, False),
+        (FullCause.UNKNOWN, 11, False, False),
+        (FullCause.UNKNOWN, 12, False, True),
+        (FullCause.CONFIGURATION, 599, False, False),
+        (FullCause.CONFIGURATION, 600, False, True),
+        (FullCause.CONNECTIONS, 599, True, False),
+        (FullCause.CONNECTIONS, 600, True, True),
+    ],
+)
+async def test_the_cause_decides_about_readiness_and_replacement(
+    cause: FullCause, seconds: float, is_ready: bool, is_replaced: bool
+) -> None:
+    recovery = MemoryRecovery(None)
+    plane = plane_with(2, cause, seconds)
+    await recovery.check(plane, NOW)
+    assert (not recovery.missing()) == is_ready
+    assert plane.replace_worker.called == is_replaced
+    assert recovery.is_alive
+
+
+@pytest.mark.parametrize(
+    ("cause", "waits"),
+    [(FullCause.UNKNOWN, [12, 12, 12]), (FullCause.CONFIGURATION, [600, 1_200, 2_400])],
+)
+async def test_each_restart_that_cannot_help_doubles_the_next_wait(
+    tmp_path: Path, cause: FullCause, waits: list[int]
+) -> None:
+    for wait in waits:
+        recovery = MemoryRecovery(tmp_path)
+        await recovery.check(plane_with(OWN_PROCESS, cause, wait - 1), NOW)
+        assert recovery.is_alive
+        await recovery.check(plane_with(OWN_PROCESS, cause, wait), NOW)
+        assert not recovery.is_alive
+    (finding,) = MemoryRecovery(tmp_path).findings(NOW + 3_599)
+    assert finding.facts["times"] == "3 times"
+    assert not list(MemoryRecovery(tmp_path).findings(NOW + 3_600))
+
+
+async def test_a_damaged_or_unwritable_file_prevents_no_replacement(tmp_path: Path) -> None:
+    (tmp_path / FILE_NAME).write_bytes(b'[{"time": "\xff')
+    for folder in (tmp_path, tmp_path / "missing"):
+        recovery = MemoryRecovery(folder)
+        await recovery.check(plane_with(OWN_PROCESS, FullCause.UNKNOWN, 12), NOW)
+        assert not recovery.is_alive
