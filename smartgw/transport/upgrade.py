@@ -63,7 +63,7 @@ class RelayEnd(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
         self._set_blocked(False)
-        # The ends form a reference cycle, which could retain an HTTP/2 connection's unsent data.
+        # The other end may stay open, and must not retain an HTTP/2 connection's unsent data.
         on_lost = self._on_lost
         self._on_lost = None
         self.transport = _CLOSED
@@ -97,6 +97,27 @@ class RelayEnd(asyncio.Protocol):
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
+
+
+class _LostEnd(RelayEnd):
+    """A placeholder for the ends of a finished relay. It ignores late calls."""
+
+    __slots__ = ()
+
+    def __init__(self) -> None:
+        self.transport = _CLOSED
+        self.blocked = False
+        self.ended = True
+        self.lost = True
+
+    def data_received(self, data: bytes) -> None:
+        pass
+
+    def pause_writing(self) -> None:
+        pass
+
+
+_LOST_END: Final = _LostEnd()
 
 
 class WebSocketUpstreamEnd(RelayEnd):
@@ -262,6 +283,9 @@ class UpgradeRelay(UpgradedConnection):
                 end.transport.close()
         if self.down.lost and self.up.lost:
             self._checker.discard(self)
+            # Break the reference cycles, because the garbage collector rarely looks at old objects.
+            self.down.other = self.up.other = _LOST_END
+            self.down = self.up = _LOST_END
             self.on_backlog_changed = None
             on_released = self.on_released
             self.on_released = None

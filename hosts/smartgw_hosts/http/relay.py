@@ -13,8 +13,6 @@ from smartgw_hosts.http.writer import half_close
 class PipeEnd(asyncio.Protocol):
     """One end of a relay. It writes received data to its `peer`."""
 
-    peer: "PipeEnd"
-
     def __init__(
         self,
         transport: asyncio.Transport,
@@ -25,32 +23,40 @@ class PipeEnd(asyncio.Protocol):
         self._on_lost = on_lost
         self._on_bytes = on_bytes
         self.ended = False
+        self.peer: PipeEnd | None = None  # None once this end is lost
 
     def data_received(self, data: bytes) -> None:
         self._on_bytes()
-        if not self.peer.transport.is_closing():
+        if self.peer is not None and not self.peer.transport.is_closing():
             self.peer.transport.write(data)
 
     def eof_received(self) -> bool:
         self.ended = True
+        peer = self.peer
+        if peer is None:
+            return False
         # A TLS transport, such as one to a provider, does not support half-close.
-        if self.peer.ended or not self.peer.transport.can_write_eof():
+        if peer.ended or not peer.transport.can_write_eof():
             self.transport.close()
-            self.peer.transport.close()
+            peer.transport.close()
         else:
-            half_close(self.peer.transport)
+            half_close(peer.transport)
         return True
 
     def pause_writing(self) -> None:
-        self.peer.transport.pause_reading()
+        if self.peer is not None:
+            self.peer.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self.peer.transport.resume_reading()
+        if self.peer is not None:
+            self.peer.transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        # The ends refer to each other, and the garbage collector rarely looks at old objects.
+        peer, self.peer = self.peer, None
         self._on_lost()
-        if not (self.ended and self.peer.ended):
-            reset(self.peer.transport)
+        if peer is not None and not (self.ended and peer.ended):
+            reset(peer.transport)
 
 
 def reset(transport: asyncio.Transport) -> None:
