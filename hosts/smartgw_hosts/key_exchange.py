@@ -18,6 +18,8 @@ SECP256R1: Final = 23
 _X25519, _X25519MLKEM768 = 29, 4588
 _HANDSHAKE, _CLIENT_HELLO = 22, 1
 _SERVER_NAME, _SUPPORTED_GROUPS, _KEY_SHARE = 0, 10, 51
+_SESSION_TICKET, _SUPPORTED_VERSIONS = 35, 43
+_TLS_1_3 = b"\x03\x04"
 _RECORD_HEADER_BYTES: Final = 5
 _MAX_RECORD_BYTES: Final = 1 << 14
 """Maximum size of a TLS record (RFC 8446 5.1). OpenSSL rejects a longer record by its header."""
@@ -36,18 +38,23 @@ def has_hello(data: bytes) -> bool:
     )
 
 
-def read_hello(hello: bytes) -> tuple[int, bytes]:
-    """Return one of `GROUPS` for a client, and its SNI name or b"".
+def read_hello(hello: bytes) -> tuple[int, bytes, bool]:
+    """Return one of `GROUPS` for a client, its SNI name or b"", and whether it is stateless.
 
-    The first group with a key share is preferred, because any other costs a round trip.
+    A stateless client offers TLS 1.3 or session tickets, so OpenSSL does not cache its session.
     """
-    shared, supported, name = _parse_hello(hello)
+    shared, supported, name, is_stateless = _parse_hello(hello)
+    return _choose_group(shared, supported), name, is_stateless
+
+
+def _choose_group(shared: list[int], supported: list[int]) -> int:
+    """Prefer the first group with a key share, because any other costs a round trip."""
     # An unrestricted context takes the first key share that it knows, however expensive.
     default = next((group for group in shared if group in _DEFAULT_GROUPS), None)
     for group in shared:
         if group in _NAMES or (group == default and group in GROUPS):
-            return group, name
-    return _X25519 if _X25519 in supported and _X25519 in _NAMES else SECP256R1, name
+            return group
+    return _X25519 if _X25519 in supported and _X25519 in _NAMES else SECP256R1
 
 
 def restrict_key_exchange(context: ssl.SSLContext, group: int) -> None:
@@ -68,19 +75,20 @@ def offer_key_exchange(context: ssl.SSLContext) -> None:
         context.set_ecdh_curve(_NAMES[SECP256R1])
 
 
-def _parse_hello(hello: bytes) -> tuple[list[int], list[int], bytes]:
-    """Return the groups with a key share, all supported groups, and the server name.
+def _parse_hello(hello: bytes) -> tuple[list[int], list[int], bytes, bool]:
+    """Return the groups with a key share, all supported groups, the name and `is_stateless`.
 
-    All three are empty if the message is malformed or spans several records.
+    All are empty or false if the message is malformed or spans several records.
     """
     shared: list[int] = []
     supported: list[int] = []
     name = b""
+    is_stateless = False
     end = _RECORD_HEADER_BYTES + int.from_bytes(hello[3:5])
     complete = end == _RECORD_HEADER_BYTES + 4 + int.from_bytes(hello[6:9])
     complete = complete and end <= min(len(hello), _RECORD_HEADER_BYTES + _MAX_RECORD_BYTES)
     if not complete or hello[0] != _HANDSHAKE or hello[5] != _CLIENT_HELLO:
-        return shared, supported, name
+        return shared, supported, name, is_stateless
     offset = _SESSION_ID_OFFSET
     for width in (1, 2, 1):  # the session id, the cipher suites and the compression methods
         offset += width + int.from_bytes(hello[offset : offset + width])
@@ -95,6 +103,11 @@ def _parse_hello(hello: bytes) -> tuple[list[int], list[int], bytes]:
             supported = [
                 int.from_bytes(hello[start : start + 2]) for start in range(offset + 2, last, 2)
             ]
+        elif kind == _SESSION_TICKET:
+            is_stateless = True
+        elif kind == _SUPPORTED_VERSIONS and not is_stateless:
+            versions = (hello[start : start + 2] for start in range(offset + 1, last, 2))
+            is_stateless = _TLS_1_3 in versions
         elif kind == _KEY_SHARE:
             start = offset + 2
             while start + 4 <= last:
@@ -102,7 +115,7 @@ def _parse_hello(hello: bytes) -> tuple[list[int], list[int], bytes]:
                 shared.append(group)
                 start += 4 + length
         offset += size
-    return shared, supported, name
+    return shared, supported, name, is_stateless
 
 
 def _default_hello() -> bytes:
@@ -115,7 +128,7 @@ def _default_hello() -> bytes:
     return hello.read()
 
 
-_DEFAULT_SHARES, _DEFAULT_GROUPS, _ = _parse_hello(_default_hello())
+_DEFAULT_SHARES, _DEFAULT_GROUPS = _parse_hello(_default_hello())[:2]
 _NAMES: Final = {SECP256R1: "prime256v1"}
 with contextlib.suppress(ssl.SSLError, ValueError):
     ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ecdh_curve("X25519")

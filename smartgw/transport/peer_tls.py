@@ -52,7 +52,7 @@ class ClusterTls:
 
     def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
         """Return the TLS state for a new client, given the first bytes that it sent."""
-        group, _ = read_hello(hello)
+        group, _, _ = read_hello(hello)
         tls = self._contexts[group].wrap_bio(incoming, outgoing, server_side=True)
         return cast("ServerTls", tls)
 

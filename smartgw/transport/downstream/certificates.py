@@ -25,6 +25,8 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 """Python builds that target old systems, such as conda's, lack `os.memfd_create`."""
 _MFD_CLOEXEC: Final = 1
 _MAX_CONTEXTS: Final = 1_000
+MAX_SESSIONS: Final = 64
+"""How many sessions OpenSSL may cache for each key exchange group. Each takes 1.1 KB."""
 _CIPHERS: Final = (
     "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:"
     "ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-RSA-AES256-GCM-SHA384:"
@@ -42,11 +44,14 @@ class ServerTls(ssl.SSLObject):
         certificate: the certificate that the client got, None before the ClientHello.
         server_name: the name in the ClientHello, in lower case. Empty without one.
         unrecognized: no certificate matches the name in the ClientHello.
+        initial_context: keeps a replaced context alive, because OpenSSL may still call its
+            `sni_callback` through a borrowed reference.
     """
 
     certificate: Certificate | None = None
     server_name = b""
     unrecognized = False
+    initial_context: ssl.SSLContext | None = None
 
 
 class ServerCertificates:
@@ -75,6 +80,7 @@ class ServerCertificates:
         self._index = index or CertificateIndex()
         self._contexts: OrderedDict[tuple[Certificate, int], ssl.SSLContext] = OrderedDict()
         self._initial_contexts = {group: self._initial_context(group) for group in GROUPS}
+        self._session_contexts: dict[int, tuple[ssl.SSLContext, int]] = {}
 
     def replace(self, removed: Iterable[Certificate], added: Iterable[Certificate]) -> None:
         """Remove and add certificates. The cost does not depend on the total number."""
@@ -129,7 +135,13 @@ class ServerCertificates:
 
     def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
         """Return the TLS state for a new client, given the first bytes that it sent."""
-        group, name = read_hello(hello)
+        group, name, is_stateless = read_hello(hello)
+        if not is_stateless:
+            context = self._session_context(group)
+            tls = context.wrap_bio(incoming, outgoing, server_side=True)
+            assert isinstance(tls, ServerTls)
+            tls.initial_context = context
+            return tls
         # Selecting the context up front is cheaper than switching during the handshake.
         found = self._find(name.decode(), group) if name.isascii() and name else None
         context = self._initial_contexts[group] if found is None else found[1]
@@ -139,6 +151,19 @@ class ServerCertificates:
             tls.certificate = found[0]
             tls.server_name = name.lower()
         return tls
+
+    def _session_context(self, group: int) -> ssl.SSLContext:
+        """Return the initial context for a client whose session OpenSSL may cache.
+
+        OpenSSL keeps up to 20,480 sessions in the context in which a handshake began, and Python
+        can neither limit nor clear them. These clients therefore share a context that is replaced
+        regularly. The other contexts, and with them the keys of session tickets, are unaffected.
+        """
+        context, clients = self._session_contexts.get(group, (None, 0))
+        if context is None or clients >= MAX_SESSIONS:
+            context, clients = self._initial_context(group), 0
+        self._session_contexts[group] = context, clients + 1
+        return context
 
     def _choose(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         """Choose the context for a server name. See `ssl.SSLContext.sni_callback`."""

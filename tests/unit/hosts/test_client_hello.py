@@ -33,4 +33,4 @@ def test_unrestricted_context_is_used_only_if_its_first_share_is_cheap(
     """As on Debian 12, Python cannot name X25519, and OpenSSL lacks the hybrid group."""
     monkeypatch.setattr(key_exchange, "_NAMES", {P256: "prime256v1"})
     monkeypatch.setattr(key_exchange, "_DEFAULT_GROUPS", {P256, P521, X25519, FFDHE2048})
-    assert read_hello(hello(*shares)) == (expected, b"")
+    assert read_hello(hello(*shares))[:2] == (expected, b"")
