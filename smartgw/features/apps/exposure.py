@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from hashlib import sha256
+from sys import getsizeof
+from threading import Lock
 from typing import Final, NamedTuple
 
 from pydantic import Field
@@ -16,7 +18,7 @@ from pydantic import Field
 from smartgw.control.api.models import Model
 from smartgw.control.context import Context
 from smartgw.features.apps.guards import plugin_guards, route_guards
-from smartgw.features.apps.parsed import DocumentCache, parse_rules
+from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.apps.queries import (
     SENDERS,
     bypasses_policy,
@@ -118,7 +120,59 @@ _FIXED_ERROR: Final = _Reach(AccessLevel.PRIVATE, "a fixed error", is_final=True
 _UNREADABLE: Final = _Reach(
     AccessLevel.PARTLY_PUBLIC, "this gateway cannot read the rules", is_final=True
 )
-_ROUTES: Final = DocumentCache[tuple[_Route, ...]](32 << 20)
+MAX_UNUSED_BYTES: Final = 2 << 20
+"""How much the cached routes may grow before those of replaced rules are removed."""
+
+
+class _CachedRoutes(NamedTuple):
+    app_id: str
+    routes: tuple[_Route, ...]
+    size: int
+
+
+class _RouteCache:
+    """The routes of the rules that are in use, and of a few recent or proposed ones. Thread-safe.
+
+    A fixed limit would not do, because reports that cover all apps would parse all rules each time.
+    """
+
+    def __init__(self) -> None:
+        self._entries: dict[bytes, _CachedRoutes] = {}
+        self._size = 0
+        self._max_size = MAX_UNUSED_BYTES
+        self._lock = Lock()
+
+    def get(self, state: ConfigState, app_id: str, document: bytes) -> tuple[_Route, ...]:
+        """Return the routes of `document`, which is the result of `_document` for this app."""
+        if (cached := self._entries.get(document)) is not None:
+            return cached.routes
+        routes = tuple(_read_routes(document))
+        size = 300 + 3 * len(document) + sum(map(_route_size, routes))
+        with self._lock:
+            if document not in self._entries:
+                is_full = self._size > self._max_size
+                self._entries[document] = _CachedRoutes(app_id, routes, size)
+                self._size += size
+                if is_full:
+                    self._remove_unused(state)
+        return routes
+
+    def _remove_unused(self, state: ConfigState) -> None:
+        self._entries = {
+            document: cached
+            for document, cached in self._entries.items()
+            if _document(state, cached.app_id) == document
+        }
+        self._size = sum(cached.size for cached in self._entries.values())
+        self._max_size = self._size + MAX_UNUSED_BYTES
+
+
+def _route_size(route: _Route) -> int:
+    sets = (route.guards, route.apps, route.guards_for_apps, route.mappings)
+    return 200 + sum(map(getsizeof, sets)) + 80 * len(route.mappings)
+
+
+_ROUTES: Final = _RouteCache()
 
 
 def other_states(context: Context, state: ConfigState) -> list[ConfigState]:
@@ -270,18 +324,22 @@ def _private(credentials: Iterable[str]) -> Access:
 
 def _reach_by_route(state: ConfigState, app_id: str) -> Iterator[tuple[_Route, _Reach]]:
     """Yield each route that is served, with the result of all plugins, including global ones."""
-    document = effective_rules(state, app_id)
+    document = _document(state, app_id)
     if document == b"" and policy_problem(state, app_id) is not None:
         return
-    platform = _routes(get_rules(state, PLATFORM))[0].reach
-    for route in _routes(document):
+    platform = _routes(state, PLATFORM, _document(state, PLATFORM))[0].reach
+    for route in _routes(state, app_id, document):
         yield route, platform.then(route.reach)
 
 
-def _routes(document: bytes | None) -> tuple[_Route, ...]:
+def _document(state: ConfigState, app_id: str) -> bytes | None:
+    return get_rules(state, PLATFORM) if app_id == PLATFORM else effective_rules(state, app_id)
+
+
+def _routes(state: ConfigState, app_id: str, document: bytes | None) -> tuple[_Route, ...]:
     if document is None:
         return (_Route(DEFAULT_ROUTE.name, _UNGUARDED),)
-    return _ROUTES.get([document], lambda: tuple(_read_routes(document)), len(document))
+    return _ROUTES.get(state, app_id, document)
 
 
 def _read_routes(document: bytes) -> Iterator[_Route]:

@@ -46,7 +46,7 @@ class GuardChange(NamedTuple):
     needs_force: bool
 
 
-_RESULTS: Final = DocumentCache[tuple[GuardChange, ...]](1 << 19)
+_RESULTS: Final = DocumentCache[tuple[GuardChange, ...]](1 << 18)
 
 
 def guard_changes(subject: str, old: bytes | None, new: bytes | None) -> tuple[GuardChange, ...]:
@@ -66,7 +66,11 @@ def guard_changes(subject: str, old: bytes | None, new: bytes | None) -> tuple[G
         # Unreadable rules reject all requests.
         return () if new_rules is None else tuple(compare_rules(subject, old_rules, new_rules))
 
-    return _RESULTS.get([subject.encode(), old, new or b"{}"], compare)
+    return _RESULTS.get([subject.encode(), old, new or b"{}"], compare, _size_of)
+
+
+def _size_of(changes: tuple[GuardChange, ...]) -> int:
+    return sum(128 + len(change.message) for change in changes)
 
 
 def compare_rules(subject: str, old: Rules, new: Rules) -> list[GuardChange]:

@@ -25,7 +25,7 @@ from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.strict_json import parse_object
 
 LoadEncryptor = Callable[[], Encryptor | None]
-_ERRORS: Final = DocumentCache[str](8 << 20)
+_ERRORS: Final = DocumentCache[str](1 << 19)
 
 
 def check_loadable(load_encryptor: LoadEncryptor, before: ConfigState, change: StateChange) -> None:
@@ -67,7 +67,7 @@ def load_error(state: ConfigState, app_id: str, load_encryptor: LoadEncryptor) -
             return str(error)
         return _secret_error(document, secrets, load_encryptor()) if secrets else ""
 
-    return _ERRORS.get([document, *(secret.sealed.encode() for secret in secrets)], load)
+    return _ERRORS.get([document, *(secret.sealed.encode() for secret in secrets)], load, len)
 
 
 def _secret_error(document: bytes, secrets: Sequence[Secret], encryptor: Encryptor | None) -> str:

@@ -18,39 +18,45 @@ from smartgw_hosts.protocol.strict_json import parse_object
 T = TypeVar("T")
 
 _ENTRY_SIZE: Final = 256
-_REGEX_SIZE: Final = 2_000
-"""What a cache entry and a compiled expression count as, in bytes of a document."""
+_REGEX_SIZE: Final = 20_000
+"""The bytes that a cache entry and a compiled expression take."""
+_PARSED_SIZE_FACTOR: Final = 10
+"""How many times the memory of their document parsed rules take."""
+_MIN_ENTRIES: Final = 2
+"""The rules before and after a change must stay cached while it is checked, however large."""
 
 
 class DocumentCache(Generic[T]):
     """A thread-safe LRU cache of values that depend only on the content of some documents."""
 
     def __init__(self, max_size: int) -> None:
-        self._max_size = max_size
+        self.max_size = max_size
         self._size = 0
         self._entries: OrderedDict[bytes, tuple[T, int]] = OrderedDict()
         self._lock = Lock()
 
-    def get(self, documents: Iterable[bytes], compute: Callable[[], T], size: int = 0) -> T:
-        """Return the cached value, or compute it. It counts as `size` bytes."""
+    def get(
+        self, documents: Iterable[bytes], compute: Callable[[], T], size_of: Callable[[T], int]
+    ) -> T:
+        """Return the cached value, or compute it. `size_of` returns the bytes that it takes."""
         key = blake2b(b"".join(blake2b(each).digest() for each in documents)).digest()
         with self._lock:
             if key in self._entries:
                 self._entries.move_to_end(key)
                 return self._entries[key][0]
         value = compute()
+        size = size_of(value)
         with self._lock:
             if key not in self._entries:
                 self._entries[key] = value, _ENTRY_SIZE + size
                 self._size += _ENTRY_SIZE + size
-            while self._size > self._max_size:
+            while self._size > self.max_size and len(self._entries) > _MIN_ENTRIES:
                 _, (_, evicted_size) = self._entries.popitem(last=False)
                 self._size -= evicted_size
         return value
 
 
-# Parsed rules take about ten times the memory of their document.
-_RULES: Final = DocumentCache[Rules | None](2 << 20)
+_RULES: Final = DocumentCache[Rules | None](6 << 20)
 _NO_RULES: Final = Rules()
 
 
@@ -63,8 +69,8 @@ def parse_rules(document: bytes | None) -> Rules | None:
     """
     if document is None:
         return _NO_RULES
-    size = len(document) + _REGEX_SIZE * document.count(b'"regex"')
-    return _RULES.get([document], lambda: _parse(document), size)
+    size = _PARSED_SIZE_FACTOR * len(document) + _REGEX_SIZE * document.count(b'"regex"')
+    return _RULES.get([document], lambda: _parse(document), lambda _: size)
 
 
 def readable_rules(document: bytes | None) -> Rules:

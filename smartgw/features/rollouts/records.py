@@ -307,11 +307,12 @@ def rollouts_in(desired: ConfigState) -> list[Rollout]:
 
 def active_rollouts(desired: ConfigState) -> Iterator[tuple[Rollout, Pinned]]:
     """Yield the rollouts that still pin records."""
-    if not (ids := _ids(desired.listed(ROLLOUTS), FIRST_PINNED_PIECE)):
-        _pinned.cache_clear()
+    ids = _ids(desired.listed(ROLLOUTS), FIRST_PINNED_PIECE)
+    for finished in set(_PINNED).difference(ids):
+        _PINNED.pop(finished, None)
     for rollout_id in ids:
         rollout = rollout_in(desired, rollout_id)
-        pinned = _pinned(tuple(stored_pieces(desired, rollout_id)))
+        pinned = _pinned(rollout_id, tuple(stored_pieces(desired, rollout_id)))
         if rollout is not None and pinned is not None:
             yield rollout, pinned
 
@@ -331,8 +332,18 @@ def _head(piece: RolloutPiece) -> Rollout | None:
     return rollout if rollout.id == piece.rollout_id else None
 
 
-@lru_cache(MAX_ACTIVE + 1)
-def _pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
+_PINNED: "dict[str, tuple[tuple[RolloutPiece, ...], Pinned | None]]" = {}
+"""The decoded records of each active rollout. They can take megabytes, so no others are kept."""
+
+
+def _pinned(rollout_id: str, pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
+    cached = _PINNED.get(rollout_id)
+    if cached is None or cached[0] != pieces:
+        cached = _PINNED[rollout_id] = pieces, _decode_pinned(pieces)
+    return cached[1]
+
+
+def _decode_pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
     try:
         lines = _decompress(b"".join(piece.content for piece in pieces)).splitlines()
         values = {key.decode(): value for key, value in (line.split(b" ", 1) for line in lines)}
