@@ -125,7 +125,7 @@ def _text(rdtype: int, rdata: bytes) -> str:
 
 
 # Most answers repeat the same NS and SOA records, and dnspython takes 50 us for each.
-_cached_text = lru_cache(4_096)(_text)
+_cached_text = lru_cache(128)(_text)
 
 
 def _records(section: Iterable[dns.rrset.RRset]) -> Iterator[dict[str, Any]]:

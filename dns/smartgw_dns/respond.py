@@ -58,9 +58,10 @@ LATER = b""
 # Queries that miss the fast path take ten times as long to parse, so they are limited to half of
 # the available time.
 _BUDGET_WINDOW, _SLOW_PATH_BUDGET = 0.2, 0.1
-_MAX_CACHE_ENTRIES = 32_768
-_MAX_FAMILIES = 8_192
-_MAX_CACHE_BYTES = 32 << 20
+MAX_CACHE_BYTES = 4 << 20
+"""The limit for all caches of a responder. When it is reached, they are all emptied."""
+_SEEN_BYTES, _PACKET_BYTES, _ANSWER_BYTES = 100, 300, 600
+"""What an entry takes apart from its messages: in `_seen`, in `_packets`, and in the others."""
 _QR, _TC = int(dns.flags.QR), int(dns.flags.TC)
 _ANSWER = RateVerdict.ANSWER
 _REFUSED = write(OFF_ZONE, b"\0", "refused")
@@ -123,7 +124,7 @@ class Responder:
         self._packets: dict[bytes, tuple[bytes, object]] = {}
         self._families: dict[bytes, _Family] = {}
         self._encoded: dict[_CacheKey, EncodedAnswer] = {}
-        self._encoded_bytes = 0
+        self._cached_bytes = 0
         self._seen: set[int] = set()
         self.slow_packets = self.unread = 0
         self._slice = 0
@@ -137,10 +138,7 @@ class Responder:
     @catalog.setter
     def catalog(self, catalog: ZoneCatalog) -> None:
         self._catalog = catalog
-        self._packets.clear()
-        self._families.clear()
-        self._clear_encoded()
-        self._seen.clear()
+        self._clear_caches()
 
     def udp(self, packet: bytes, address: str) -> bytes | None:
         """Return the response to a UDP packet, or None."""
@@ -240,12 +238,10 @@ class Responder:
         """Cache an answer on its second use, because most queries occur only once."""
         digest = hash(packet_key)
         if digest not in self._seen:
-            if len(self._seen) >= _MAX_CACHE_ENTRIES:
-                self._seen.clear()
+            self._make_room(_SEEN_BYTES)
             self._seen.add(digest)
             return
-        if len(self._packets) >= _MAX_CACHE_ENTRIES:
-            self._packets.clear()
+        self._make_room(_PACKET_BYTES + 2 * len(packet_key) + len(answer[0]))
         self._packets[packet_key] = answer
 
     def _cache_family(
@@ -256,24 +252,31 @@ class Responder:
         packet_key = _family_key(packet, key, end)
         if packet_key in self._families:
             return
-        if len(self._families) >= _MAX_FAMILIES:
-            self._families.clear()
         # Without a cookie, the response does not depend on the address.
         response = self.message(query, encoded, "", max_bytes)
         head, rest = response[2:HEADER], response[end + TYPE_AND_CLASS :]
+        self._make_room(_ANSWER_BYTES + len(packet_key) + len(response))
         self._families[packet_key] = _Family(
             head, rest, encoded.account, zone.entries, self._catalog.zones
         )
 
     def _cache_encoded(self, cache_key: _CacheKey, encoded: EncodedAnswer) -> None:
-        self._encoded_bytes += len(encoded.body) + len(encoded.short_body)
-        if len(self._encoded) >= _MAX_CACHE_ENTRIES or self._encoded_bytes > _MAX_CACHE_BYTES:
-            self._clear_encoded()
+        names = len(cache_key[0]) + len(cache_key[1])
+        self._make_room(_ANSWER_BYTES + names + len(encoded.body) + len(encoded.short_body))
         self._encoded[cache_key] = encoded
 
-    def _clear_encoded(self) -> None:
+    def _make_room(self, size: int) -> None:
+        """Count an entry of `size` bytes that is about to be cached."""
+        if self._cached_bytes + size > MAX_CACHE_BYTES:
+            self._clear_caches()
+        self._cached_bytes += size
+
+    def _clear_caches(self) -> None:
+        self._packets.clear()
+        self._families.clear()
         self._encoded.clear()
-        self._encoded_bytes = 0
+        self._seen.clear()
+        self._cached_bytes = 0
 
     # ---- Query processing ----
 

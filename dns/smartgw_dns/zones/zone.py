@@ -16,7 +16,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import compress
 from operator import is_not
 from typing import Generic, TypeVar
@@ -339,7 +339,7 @@ class Zone:
         return ((key, entry) for _, key, entry in heapq.merge(*runs))
 
 
-@cache
+@lru_cache(128)
 def type_text(rdtype: int) -> str:
     """Return the mnemonic of a type, or a form such as `TYPE65280`."""
     if rdtype == GATEWAYS:

@@ -40,7 +40,7 @@ from tests.support.servers import die_with
 DATA = DATA_DIR / "dns"
 ZONES = 12
 NESTED_ZONES = ("in.smart-app.test.", "ent.smart-app.test.")
-CACHE_SIZE = 300
+CACHE_BYTES = 200_000
 MAX_GROWTH_BYTES = 4 << 20
 CLIENTS = ("127.0.0.1", "192.0.2.7", "2001:db8::7", "::ffff:192.0.2.7")
 BATCH = 200
@@ -77,7 +77,7 @@ def catalog() -> ZoneCatalog:
 
 def small_cache() -> AbstractContextManager[object]:
     """Shrink the response cache, so that eviction is exercised and memory peaks early."""
-    return mock.patch.multiple(respond, _MAX_CACHE_ENTRIES=CACHE_SIZE, _MAX_FAMILIES=CACHE_SIZE)
+    return mock.patch.object(respond, "MAX_CACHE_BYTES", CACHE_BYTES)
 
 
 def make_responder() -> Responder:

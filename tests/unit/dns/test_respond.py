@@ -379,9 +379,7 @@ def test_transfers_are_refused() -> None:
 
 def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unique queries are answered without increasing memory use."""
-    for name in ("_MAX_CACHE_ENTRIES", "_MAX_FAMILIES"):
-        monkeypatch.setattr(respond, name, 10)
-    monkeypatch.setattr(respond, "_MAX_CACHE_BYTES", 4_000)
+    monkeypatch.setattr(respond, "MAX_CACHE_BYTES", 4_000)
     server = responder(EDGE_CASE_ZONE)
     for number in range(200):
         for name in (f"n{number}", f"{'x.' * (number % 50)}y", "mail", f"n{number}.sub"):
@@ -389,8 +387,8 @@ def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             for _ in range(2):
                 assert server.udp(packet, CLIENT) is not None
         for cached in (server._packets, server._families, server._encoded, server._seen):
-            assert len(cached) <= 10
-        assert server._encoded_bytes <= 4_000
+            assert len(cached) <= 40
+        assert sum(len(key) + len(body) for key, (body, _) in server._packets.items()) <= 4_000
 
 
 def test_cookie_only_query_is_answered() -> None:
