@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import secrets
 import socket
+import sys
 from asyncio import BaseTransport, Transport
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -171,6 +172,23 @@ async def serve_on(
     return runner
 
 
+_LIBRARY_CACHES = [
+    function
+    for module in ("aiohttp.helpers", "urllib.parse", "yarl._parse", "yarl._url")
+    for function in vars(sys.modules.get(module, object)).values()
+    if hasattr(function, "cache_clear")
+]
+
+
+def _clear_library_caches() -> None:
+    """Make libraries forget the URLs and content types of past requests.
+
+    They limit the number of entries but not their size, and a parsed query can take megabytes.
+    """
+    for function in _LIBRARY_CACHES:
+        function.cache_clear()
+
+
 class _Router(web.UrlDispatcher):
     async def resolve(self, request: web.Request) -> web.UrlMappingMatchInfo:
         if request.rel_url.raw_path.count("/") > _MAX_PATH_SEGMENTS:
@@ -262,6 +280,7 @@ class _Connection(web.RequestHandler):
         if self._server.table is not None:
             self._server.table.remove(self)
         super().connection_lost(exc)
+        _clear_library_caches()
 
     def abort(self) -> None:
         """Abort the connection. Unsent data is lost."""
@@ -321,6 +340,7 @@ class _Connection(web.RequestHandler):
         try:
             return await super()._handle_request(request, start_time, request_handler)
         finally:
+            _clear_library_caches()
             self._active_request = None
             self._head_started = False
             self.deadline = self._loop.time() + self._server.timeouts.keepalive
