@@ -6,6 +6,7 @@
 from collections.abc import Container, Sequence
 from typing import Final
 
+from smartgw_hosts.cache import KIB, Memo
 from smartgw_hosts.http.syntax import normalize_header_name
 
 # Hop-by-hop headers (RFC 9110 7.6.1). The parser handles Upgrade and Connection separately.
@@ -41,23 +42,12 @@ _FORWARDING = frozenset(
     (b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto")
 )
 _CORS = b"access-control-"
-_MAX_CACHED_LINES, _MAX_CACHED_LINE_BYTES = 4_096, 200
-"""The maximum number of cached header lines, and the maximum length of a cached line."""
-
-
-class _LineNames(dict[bytes, bytes]):
-    """Caches the normalized name of each header line, because most lines recur across requests."""
-
-    def __missing__(self, line: bytes) -> bytes:
-        name = normalize_header_name(line[: line.index(b":")])
-        if len(line) <= _MAX_CACHED_LINE_BYTES:
-            if len(self) >= _MAX_CACHED_LINES:
-                self.clear()
-            self[line] = name
-        return name
-
-
-LINE_NAMES: Final = _LineNames()
+LINE_NAMES: Final[Memo[bytes, bytes]] = Memo(
+    lambda line: normalize_header_name(line[: line.index(b":")]),
+    512 * KIB,
+    lambda line: 2 * len(line),
+)
+"""The normalized name of each header line. Most lines recur across requests."""
 
 
 def without_names(lines: list[bytes], groups: Sequence[Container[bytes]]) -> list[bytes]:

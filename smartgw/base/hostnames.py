@@ -8,9 +8,9 @@ import ipaddress
 import re
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
 from typing import Final
 
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.protocol.ids import safe_repr
 
 HOSTNAME_BYTES: Final = 253
@@ -80,7 +80,7 @@ def canonical_label(text: str) -> str:
             "with a hyphen"
         )
     if label.startswith("xn--"):
-        _check_a_label(label)
+        _VALID_A_LABELS[label]  # raises ValueError
     return label
 
 
@@ -190,12 +190,8 @@ def _a_label(text: str) -> str:
     return encoded
 
 
-@lru_cache(maxsize=16_384)
 def _check_a_label(label: str) -> None:
-    """Raise ValueError for an invalid A-label.
-
-    Results are cached, because a check takes 50 us and all gateways repeatedly read all records.
-    """
+    """Raise ValueError for an invalid A-label."""
     import idna
 
     try:
@@ -323,3 +319,7 @@ def _valid_ipv6(host: bytes) -> bool:
 def is_localhost(hostname: str) -> bool:
     """Return whether clients resolve a name to their own machine (RFC 6761 6.3)."""
     return hostname == "localhost" or hostname.endswith(".localhost")
+
+
+# A check takes 50 us, and all gateways repeatedly read all records.
+_VALID_A_LABELS: Memo[str, None] = Memo(_check_a_label, 2 * MIB, len)

@@ -28,6 +28,7 @@ from smartgw.telemetry.recent_requests import (
 )
 from smartgw.telemetry.traffic_counts import ANONYMOUS, UNKNOWN, TrafficCounts
 from smartgw.transport.exchange import CallCost, Exchange
+from smartgw_hosts.cache import KIB, MIB, Cache
 from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
 from smartgw_hosts.tunnel import handshake
 
@@ -116,9 +117,7 @@ _AGENT: Final = 11
 _AGENT_END: Final = 1_035
 
 # These caches are cleared when full, because clients control many logged values.
-MAX_CACHED_VALUES = 16_384
 MAX_STAMPS = 1_024
-_MAX_SUFFIXES: Final = 1_024
 _MAX_SUFFIX_LENGTH: Final = 1_024
 MAX_FAILURES_PER_KIND: Final = 100
 """Maximum failed requests of each app and kind that a process keeps between reports."""
@@ -502,9 +501,11 @@ class Formatter:
 
     def __init__(self) -> None:
         self._stamps: dict[int, str] = {}
-        self._escape_cache: dict[str | bytes | None, str] = {}
-        self._suffixes: dict[_SuffixKey, str] = {}
-        self._costs: dict[CallCost, str] = {}
+        self._escape_cache: Cache[str | bytes | None, str] = Cache(MIB)
+        self._suffix_cache: Cache[_SuffixKey, str] = Cache(MIB)
+        self._escaped_values = self._escape_cache.entries
+        self._suffixes = self._suffix_cache.entries
+        self._costs: Cache[CallCost, str] = Cache(512 * KIB)
 
     def lines(self, entries: Iterable[Entry], wall_offset: float) -> tuple[bytes, int]:
         """Return the lines as ASCII, and the number of entries that could not be formatted.
@@ -556,7 +557,7 @@ class Formatter:
         timestamp_ms = int((start + wall_offset) * 1000)
         second = timestamp_ms // 1000
         micros = int(duration * 1e6)
-        cache = self._escape_cache
+        cache = self._escaped_values
         # Frequently repeated values are escaped once and cached. High-cardinality values are
         # escaped every time.
         suffix = (
@@ -584,19 +585,18 @@ class Formatter:
             f',"request_id":"{request_id.decode("ascii")}"'
             f',"app_id":{"null" if app_id is None else encode_basestring_ascii(app_id)}'
             f"{self._suffixes.get(suffix) or self._format_suffix(suffix)}"
-            f"{'' if cost is None else self._costs.get(cost) or self._cost(cost)}}}\n"
+            f"{'' if cost is None else self._costs.entries.get(cost) or self._cost(cost)}}}\n"
         )
 
     def _cost(self, cost: CallCost) -> str:
         caller, *numbers = cost
         values = ["null" if number is None else str(number) for number in numbers]
-        if len(self._costs) >= _MAX_SUFFIXES:
-            self._costs.clear()
-        text = self._costs[cost] = (
-            f',"caller":{self._escape_cache.get(caller) or self._escape_and_cache(caller)}'
+        text = (
+            f',"caller":{self._escaped_values.get(caller) or self._escape_and_cache(caller)}'
             f',"reserved_units":{values[0]},"units":{values[1]}'
             f',"input_tokens":{values[2]},"cached_tokens":{values[3]},"output_tokens":{values[4]},"fallbacks":{values[5]}'
         )
+        self._costs.put(cost, text, 2 * len(text))
         return text
 
     def _stamp(self, second: int) -> str:
@@ -618,9 +618,7 @@ class Formatter:
             f',"from_cluster":{escape(sender)},"attempts":{attempts}'
         )
         if len(text) <= _MAX_SUFFIX_LENGTH:
-            if len(self._suffixes) >= _MAX_SUFFIXES:
-                self._suffixes.clear()
-            self._suffixes[suffix] = text
+            self._suffix_cache.put(suffix, text, 200 + 2 * len(text))
         return text
 
     def _escape_and_cache(self, value: str | bytes | None) -> str:
@@ -628,10 +626,8 @@ class Formatter:
             text = "null"
         else:
             text = encode_basestring_ascii(value) if isinstance(value, str) else _escaped(value)
-        if len(self._escape_cache) >= MAX_CACHED_VALUES:
-            self._escape_cache.clear()
         if len(text) <= 256:
-            self._escape_cache[value] = text
+            self._escape_cache.put(value, text, 2 * len(text))
         return text
 
 

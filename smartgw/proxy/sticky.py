@@ -11,11 +11,11 @@ from smartgw.base.client_ip import client_ip_key
 from smartgw.proxy.load_balancer import pick_by_hash
 from smartgw.routing.app_config import CALLER_COOKIE, STICKY_COOKIE, Sticky, StickyBy
 from smartgw.routing.snapshot import HostEntry, VirtualHost
+from smartgw_hosts.cache import KIB, Cache
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.identity import PublicKey
 
-# These limits bound the cache to about 10 MB.
-_MAX_APPS, _MAX_CALLERS = 256, 512
+_MAX_APPS = 256
 _CALLER_BYTES = 64
 _MAX_COOKIES_PER_NAME = 16
 """Maximum number of cookies with one name that are checked. Browsers send one for each path."""
@@ -34,7 +34,7 @@ class _HostCache:
 
     def __init__(self, vhost: VirtualHost) -> None:
         self.vhost = vhost
-        self.by_caller: dict[bytes, HostEntry | None] = {}
+        self.by_caller: Cache[bytes, HostEntry | None] = Cache(128 * KIB)
         self.by_token: dict[bytes, HostEntry] = {
             host_token(vhost.app_id, host.host_id, host.key): host
             for host in (*vhost.hosts, *vhost.drained)
@@ -60,11 +60,11 @@ class StickySessions:
         if caller is None:
             return None
         callers = self._hosts(vhost).by_caller
-        if caller not in callers:
-            if len(callers) >= _MAX_CALLERS:
-                callers.clear()
-            callers[caller] = pick_by_hash(vhost.hosts, caller)
-        return callers[caller]
+        host = callers.entries.get(caller)
+        if host is None:
+            host = pick_by_hash(vhost.hosts, caller)
+            callers.put(caller, host, len(caller))
+        return host
 
     def by_token(self, vhost: VirtualHost, token: bytes) -> HostEntry | None:
         """Return the host with this token, even if it is drained, or None if it has left."""

@@ -1,10 +1,10 @@
 """CORS: decides which origins may read an app's responses."""
 
 import re
-from functools import lru_cache
 from typing import Final
 
 from smartgw.routing.app_config import AppConfig
+from smartgw_hosts.cache import KIB, Memo
 from smartgw_hosts.http.syntax import is_token, split_header_list
 
 MAX_AGE: Final = 600
@@ -160,7 +160,7 @@ def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
     for index in marked:
         line = lines[index]
         if line[0] | _LOWERCASE_BIT == _V and line[:5].lower() == b"vary:":
-            with_origin = _with_origin(line)
+            with_origin = _WITH_ORIGIN[line]
             if with_origin == line:
                 return True
             if with_origin is not None:
@@ -171,7 +171,6 @@ def _extend_vary(lines: list[bytes], marked: list[int]) -> bool:
     return True
 
 
-@lru_cache(maxsize=64)
 def _with_origin(line: bytes) -> bytes | None:
     """Return a Vary line that includes Origin, or None if it has `*` or too many names."""
     value = line[5:].strip(b" \t")
@@ -181,3 +180,6 @@ def _with_origin(line: bytes) -> bytes | None:
     if b"*" in names or len(names) > _MAX_VARY_NAMES:
         return None
     return line + b", Origin" if value else VARY
+
+
+_WITH_ORIGIN = Memo(_with_origin, 64 * KIB, lambda line: 2 * len(line))

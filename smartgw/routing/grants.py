@@ -4,11 +4,11 @@ Tenants choose their own app IDs, so a wildcard covers a tenant's apps only if i
 as in `shop-*@acme`. An exact app ID covers that app, whoever owns it.
 """
 
-from functools import lru_cache
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw_hosts.protocol.enrollment import Patterns, split_pattern
+from smartgw_hosts.cache import MIB, Memo
+from smartgw_hosts.protocol.enrollment import Patterns, patterns_size, split_pattern
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 _ANY_TENANT: Final = "*"
@@ -54,7 +54,9 @@ class HostGrant:
         return patterns is not None and not patterns.refused((app_id,))
 
 
-@lru_cache(maxsize=256)
+_GRANTS = Memo(HostGrant, 2 * MIB, patterns_size)
+
+
 def host_grant(patterns: tuple[str, ...]) -> HostGrant:
     """Return the grant for an enrollment's patterns. The hosts of one token share it."""
-    return HostGrant(patterns)
+    return _GRANTS[patterns]

@@ -29,7 +29,7 @@ _P = TypeVar("_P", bound=asyncio.Protocol)
 
 
 # Loading the system's CAs takes tens of milliseconds, so containers share their contexts.
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=8)
 def _tls_context(*, verify: bool, ca: str, check_hostname: bool, http2: bool) -> ssl.SSLContext:
     context = unverified_tls()
     context.set_alpn_protocols(["h2" if http2 else "http/1.1"])

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from smartgw_hosts.cache import KIB, Cache
 from smartgw_hosts.http.syntax import LINE_BYTES as LINE_BYTES
 from smartgw_hosts.http.syntax import (
     MAX_METHOD,
@@ -101,19 +102,20 @@ class HeaderClassifier:
         lines: a bounded cache of the kind of each complete header line.
     """
 
-    __slots__ = ("_classify", "_max_entries", "_prefixes", "kinds", "lines")
+    __slots__ = ("_classify", "_kind_cache", "_line_cache", "_prefixes", "kinds", "lines")
 
     def __init__(
         self,
         classify: Callable[[bytes], int],
-        max_entries: int = 4_096,
+        max_bytes: int = 512 * KIB,
         *,
         volatile: Iterable[bytes] = (),
     ) -> None:
-        self.kinds: dict[bytes, int] = {}
-        self.lines: dict[bytes, int] = {}
+        self._kind_cache: Cache[bytes, int] = Cache(max_bytes)
+        self._line_cache: Cache[bytes, int] = Cache(max_bytes)
+        self.kinds = self._kind_cache.entries
+        self.lines = self._line_cache.entries
         self._classify = classify
-        self._max_entries = max_entries
         self._prefixes: list[_VolatileHeader | None] = [None] * 256
         for name in volatile:
             for spelling in {name, name.lower()}:
@@ -137,9 +139,7 @@ class HeaderClassifier:
             if kind != PASS and kind < ANY_SPELLING and plain != lower:
                 kind = DROP
         if len(name) <= _MAX_CACHED_NAME_BYTES:
-            if len(self.kinds) >= self._max_entries:
-                self.kinds.clear()
-            self.kinds[name] = kind
+            self._kind_cache.put(name, kind, len(name))
         return kind
 
     def classify_line(self, line: bytes) -> int:
@@ -164,9 +164,7 @@ class HeaderClassifier:
         if not colon:
             raise MessageRefused(400, "a header line has no colon")
         if cacheable:
-            if len(self.lines) >= self._max_entries:
-                self.lines.clear()
-            self.lines[line] = kind
+            self._line_cache.put(line, kind, len(line))
         return kind
 
 

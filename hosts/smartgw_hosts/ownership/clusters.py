@@ -14,6 +14,7 @@ from functools import partial
 from ipaddress import IPv6Address, ip_address
 from typing import Any, Final
 
+from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 from smartgw_hosts.protocol.ids import ANY_CLUSTER, ID_PATTERN, safe_repr
@@ -62,7 +63,6 @@ MAX_CLUSTERS = 256
 MAX_GATEWAYS = 64
 MAX_KEYS = 2
 """The current key plus, during a rotation, the next or previous key."""
-_MAX_CACHED_OWNERS = 65_536
 
 _ID = re.compile(ID_PATTERN)
 _AGE = re.compile(r"[0-9]{1,9}")
@@ -147,7 +147,9 @@ class ClusterList:
     voters: tuple[str, ...] = field(init=False, compare=False)
     directory_hash: str = field(init=False, compare=False)
     _by_id: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
-    _owners: dict[str, str] = field(init=False, compare=False, repr=False, default_factory=dict)
+    _owners: Cache[str, str] = field(
+        init=False, compare=False, repr=False, default_factory=lambda: Cache(4 * MIB)
+    )
 
     def __post_init__(self) -> None:
         voters = sorted_ids(cluster.id for cluster in self.clusters if cluster.can_own_apps)
@@ -161,12 +163,10 @@ class ClusterList:
 
     def owner(self, app_id: str) -> str | None:
         """Return the id of the app's owner, or None if no cluster is active."""
-        result = self._owners.get(app_id)
+        result = self._owners.entries.get(app_id)
         if result is None and self.voters:
             result = self.voters[owner_index(app_id, len(self.voters))]
-            if len(self._owners) >= _MAX_CACHED_OWNERS:
-                self._owners.clear()
-            self._owners[app_id] = result
+            self._owners.put(app_id, result, len(app_id))
         return result
 
     def as_json(self) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 MAX_ADDRESS_CHARACTERS = 300
 
@@ -48,7 +49,7 @@ class Endpoint(NamedTuple):
     port: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Address:
     """A host's address from `parse_address`. Equal addresses compare equal.
 
@@ -104,17 +105,22 @@ def quote_url(text: str) -> str:
     return ascii(re.sub(r"(?s)([?#]).*", r"\1...", text)[:80])
 
 
+_ADDRESSES_IN_USE: WeakValueDictionary[str, Address] = WeakValueDictionary()
+"""Every heartbeat has the host's address. An entry lasts only as long as something else uses it."""
+
+
 def parse_address(text: str) -> Address:
     """Parse a host's address: http or https, host and port, and optionally `/`.
 
     Raises AddressRefused. `endpoints` decides whether the address may be dialed.
     """
-    return _parse(text)
+    address = _ADDRESSES_IN_USE.get(text)
+    if address is None:
+        address = _ADDRESSES_IN_USE[text] = _parse(text)
+    return address
 
 
-@lru_cache(maxsize=65_536)
 def _parse(text: str) -> Address:
-    """Parse an address. The result is cached, because every heartbeat has the host's address."""
     if len(text) > MAX_ADDRESS_CHARACTERS:
         raise AddressRefused(f"is longer than {MAX_ADDRESS_CHARACTERS} characters")
     for pattern, reason in _FORBIDDEN:

@@ -3,8 +3,8 @@
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
 
@@ -40,7 +40,7 @@ class Enrollment:
 
     def allowed(self, apps: tuple[str, ...]) -> tuple[str, ...]:
         """Return the subset of `apps` that this host may serve, preserving order."""
-        refused = _patterns(self.apps).refused(apps)
+        refused = _PATTERNS[self.apps].refused(apps)
         return tuple(app for app in apps if app not in refused) if refused else apps
 
     @property
@@ -100,14 +100,17 @@ class Patterns:
         return False
 
 
-@lru_cache(maxsize=256)
-def _patterns(apps: tuple[str, ...]) -> Patterns:
-    return Patterns(apps)
+def patterns_size(patterns: tuple[str, ...]) -> int:
+    """Return an estimate of the bytes that patterns and their index take."""
+    return 1_000 + sum(250 + 3 * len(pattern) for pattern in patterns)
+
+
+_PATTERNS: Memo[tuple[str, ...], Patterns] = Memo(Patterns, 2 * MIB, patterns_size)
 
 
 def allows(patterns: tuple[str, ...], app: str) -> bool:
     """Return whether an enrollment with these patterns allows `app`."""
-    return not _patterns(patterns).refused((app,))
+    return not _PATTERNS[patterns].refused((app,))
 
 
 def check_patterns(apps: tuple[str, ...]) -> tuple[str, ...]:

@@ -9,8 +9,8 @@ import binascii
 import hashlib
 import re
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Self
+from weakref import WeakValueDictionary
 
 from nacl.bindings import (
     crypto_core_ed25519_is_valid_point,
@@ -29,6 +29,11 @@ SIGNATURE_BYTES = 64
 _PKCS8 = bytes.fromhex("302e020100300506032b657004220420")
 _PREFIX = "ed25519:"
 _HEX = re.compile(r"[0-9A-Fa-f]{64}")
+_KEYS_IN_USE: "WeakValueDictionary[str, PublicKey]" = WeakValueDictionary()
+"""Every heartbeat has the host's key, and checking a key costs as much as checking a signature.
+
+The references are weak, so the key of a refused message disappears with the message.
+"""
 
 
 class KeyRefused(ValueError):
@@ -68,19 +73,8 @@ def valid_signature(key: bytes, signed: bytes, signature: bytes) -> bool:
     return True
 
 
-@lru_cache(maxsize=65_536)
-def _is_usable_point(value: bytes) -> bool:
-    """Return whether a key is canonical and in the prime-order subgroup.
-
-    The result is cached, because every heartbeat has the host's key, and the check costs as much as
-    a signature.
-    """
-    return crypto_core_ed25519_is_valid_point(value)
-
-
-@lru_cache(maxsize=65_536)
 def _key_bytes(text: str) -> bytes:
-    """Parse a key or raise KeyRefused. Cached, because every heartbeat carries the host's key."""
+    """Parse a key or raise KeyRefused."""
     if _HEX.fullmatch(text):
         return bytes.fromhex(text)
     if not text.startswith(_PREFIX):
@@ -91,7 +85,7 @@ def _key_bytes(text: str) -> bytes:
         raise KeyRefused(f"public key: {error}") from None
 
 
-@dataclass(frozen=True, slots=True, repr=False)
+@dataclass(frozen=True, slots=True, weakref_slot=True, repr=False)
 class PublicKey:
     """A 32-byte Ed25519 public key. The constructor rejects unsafe keys."""
 
@@ -100,16 +94,19 @@ class PublicKey:
     def __post_init__(self) -> None:
         if not isinstance(self.value, bytes) or len(self.value) != KEY_BYTES:
             raise KeyRefused(f"public key: must be {KEY_BYTES} bytes")
-        if not _is_usable_point(self.value):
+        if not crypto_core_ed25519_is_valid_point(self.value):
             raise KeyRefused(
                 "public key: not a canonical point of the prime-order group "
                 "(off the curve, not canonical, or of small order)"
             )
 
     @classmethod
-    def parse(cls, text: str) -> Self:
+    def parse(cls, text: str) -> "PublicKey":
         """Parse `ed25519:` with 43 characters of base64url, or 64 hex digits. Raises KeyRefused."""
-        return cls(_key_bytes(text))
+        key = _KEYS_IN_USE.get(text)
+        if key is None:
+            key = _KEYS_IN_USE[text] = cls(_key_bytes(text))
+        return key
 
     @property
     def text(self) -> str:

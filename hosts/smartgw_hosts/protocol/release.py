@@ -13,7 +13,7 @@ def read_release(value: object) -> str:
     return value if isinstance(value, str) and _RELEASE.fullmatch(value) else ""
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=64)
 def is_outdated(release: str, other: str) -> bool:
     """Return whether both versions are known, and `release` precedes `other`.
 

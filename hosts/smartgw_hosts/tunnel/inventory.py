@@ -10,10 +10,10 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Final
 from urllib.parse import quote
 
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id, check_id, check_path
 from smartgw_hosts.protocol.messages import (
     APP_UNREACHABLE,
@@ -134,10 +134,14 @@ def container_name(text: str) -> str:
     return f"{readable}-{digest}" if readable else digest
 
 
-@lru_cache(maxsize=MAX_CONTAINERS)
+_APP_HEADER_VALUES: Final[Memo[str, bytes]] = Memo(
+    lambda app_id: quote(app_id, safe="").encode(), MIB, lambda app_id: 4 * len(app_id.encode())
+)
+
+
 def app_header_value(app_id: str) -> bytes:
     """Return the value of `APP_HEADER` for an app."""
-    return quote(app_id, safe="").encode()
+    return _APP_HEADER_VALUES[app_id]
 
 
 def container_host_id(agent_id: str, name: str) -> str:

@@ -3,7 +3,6 @@
 import base64
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Annotated, Final
 
 from pydantic import Field
@@ -20,6 +19,7 @@ from smartgw.state.parts import (
 from smartgw_dns.zones.records import read_name
 from smartgw_dns.zones.zone import text_of
 from smartgw_dns.zones.zone_storage import MAX_SHARDS
+from smartgw_hosts.cache import MIB, Memo
 
 HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
@@ -79,11 +79,15 @@ class ZonePart:
     content: PartContent
 
 
-@lru_cache(65_536)
 def head_key(origin: bytes) -> str:
     """Return the record key of a zone's head. Keys sort in the same order as zone names."""
-    # Cached, because listing 10,000 zones in order needs every key, at 10 us each.
-    return f"{HEADS}.{_encode_origin(origin)}"
+    return _HEAD_KEYS[origin]
+
+
+# Listing 10,000 zones in order needs every key, at 10 us each.
+_HEAD_KEYS: Memo[bytes, str] = Memo(
+    lambda origin: f"{HEADS}.{_encode_origin(origin)}", 4 * MIB, lambda origin: 3 * len(origin)
+)
 
 
 def part_key(origin: bytes, name: str) -> str:

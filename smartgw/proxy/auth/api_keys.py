@@ -9,7 +9,6 @@ import re
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import lru_cache
 from hashlib import sha256
 from typing import Final
 
@@ -19,6 +18,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.routing.access_config import UnitBudgets, budget_group_id
 from smartgw.routing.consumer import CallerRefusal, Consumer, ConsumerKind
 from smartgw.routing.wellknown import BUDGETS_PATH
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.enrollment import allows
 
@@ -43,9 +43,12 @@ class Scope:
     is_prefix: bool
 
 
-@lru_cache(maxsize=4_096)
 def parse_scope(text: str) -> Scope:
     """Parse a scope. Raises ValueError."""
+    return _SCOPES[text]
+
+
+def _parse_scope(text: str) -> Scope:
     method_list, space, path = text.partition(" ")
     methods = method_list.encode().split(b",")
     if not space or len(text) > MAX_SCOPE_LENGTH or path[:1] != "/":
@@ -59,6 +62,11 @@ def parse_scope(text: str) -> Scope:
             "the path can never match a request; use a normalized path without a query string"
         )
     return Scope(None if method_list == "*" else frozenset(methods), raw_path, is_prefix)
+
+
+_SCOPES: Final[Memo[str, Scope]] = Memo(
+    _parse_scope, MIB, lambda text: 400 + 8 * len(text) + 100 * text.count(",")
+)
 
 
 def is_ambiguous_path(path: bytes) -> bool:

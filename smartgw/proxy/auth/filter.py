@@ -50,6 +50,7 @@ from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import VirtualHost, has_catalog, reaches_tenant
 from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.http.heads import RequestHead
 
 if TYPE_CHECKING:
@@ -289,8 +290,6 @@ AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
 _READ_METHODS: Final = frozenset((b"GET", b"HEAD"))
 _PREFIX: Final = PREFIX.encode()
-_MAX_CACHED_HEADERS: Final = 512
-_MAX_CACHED_KEYS: Final = 8_192
 _USE_REPORT_SECONDS: Final = 60.0
 _ANY_CREDENTIAL: Final = AppAccessConfig(keys=True, sessions=True)
 """The config used with the `require_caller` plugin, which does its own authorization."""
@@ -335,8 +334,8 @@ class Authenticator:
         self._callback: AuthCallback = self._resume
         self._keys: dict[str, tuple[ApiKey, Consumer]] = {}
         # Cache results, because clients send the same headers and keys repeatedly.
-        self._header_cache: dict[tuple[object, ...], PresentedCredential] = {}
-        self._verified_keys: dict[tuple[bytes, str, str], _VerifiedKey] = {}
+        self._header_cache: Cache[tuple[object, ...], PresentedCredential] = Cache(MIB)
+        self._verified_keys: Cache[tuple[bytes, str, str], _VerifiedKey] = Cache(4 * MIB)
         self._tokens: AppTokens | None = None
         self._cookies: frozenset[bytes] = frozenset()
         self._auth: AuthConfig | None = None
@@ -421,9 +420,28 @@ class Authenticator:
             passed to `callback` later.
         """
         request = exchange.request
-        presented = self._extract_credential(request, is_catalog=has_catalog(exchange.vhost))
+        is_catalog = has_catalog(exchange.vhost)
+        cache_key = (is_catalog, *request.lines)
+        cached = self._header_cache.entries.get(cache_key)
+        if cached is not None:
+            return self._identify_presented(exchange, cached, access, callback)
+        presented = self._extract_credential(request, is_catalog=is_catalog)
+        result = self._identify_presented(exchange, presented, access, callback)
+        # Refused requests leave nothing behind, and each handshake has a unique Sec-WebSocket-Key.
+        if result is None and not request.upgrade:
+            size = 300 + sum([64 + 2 * len(line) for line in request.lines])
+            self._header_cache.put(cache_key, presented, size)
+        return result
+
+    def _identify_presented(
+        self,
+        exchange: Exchange,
+        presented: PresentedCredential,
+        access: AppAccessConfig,
+        callback: AuthCallback,
+    ) -> CallerRefusal | FilterAction | None:
         if presented.changed:
-            exchange.request = headers.with_lines(request, presented.lines)
+            exchange.request = headers.with_lines(exchange.request, presented.lines)
         if self.stale and access.closed:
             return _STALE
         if not presented.valid:
@@ -451,18 +469,9 @@ class Authenticator:
         return self._tokens.identify(exchange, credential, access, callback, optional=optional)
 
     def _extract_credential(self, request: RequestHead, *, is_catalog: bool) -> PresentedCredential:
-        """Extract the request's credential, caching the result by header lines."""
-        cache_key = (is_catalog, *request.lines)
-        presented = self._header_cache.get(cache_key)
-        if presented is None:
-            # A catalog has no login of its own, and its deployments may be other tenants' apps.
-            keys_only = not is_catalog and _presents_key(request)
-            presented = extract_credential(request.lines, self._cookies, keys_only=keys_only)
-            if not request.upgrade:  # each handshake has a unique Sec-WebSocket-Key
-                if len(self._header_cache) >= _MAX_CACHED_HEADERS:
-                    self._header_cache.clear()
-                self._header_cache[cache_key] = presented
-        return presented
+        # A catalog has no login of its own, and its deployments may be other tenants' apps.
+        keys_only = not is_catalog and _presents_key(request)
+        return extract_credential(request.lines, self._cookies, keys_only=keys_only)
 
     def claimed_consumer_id(self, request: RequestHead) -> str | None:
         """Return the consumer ID that a request claims, without verifying it, or None.
@@ -470,7 +479,9 @@ class Authenticator:
         The ID selects the rollout variant, which must happen before routing and authentication.
         This is safe because both variants have the same access config.
         """
-        presented = self._extract_credential(request, is_catalog=False)
+        presented = self._header_cache.entries.get((False, *request.lines))
+        if presented is None:
+            presented = self._extract_credential(request, is_catalog=False)
         credential = (presented.credential or presented.cookie or b"").decode("latin-1")
         if credential.startswith(PREFIX):
             key_id = parse_key_id(credential)
@@ -539,15 +550,14 @@ class Authenticator:
         vhost, request = exchange.vhost, exchange.request
         assert vhost is not None
         cache_key = text, vhost.app_id, vhost.tenant or DEFAULT_TENANT
-        valid = self._verified_keys.get(cache_key)
+        valid = self._verified_keys.entries.get(cache_key)
         expires_at = None if valid is None else valid.credential.expires_at
         if valid is None or (expires_at is not None and time.time() >= expires_at):
             result = self._verify_key(exchange, text.decode("ascii"), cache_key[1], cache_key[2])
             if not isinstance(result, _VerifiedKey):
                 return result
-            if len(self._verified_keys) >= _MAX_CACHED_KEYS:
-                self._verified_keys.clear()
-            valid = self._verified_keys[cache_key] = result
+            valid = result
+            self._verified_keys.put(cache_key, valid, 600)
         exchange.consumer = valid.consumer
         exchange.credential = valid.credential
         if valid.scopes is not None and not scopes_allow(

@@ -9,10 +9,11 @@ import base64
 import json
 import re
 from collections.abc import Iterable
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final
 
 from smartgw.routing.credentials import COOKIE, SUBPROTOCOLS, has_key, masked
+from smartgw_hosts.cache import KIB, Memo
 from smartgw_hosts.http.syntax import normalize_header_name
 
 # The middle part of a JWT. A JSON object starts with "ey" or "ew" in base64, and with "I", "C" or
@@ -22,7 +23,6 @@ _SIGNATURE: Final = re.compile(rb"(\.[\w-]{20,}+\.)[\w.-]++")
 _SEPARATORS: Final = {COOKIE: b";", SUBPROTOCOLS: b","}
 _MAX_PAYLOADS: Final = 32
 """Maximum payloads decoded per request. Above this, all are treated as credentials."""
-_MAX_CACHED: Final = 256
 
 
 class IssuedTokens:
@@ -31,7 +31,9 @@ class IssuedTokens:
     def __init__(self, issuers: Iterable[tuple[str, str]]) -> None:
         """Take the `(iss, aud)` pair of each configured issuer."""
         self._issuers = tuple(issuers)
-        self._is_issued = lru_cache(_MAX_CACHED)(partial(_names_issuer, self._issuers))
+        self._is_issued: Memo[bytes, bool] = Memo(
+            partial(_names_issuer, self._issuers), 256 * KIB, len
+        )
 
     def strip(self, lines: list[bytes]) -> list[bytes]:
         """Return the lines without credentials, or the same list if there are none.
@@ -74,7 +76,7 @@ class IssuedTokens:
         text = b"\n".join(lines)
         payloads = set(_PAYLOAD.findall(text)) if self._issuers else set()
         if 0 < len(payloads) <= _MAX_PAYLOADS:
-            payloads = {payload for payload in payloads if self._is_issued(payload)}
+            payloads = {payload for payload in payloads if self._is_issued[payload]}
         return payloads if payloads or _has_key(text) else None
 
 

@@ -6,7 +6,6 @@ Each token is verified once and then cached by its hash until it expires.
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -26,6 +25,7 @@ from smartgw.proxy.auth.jwt import (
 from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw_hosts.cache import KIB, MIB, Cache
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 if TYPE_CHECKING:
@@ -36,7 +36,6 @@ REFRESH_AFTER_SECONDS: Final = 5.0
 STALE_AFTER_SECONDS: Final = 30.0
 """Age at which requests wait for a refresh, because a key may have been revoked."""
 FETCH_TIMEOUT_SECONDS: Final = 3.0
-_MAX_CACHED_TOKENS: Final = 16_384
 _UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
 
 AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
@@ -92,7 +91,9 @@ class AppTokens:
         self._handler = handler
         self._source = source
         self._issuers: dict[str, _CachedIssuer] = {}
-        self._verified: dict[bytes, _VerifiedToken] = {}
+        self._verified: Cache[bytes, _VerifiedToken] = Cache(8 * MIB)
+        # Saves hashing the valid tokens that clients send repeatedly.
+        self._digests: Cache[bytes, bytes] = Cache(512 * KIB)
         self._skew = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -131,9 +132,12 @@ class AppTokens:
     ) -> CallerRefusal | FilterAction | None:
         """See `Authenticator.identify`."""
         now = time.monotonic()
-        digest = _token_digest(credential)
-        verified = self._verified.get(digest)
+        known_digest = self._digests.entries.get(credential)
+        digest = known_digest or sha256(credential).digest()
+        verified = self._verified.entries.get(digest)
         if verified is not None:
+            if known_digest is None:
+                self._digests.put(credential, digest, len(credential) + len(digest))
             issuer = self._issuers[verified.caller.issuer]
             if now < issuer.fetched_at + STALE_AFTER_SECONDS:
                 self._refresh(issuer, now)
@@ -218,8 +222,6 @@ class AppTokens:
         caller = verify_token(token, issuers, now=time.time(), skew=self._skew)
         if isinstance(caller, CredentialRefusal):
             return caller
-        if len(self._verified) >= _MAX_CACHED_TOKENS:
-            self._verified.clear()
         unverified = peek_claims(token)
         assert not isinstance(unverified, CredentialRefusal)
         signer = issuers[caller.issuer].keys.find(unverified.kid)
@@ -227,7 +229,8 @@ class AppTokens:
         credential = ValidCredential(
             caller.ends, issuer=caller.issuer, kid=unverified.kid, signer=signer.material
         )
-        verified = self._verified[digest] = _VerifiedToken(caller, credential)
+        verified = _VerifiedToken(caller, credential)
+        self._verified.put(digest, verified, 500 + len(token))
         return verified
 
     # ---- issuer keys ----
@@ -312,9 +315,3 @@ class AppTokens:
         cached_issuer.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
         cached_issuer.content = content
         self._verified.clear()
-
-
-@lru_cache(maxsize=512)
-def _token_digest(token: bytes) -> bytes:
-    """Hash a token. Cached because clients send the same token repeatedly."""
-    return sha256(token).digest()

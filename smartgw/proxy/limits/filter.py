@@ -32,13 +32,13 @@ from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, FilterAction
 from smartgw.transport.headers import CALLER, ORIGIN, first_value
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.http.heads import ResponseHead
 
 if TYPE_CHECKING:
     from smartgw.settings.gateway import Settings
 
 # These caches are only optimizations, so they are simply cleared when full.
-_MAX_CALLERS: Final = 16_384
 _MAX_POLICIES: Final = 1_024
 
 _MAX_ACCEPTED_JWTS: Final = 10_000
@@ -84,7 +84,7 @@ class Limits:
         self.meter = self.selector.meter
         self.api_tokens: dict[str, str] = {}
         self._accepted_jwts: dict[str, None] = {}
-        self._callers: dict[str, str] = {}
+        self._callers: Memo[str, str] = Memo(client_ip_key, 2 * MIB, len)
         self._policies: dict[tuple[str, int], LimitPolicy] = {}
         self._unknown_limit = self._gateway_limit = self._app_limit = self._credential_limit = 0
 
@@ -296,14 +296,7 @@ class Limits:
         return Charge(APP, vhost.app_id, caller, limit, vhost.tenant)
 
     def _caller(self, client: str) -> str:
-        if ":" not in client:
-            return client
-        caller = self._callers.get(client)
-        if caller is None:
-            if len(self._callers) >= _MAX_CALLERS:
-                self._callers.clear()
-            caller = self._callers[client] = client_ip_key(client)
-        return caller
+        return self._callers[client] if ":" in client else client
 
     def _local_usage(self, charge: Charge) -> tuple[int, int]:
         now = monotonic_us()

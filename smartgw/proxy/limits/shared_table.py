@@ -19,6 +19,7 @@ from typing import Final
 from smartgw.base.clock import SECOND
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import NEVER
+from smartgw_hosts.cache import MIB, Cache
 
 Key = tuple[str, str, str]
 Usage = tuple[int, int, int]
@@ -65,7 +66,6 @@ _TRY_LOCK: Final = fcntl.LOCK_EX | fcntl.LOCK_NB
 _UNLOCK: Final = fcntl.LOCK_UN
 _LOCK_ATTEMPTS: Final = 4
 """A failed attempt takes about as long as a running process holds the lock."""
-_MAX_CACHED_TAGS: Final = 16_384
 _lockf: Final = fcntl.lockf
 _monotonic_ns: Final = time.monotonic_ns
 
@@ -108,7 +108,7 @@ class SharedTable:
         self._memory = mmap.mmap(descriptor, _SIZE)
         self._words = memoryview(self._memory).cast("q")
         self._hash_key = os.pread(descriptor, 16, 8 * _HASH_KEY)
-        self._tags: dict[Key, int] = {}
+        self._tags: Cache[Key, int] = Cache(4 * MIB)
         self._opened_at = clock() // 1000
 
     def set_span(self, span: Span) -> None:
@@ -199,14 +199,13 @@ class SharedTable:
 
     def _tag(self, key: Key) -> int:
         """Return a positive hash. It is keyed, so that callers cannot choose their bucket."""
-        tag = self._tags.get(key, 0)
+        tag = self._tags.entries.get(key, 0)
         if not tag:
-            if len(self._tags) >= _MAX_CACHED_TAGS:
-                self._tags.clear()
             name = b"%d %b" % (self._length, " ".join(key).encode())
             digest = hashlib.blake2b(name, digest_size=8, key=self._hash_key)
             # 61 bits, because larger integers are slower when compiled.
-            tag = self._tags[key] = (int.from_bytes(digest.digest(), "little") >> 3) or 1
+            tag = (int.from_bytes(digest.digest(), "little") >> 3) or 1
+            self._tags.put(key, tag, 100 + len(name))
         return tag
 
     def _try_lock(self, bucket: int) -> bool:

@@ -4,7 +4,6 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Mapping
-from functools import lru_cache
 from typing import Any, Final
 from weakref import finalize
 
@@ -13,6 +12,7 @@ from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation
 from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
+from smartgw_hosts.cache import KIB, Memo
 from smartgw_hosts.http.heads import CHUNKED
 from smartgw_hosts.http.syntax import split_header_list
 
@@ -100,12 +100,15 @@ def new_encoder(coding: bytes, tenant: str = "", app_id: str = "") -> Encoder | 
     return encoder
 
 
-@lru_cache(maxsize=256)
 def coding_for(accepted: bytes) -> bytes | None:
     """Return the preferred coding for an Accept-Encoding value, or None for identity.
 
     Ties are broken by the gateway's preference (RFC 9110 12.5.3).
     """
+    return _CODINGS[accepted]
+
+
+def _choose_coding(accepted: bytes) -> bytes | None:
     weights: dict[bytes, float] = {}
     for choice in split_header_list(accepted.lower(), _MAX_CODINGS):
         coding, _, parameter = choice.partition(b";")
@@ -117,6 +120,9 @@ def coding_for(accepted: bytes) -> bytes | None:
         if weight > best_weight or (weight == best_weight > 0 and best is None):
             best, best_weight = coding, weight
     return best
+
+
+_CODINGS: Final[Memo[bytes, bytes | None]] = Memo(_choose_coding, 64 * KIB, len)
 
 
 def _weight(parameter: bytes) -> float:

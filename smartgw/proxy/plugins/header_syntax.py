@@ -11,6 +11,7 @@ from smartgw.proxy.plugins.rewrite import PLACEHOLDERS, placeholder_value
 from smartgw.routing.rules.form import FieldReader, format_value
 from smartgw.routing.rules.routed import Routed
 from smartgw.transport.exchange import Exchange
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
 
 IsReserved = Callable[[bytes], bool]
@@ -271,14 +272,17 @@ def _escape(value: bytes, unsafe: re.Pattern[bytes]) -> bytes:
     """Percent-encode the bytes that `unsafe` matches."""
     if len(value) < _CACHED_BYTES and unsafe.search(value) is None:
         return value
-    return _percent_encoded(value, unsafe)
+    return _PERCENT_ENCODED[value, unsafe]
 
 
-@lru_cache(maxsize=64)
-def _percent_encoded(value: bytes, unsafe: re.Pattern[bytes]) -> bytes:
-    # Rules can repeat a long path thousands of times, so each value is encoded once, and without
-    # a Python call per byte.
+def _percent_encode(key: tuple[bytes, re.Pattern[bytes]]) -> bytes:
+    value, unsafe = key
     return value.decode("latin-1").translate(_encoding_table(unsafe)).encode("ascii")
+
+
+# Rules can repeat a long path thousands of times, so each value is encoded once, and without a
+# Python call per byte.
+_PERCENT_ENCODED: Final = Memo(_percent_encode, MIB, lambda key: 64 + 4 * len(key[0]))
 
 
 @lru_cache

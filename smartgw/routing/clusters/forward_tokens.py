@@ -424,7 +424,7 @@ def _decoded(value: bytes) -> bytes | None:
 # stay out of these caches, because there are too many of them.
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=256)
 def _encoded(
     key: bytes,
     kind: TokenKind,
@@ -478,7 +478,7 @@ def _decode_owner_epoch(raw: bytes) -> tuple[int | None, bytes]:
     return epoch, raw[1 + size :]
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=256)
 def _encode_caller(consumer: Consumer | None, inside: bool) -> bytes:
     """Encode the caller: the kind, then the length-prefixed name, issuer and role."""
     kind = 0 if consumer is None else _CONSUMER_KINDS.index(consumer.kind)
@@ -507,7 +507,7 @@ def _decode_caller(raw: bytes) -> tuple[Consumer | None, bool, bytes]:
     return Consumer(kind, texts[0], texts[1], texts[2]), inside, raw[start:]
 
 
-@lru_cache(maxsize=1_024)
+@lru_cache(maxsize=64)
 def _encode_hosts(hosts: HostSubset) -> bytes:
     """Encode the version and region patterns of the selected and excluded hosts, and any group."""
     globs = [glob for subset in (hosts, *hosts.without) for glob in (subset.version, subset.region)]
@@ -538,7 +538,7 @@ def _glob(text: bytes) -> Glob | None:
     return None if text == b"*" else tuple(text.split(b"*"))
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=256)
 def _template(raw: bytes) -> ForwardToken | None:
     """Decode a token without its numbers, client and tag. Return None if it is malformed."""
     kind, scheme, directory_hash = _METADATA.unpack_from(raw, _METADATA_OFFSET)

@@ -4,7 +4,6 @@ import base64
 import hashlib
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import lru_cache
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -40,7 +39,6 @@ class Summary(NamedTuple):
     omitted: frozenset[str]
 
 
-@lru_cache(maxsize=_MAX_CACHED)
 def _digest(app_id: str) -> str:
     return base64.b64encode(hashlib.blake2b(app_id.encode(), digest_size=6).digest()).decode()
 

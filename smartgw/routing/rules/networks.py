@@ -1,15 +1,13 @@
 """Sets of IP networks in rules, and the lookup of a client address in them."""
 
-from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.routing.rules.form import FieldReader
+from smartgw_hosts.cache import MIB, Memo
 
 MAX_NETWORKS: Final = 1_000
-_ADDRESS_CACHE_SIZE: Final = 4_096
-"""Number of parsed client addresses to cache, shared by all plugins."""
 
 
 class Networks:
@@ -77,7 +75,7 @@ class Networks:
 
     def find(self, client: str) -> bool | None:
         """Return whether the longest matching prefix is allowed, or None if none matches."""
-        version, number = _parse_address(client)
+        version, number = _ADDRESSES[client]
         for (network_version, host_bits), numbers in self._by_length.items():
             if network_version == version:
                 allowed = numbers.get(number >> host_bits)
@@ -96,8 +94,12 @@ def _covers(ranges: list[tuple[int, int]], bits: int) -> bool:
     return covered == 1 << bits
 
 
-@lru_cache(_ADDRESS_CACHE_SIZE)
 def _parse_address(client: str) -> tuple[int, int]:
     """Return an address's IP version and integer value, or zeros if it is invalid."""
     ip = parse_client_ip(client)
     return (0, 0) if ip is None else (ip.version, int(ip))
+
+
+_ADDRESSES: Final[Memo[str, tuple[int, int]]] = Memo(
+    _parse_address, MIB, lambda client: 100 + len(client)
+)

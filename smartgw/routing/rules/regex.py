@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final
 
+from smartgw_hosts.cache import MIB, Memo
+
 MAX_REGEXES: Final = 200
 """Maximum number of different expressions per app."""
 MAX_LENGTH: Final = 1_024
@@ -34,7 +36,7 @@ class Regex:
     text: str
 
     def __post_init__(self) -> None:
-        self._compiled = _compile(self.text)
+        self._compiled = _COMPILED[self.text]
         self._size: int = self._compiled.programsize
         self._ignores_case = self.text.startswith("(?i)") and not _CLEARS_FLAG.search(self.text)
         self._range = _match_range(self._compiled)
@@ -108,11 +110,15 @@ def _compile(text: str) -> Any:
         reason = error.args[0].decode(errors="replace").partition(":")[0]
         fix = "use RE2 syntax, which has no lookarounds or backreferences"
         raise ValueError(f"is not a valid regular expression ({reason}); {fix}") from None
+    re2.purge()  # RE2's own cache would keep 128 expressions, including those refused below
     if compiled.programsize > _MAX_INSTRUCTIONS:
         raise ValueError(_TOO_COMPLEX)
     if compiled.groups > _MAX_GROUPS:
         raise ValueError(f"has more than {_MAX_GROUPS} capture groups; write some as (?:...)")
     return compiled
+
+
+_COMPILED: Final[Memo[str, Any]] = Memo(_compile, 4 * MIB, lambda text: _MAX_MEMORY + len(text))
 
 
 def _match_range(compiled: Any) -> tuple[bytes, bytes] | None:

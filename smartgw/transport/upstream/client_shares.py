@@ -43,7 +43,7 @@ _MIN_REQUESTS: Final = 64
 _CAUSE_SECONDS: Final = 60.0
 _MAX_CAUSES: Final = 5
 
-address_of: Final = lru_cache(maxsize=4096)(client_ip_key)
+address_of: Final = lru_cache(maxsize=2_048)(client_ip_key)
 """Groups client addresses as the rate limiter does. Parsing IPv6 is slow, hence the cache."""
 
 

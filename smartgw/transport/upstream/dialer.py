@@ -13,7 +13,6 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from smartgw.base.os import descriptors
@@ -32,6 +31,7 @@ from smartgw.transport.headers import (
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import ForwardSigner, KeyHandshake, UpstreamConnection
 from smartgw.transport.upstream.issue_clock import IssueClock
+from smartgw_hosts.cache import KIB, MIB, Memo
 from smartgw_hosts.http.heads import HeaderClassifier, HeadLimits
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.ownership.clusters import GatewayAddress
@@ -281,7 +281,7 @@ class Dialer:
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
             tls = None
             if url.https:
-                tls = self.tls_for_urls(pinned) if ca is None else _tls_for_ca(ca)
+                tls = self.tls_for_urls(pinned) if ca is None else _TLS_BY_CA[ca]
             connection = self._connection(self._host_names, handshake=None, proven=proven)
             try:
                 transport = await self._open(
@@ -597,7 +597,6 @@ class Dialer:
         return context
 
 
-@lru_cache(maxsize=256)
 def _tls_for_ca(ca: str) -> ssl.SSLContext:
     """Return a TLS context that trusts only these PEM certificates."""
     try:
@@ -606,6 +605,9 @@ def _tls_for_ca(ca: str) -> ssl.SSLContext:
         raise AddressRefused("`ca` is not a well-formed PEM file") from None
     context.set_alpn_protocols(["http/1.1"])
     return context
+
+
+_TLS_BY_CA = Memo(_tls_for_ca, 4 * MIB, lambda ca: 20 * KIB + 6 * len(ca))
 
 
 def url_owner(tenant: str) -> str:

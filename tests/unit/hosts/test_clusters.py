@@ -246,13 +246,13 @@ def test_any_bytes_are_a_list_or_refused(data: bytes) -> None:
         assert isinstance(parse(data), ClusterList)
 
 
-def test_the_cache_of_owners_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cache_of_owners_is_bounded() -> None:
     """Owners are cached for every route, and the cache cannot grow for ever."""
-    monkeypatch.setattr("smartgw_hosts.ownership.clusters._MAX_CACHED_OWNERS", 8)
     found = parse(text(entry("a", 1), entry("b", 2)))
+    found._owners.max_bytes = 1_400
     for number in range(100):
         assert found.owner(f"app-{number}") == owner(f"app-{number}", ["a", "b"])
-        assert len(found._owners) <= 8
+        assert len(found._owners.entries) <= 8
 
 
 def test_a_list_is_served_in_its_documented_form() -> None:

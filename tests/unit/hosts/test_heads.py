@@ -298,7 +298,7 @@ def test_kinds() -> None:
 
 def test_name_cache_is_bounded() -> None:
     """Made-up names use bounded memory, and long names are not cached."""
-    names = HeaderClassifier(header_kind, max_entries=10)
+    names = HeaderClassifier(header_kind, max_bytes=1_700)
     for number in range(1000):
         assert names[b"X-%d" % number] == PASS
         assert len(names.kinds) <= 10
@@ -311,7 +311,7 @@ def test_name_cache_is_bounded() -> None:
 
 def test_line_cache_is_bounded_and_holds_only_valid_lines() -> None:
     """Malformed lines are rejected every time."""
-    names = HeaderClassifier(header_kind, max_entries=10)
+    names = HeaderClassifier(header_kind, max_bytes=1_700)
     for number in range(1000):
         assert names.classify_line(b"X-Mark: %d" % number) == MARK
         assert 0 < len(names.lines) <= 10

@@ -20,7 +20,6 @@ from hypothesis import strategies as st
 
 from smartgw.proxy.access_log import AccessLog, _Writer
 from smartgw.proxy.log_line import (
-    MAX_CACHED_VALUES,
     MAX_FAILURES_PER_KIND,
     Entry,
     Formatter,
@@ -105,8 +104,8 @@ def test_formatter_cache_is_bounded() -> None:
         ],
         0.0,
     )
-    assert len(formatter._escape_cache) <= MAX_CACHED_VALUES
-    assert max(map(len, formatter._escape_cache.values())) <= 256
+    assert 0 < formatter._escape_cache.size <= formatter._escape_cache.max_bytes
+    assert max(map(len, formatter._escape_cache.entries.values())) <= 256
 
 
 def test_malformed_entry_does_not_affect_other_lines() -> None:

@@ -12,7 +12,6 @@ import time
 import tomllib
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -57,6 +56,7 @@ from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUn
 from smartgw.state.kinds import key_of
 from smartgw.state.parts import ID_BYTES, ORPHAN_AGE_SECONDS, part_name, split_content
 from smartgw.state.tenant_queue import TenantExecutor
+from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _log = logging.getLogger(__name__)
@@ -459,9 +459,19 @@ def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str,
     return [asdict(warning) for warning in warnings]
 
 
-@lru_cache(maxsize=16)
+_SUMMARIES: Cache[tuple[str, bytes], dict[str, Any]] = Cache(4 * MIB)
+
+
 def _summarize_rules(app_id: str, document: bytes) -> dict[str, Any]:
     """Return a `RulesSummary` of a document. Cached because dashboards poll every second."""
+    summary = _SUMMARIES.entries.get((app_id, document))
+    if summary is None:
+        summary = _build_summary(app_id, document)
+        _SUMMARIES.put((app_id, document), summary, len(document) + 5 * len(repr(summary)))
+    return summary
+
+
+def _build_summary(app_id: str, document: bytes) -> dict[str, Any]:
     rules = app_rules.read(parse_object(document), strict=False)
     rows = RouteTable(app_id, rules).rows
     return {

@@ -6,7 +6,7 @@ Containers are not part of the shared state, so a write is needed only when labe
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -24,6 +24,7 @@ from smartgw.features.apps.records import APPS, LABELED_HOSTNAMES, App, app_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.protocol.ids import namespace_of
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX, ContainerEntry, ContainerProblem
 
@@ -191,11 +192,14 @@ _TOO_MANY_HOSTNAMES: Final = (
 )
 
 
-@lru_cache(maxsize=16_384)
+# IDNA is slow.
+_CANONICAL_HOSTNAMES: Memo[str, str] = Memo(canonical_hostname, 4 * MIB, lambda name: 5 * len(name))
+
+
 def _parse_hostname(name: str) -> tuple[str, str]:
-    """Return a canonical hostname and "", or "" and an error. Cached, because IDNA is slow."""
+    """Return a canonical hostname and "", or "" and an error."""
     try:
-        return canonical_hostname(name), ""
+        return _CANONICAL_HOSTNAMES[name], ""
     except ValueError as error:
         return "", str(error)
 

@@ -98,10 +98,9 @@ from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import CallHandler, Exchange, FilterAction, ResponseState, Sent
 from smartgw.transport.headers import first_value, make_chunked, remove_lines, with_lines
 from smartgw.transport.memory_limit import memory_limit
+from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
 
-_MAX_CACHED_CALLERS: Final = 16_384
-"""Maximum number of callers whose budget objects are cached."""
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _REFUND_WAIT_SECONDS: Final = 10
 _REDIRECT: Final = 300
@@ -137,7 +136,9 @@ class CallMeter(CallHandler):
         self._models = models
         size, self._body_limit = memory_limit(settings).buffered_body_bytes(settings.limits)
         self._body_memory = BodyMemory(size)
-        self._budget_cache: dict[tuple[str, str, str, str, str | bytes], CallerBudgets] = {}
+        self._budget_cache: Cache[tuple[str, str, str, str, str | bytes], CallerBudgets] = Cache(
+            8 * MIB
+        )
         self._model_names = ClientModelNames()
         self._cap_limits = CapLimits()
 
@@ -527,10 +528,8 @@ class CallMeter(CallHandler):
         model = "" if deployed is None else deployed.model
         caller = exchange.client if consumer is None else consumer.line
         key = exchange.tenant, vhost.tenant, vhost.app_id, model, caller
-        known = self._budget_cache.get(key)
+        known = self._budget_cache.entries.get(key)
         if known is None or (known.limits is not call.budget and known.limits != call.budget):
-            if len(self._budget_cache) >= _MAX_CACHED_CALLERS:
-                self._budget_cache.clear()
             model_key = identity_key(model) if model else "-"
             owner = vhost.tenant or DEFAULT_TENANT  # `exchange.tenant` is empty for a sole tenant
             known = CallerBudgets(
@@ -543,7 +542,7 @@ class CallMeter(CallHandler):
                 spender=None if consumer is None else Spender(owner, vhost.app_id, consumer.text),
                 spending=self.spending,
             )
-            self._budget_cache[key] = known
+            self._budget_cache.put(key, known, 1_500 + len(model) + len(caller))
         return known
 
     def _on_charged(self, exchange: Exchange, wait: int, results: Sequence[int]) -> None:

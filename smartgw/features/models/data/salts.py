@@ -17,7 +17,7 @@ _PERSON: Final = b"smartgw-salt"
 _FOLDED_NAME: Final = fold(b"cache_salt")
 
 
-@lru_cache(maxsize=1_024)
+@lru_cache(maxsize=512)
 def salts_of(identity: Identity, app_id: str) -> tuple[str, str]:
     """Return a catalog's prompt salt and media salt.
 

@@ -1,7 +1,6 @@
 """Starts sign-ins on an app's hostname, and issues and verifies its session cookies."""
 
 import secrets
-from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
@@ -31,11 +30,11 @@ from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.settings.gateway import Settings
 from smartgw.transport.exchange import Exchange
+from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.identity import decode64, encode64
 
 RENEWAL_SECONDS: Final = 3600
 """The age at which a response renews the cookie of a password session."""
-_MAX_CACHED_SESSIONS: Final = 2_048
 _MAX_TARGET_BYTES: Final = 2_500
 _MAX_FORM_TARGET_BYTES: Final = 1_000
 _MAX_HINTS: Final = 200
@@ -141,7 +140,7 @@ class Sessions(Extension):
         self.configure(plane.settings)
 
     def configure(self, settings: Settings) -> None:
-        self._cache: OrderedDict[tuple[str, str, str, bytes], Session] = OrderedDict()
+        self._cache: Cache[tuple[str, str, str, bytes], Session] = Cache(8 * MIB)
         self._tickets: Tickets | None = None
         self._problem = ""
         config = settings.section(OidcConfig)
@@ -164,16 +163,13 @@ class Sessions(Extension):
         vhost = exchange.vhost
         assert vhost is not None
         key = cookie, vhost.tenant, vhost.app_id, exchange.hostname
-        session = self._cache.get(key)
+        session = self._cache.entries.get(key)
         if session is None:
             ticket = self._open(Purpose.SESSION, cookie, exchange, now)
             if ticket is None:
                 return None
-            if len(self._cache) >= _MAX_CACHED_SESSIONS:
-                self._cache.popitem(last=False)
-            session = self._cache[key] = Session(ticket, self._tickets)
-        else:
-            self._cache.move_to_end(key)
+            session = Session(ticket, self._tickets)
+            self._cache.put(key, session, 1_500 + 4 * len(cookie))
         return session if self.is_valid(session, now) else None
 
     def is_valid(self, session: Session, now: float) -> bool:

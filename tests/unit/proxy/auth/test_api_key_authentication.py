@@ -292,7 +292,12 @@ async def test_explain_predicts_the_outcome_of_a_real_request(
         assert predicted == await proxy.send("shop", headers)
 
 
-async def test_the_cache_of_parsed_headers_is_bounded(proxy: InProcessProxy) -> None:
-    for number in range(1_000):
-        proxy.authenticator.claimed_consumer_id(proxy.exchange("shop", bearer(str(number))).request)
-    assert 0 < len(proxy.authenticator._header_cache) < 1_000
+async def test_only_the_headers_of_admitted_requests_are_cached(proxy: InProcessProxy) -> None:
+    proxy.put_app("shop", tenant="acme", callers=["keys"])
+    key = proxy.put_key("ann", "shop", tenant="acme")
+    cache = proxy.authenticator._header_cache
+    proxy.authenticator.claimed_consumer_id(proxy.exchange("shop", bearer("wrong")).request)
+    assert await proxy.send("shop", bearer("wrong")) != ADMITTED
+    assert not cache.entries
+    assert await proxy.send("shop", bearer(key)) == ADMITTED
+    assert len(cache.entries) == 1
