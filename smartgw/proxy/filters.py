@@ -59,6 +59,7 @@ from smartgw.transport import headers
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.upstream.client_shares import AddressShares
+from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 
@@ -67,7 +68,6 @@ if TYPE_CHECKING:
     from smartgw.proxy.tracer import Tracer
     from smartgw.settings.gateway import Settings
 
-_MAX_CACHED_HOSTNAMES = 4_096
 _MACHINE_API: Final = MACHINE_API_HOSTNAME.encode()
 _MIN_CONNECTION_SHARE: Final = 16
 """Each tenant is guaranteed at least 1/16 of the connections."""
@@ -118,7 +118,7 @@ class Filters:
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.select_variant: Callable[[Exchange], RolloutVariant | None] | None = None
         self.rollout_sign_ins: Callable[[str], list[PluginEntry]] = lambda _: []
-        self._hostname_cache: dict[bytes, bytes] = {}
+        self._hostname_cache: Cache[bytes, bytes] = Cache(MIB)
         self._in_flight = FairShare()
         self._address_shares = AddressShares()
         self._pseudonym = settings.cluster.encode()  # our name in the Via header
@@ -263,15 +263,12 @@ class Filters:
     def normalize_hostname(self, exchange: Exchange) -> bool:
         """Set the normalized hostname. Return False if the request has no valid one."""
         authority = exchange.request.authority
-        hostname = self._hostname_cache.get(authority)
+        hostname = self._hostname_cache.entries.get(authority)
         if hostname is None:
             hostname = hostname_of(authority)
             if hostname is None:
                 return False
-            if len(self._hostname_cache) >= _MAX_CACHED_HOSTNAMES:
-                # Clients choose the names, so the cache must not grow without limit.
-                self._hostname_cache.clear()
-            self._hostname_cache[authority] = hostname
+            self._hostname_cache.put(authority, hostname, len(authority) + len(hostname))
         exchange.hostname = hostname
         return True
 
