@@ -135,7 +135,7 @@ class HealthMonitor(BackgroundService):
         return {address for answer in answers for address in answer or ()}
 
     async def _memory_holders(self, now: float) -> set[str]:
-        """Ask the workers which client addresses held the most memory, if it ran low."""
+        """Ask the workers who held the most memory, if it ran low."""
         plane = self._context.data_plane
         if not self._capacity.was_low_on_memory(plane.counters().capacity_rejected, now):
             return set()

@@ -81,7 +81,7 @@ class AdmittedTunnel:
     Attributes:
         process_number: increases whenever another process takes over the host.
         http2: the host's app speaks HTTP/2.
-        holder: the account charged for the tunnel's connection and flow control window.
+        holder: the account charged for the tunnel's connection, memory and flow control window.
         app_url: the URL of the host's first app, or "" if that app has no hostname.
         app_refusal: why one of the host's apps is not served, or "".
         notice: the placements of the host's apps, or "".

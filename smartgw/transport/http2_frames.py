@@ -1,7 +1,7 @@
-"""Checks the frames from an HTTP/2 client before the library receives them (RFC 9113 4.1).
+"""Checks the frames from a client or a tunnel before the library receives them (RFC 9113 4.1).
 
-This limits how many frames are processed at once, detects incomplete header blocks that the library
-would buffer forever, and finds forbidden frames that the library ignores.
+This limits how many frames are processed at once. For clients, it also detects incomplete header
+blocks that the library would buffer forever, and finds forbidden frames that the library ignores.
 """
 
 from struct import Struct
@@ -28,6 +28,9 @@ _END_HEADERS: Final = 4
 _PROTOCOL_ERROR: Final = 1
 _STREAM_CLOSED: Final = 5
 _MAX_OPEN: Final = 1_000
+_BULK_DATA_BYTES: Final = 1_024
+"""A DATA frame of this size costs little more than reading and decrypting it."""
+_BYTES_PER_COST: Final = 256
 _unpack_header: Final = Struct(">IBI").unpack_from
 """Unpacks a frame header into length and type, flags, and stream id."""
 
@@ -131,3 +134,38 @@ class ReceivedFrames:
                 del still_open[stream]
         elif kind == _HEADERS and stream > self._last_evicted:
             self.error = _STREAM_CLOSED  # RFC 9113 5.1, 5.1.1
+
+
+class TunnelFrames:
+    """Divides the bytes from a tunnel's host into batches of a limited cost.
+
+    Bulk data is free. Any other frame costs 1, and more if it is large.
+    """
+
+    __slots__ = ("_left", "_partial_header")
+
+    def __init__(self) -> None:
+        self._left = 0
+        self._partial_header = b""
+
+    def feed(self, data: bytes, allowance: int) -> int:
+        """Scan received bytes, and return how many of them a positive `allowance` covers.
+
+        The caller passes the rest again in a later event loop iteration.
+        """
+        carried_over = len(self._partial_header)
+        if carried_over:
+            data = self._partial_header + data
+            self._partial_header = b""
+        offset, size = self._left, len(data)
+        while offset + _FRAME_HEAD <= size:
+            if allowance <= 0:
+                self._left = 0
+                return offset - carried_over
+            length = data[offset] * 65_536 + data[offset + 1] * 256 + data[offset + 2]
+            if length < _BULK_DATA_BYTES or data[offset + 3] != _DATA:
+                allowance -= 1 + length // _BYTES_PER_COST
+            offset += _FRAME_HEAD + length
+        self._partial_header = data[offset:]
+        self._left = max(offset - size, 0)
+        return size - carried_over

@@ -82,7 +82,7 @@ class LocalPlane:
     def __init__(self, plane: DataPlane, port: int) -> None:
         self.plane = plane
         self.state = ConfigState()
-        self._port = port
+        self.port = port
 
     def store(self, *changes: list[Record]) -> StateDiff:
         """Apply atomic changes to the state without passing them to the data plane."""
@@ -110,7 +110,7 @@ class LocalPlane:
             await self.plane.wait_applied()
 
     async def get(self, app_id: str, path: str = "/") -> Answer:
-        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         head = f"GET {path} HTTP/1.1\r\nHost: {app_id}.apps.test\r\nConnection: close\r\n\r\n"
         writer.write(head.encode())
         response = await reader.read()

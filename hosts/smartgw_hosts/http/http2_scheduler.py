@@ -43,6 +43,10 @@ class SendLimit:
         self._waited = 0.0
         self._written = 0
 
+    def paused_seconds(self, now: float) -> float:
+        """Return how long the socket has been full, or 0 if it accepts data."""
+        return 0.0 if self._paused_at is None else now - self._paused_at
+
     def pause(self, now: float) -> None:
         """Record that the socket is full."""
         if self._paused_at is None:

@@ -23,6 +23,26 @@ _PER_ADDRESS_LIMITS: Final = (
 )
 _MEMORY_LIMITS: Final = (CapacityLimit.CLIENT_BUFFERS, CapacityLimit.MEMORY)
 _MAX_NAMED: Final = 5
+_MEMORY_FIXES: Final = {
+    # `ip_filter` is no help against a client, because it closes no connections.
+    "client": (
+        "The gateway ended requests or connections of {names}, which held the most memory. "
+        "If that client is unwanted, block it in your firewall. "
+        "If it is your own proxy, add it to proxy.trusted_proxies."
+    ),
+    "tenant": (
+        "The gateway closed tunnels of tenant {names}, whose hosts held the most memory. "
+        "To free that memory, run: smartgw tenants suspend {first}."
+    ),
+    "apps": (
+        "The gateway closed tunnels of the hosts that may serve {names}, which held the most "
+        "memory. Find them with smartgw hosts, and restart them or run: smartgw hosts revoke HOST."
+    ),
+    "host": (
+        "The gateway closed connections to host {names}, which had stopped reading and held the "
+        "most memory. Restart its app, or run: smartgw hosts revoke {first}."
+    ),
+}
 
 
 class CapacityWatch:
@@ -53,7 +73,8 @@ class CapacityWatch:
         """Yield a single finding that lists all limits reached, given the cumulative totals.
 
         `causes` are the client addresses that have filled a host, as in `RecentCauses`.
-        `memory_holders` are those that have lost requests because they held the most memory.
+        `memory_holders` are the clients, tenants, apps and hosts that have lost requests or
+        connections because they held the most memory.
         """
         reached: dict[CapacityLimit, str] = {}
         severity = Severity.INFO
@@ -74,14 +95,15 @@ class CapacityWatch:
 
 
 def _memory_fixes(holders: Collection[str]) -> Iterator[str]:
-    """Yield the advice about memory. `ip_filter` is no help, because it closes no connections."""
-    if holders:
-        addresses = ", ".join(sorted(holders)[:_MAX_NAMED])
-        yield (
-            f"The gateway ended requests or connections of {addresses}, which held the most "
-            "memory. If that client is unwanted, block it in your firewall. "
-            "If it is your own proxy, add it to proxy.trusted_proxies."
-        )
+    """Yield the advice about memory for each kind of holder, which the first word tells apart."""
+    names_by_kind: dict[str, list[str]] = {}
+    for holder in sorted(holders):
+        kind, _, name = holder.partition(" ")
+        if kind not in _MEMORY_FIXES:
+            kind, name = "client", holder
+        names_by_kind.setdefault(kind, []).append(name)
+    for kind, names in names_by_kind.items():
+        yield _MEMORY_FIXES[kind].format(names=", ".join(names[:_MAX_NAMED]), first=names[0])
 
 
 def _fixes(reached: Collection[CapacityLimit], causes: Collection[str]) -> Iterator[str]:

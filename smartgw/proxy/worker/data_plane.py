@@ -280,6 +280,8 @@ class LocalDataPlane:
         self.listeners = ClientListeners(
             settings, sockets, self.proxy, self._deadlines, self.bounds
         )
+        overload = self.listeners.server.overload
+        overload.holder_sources.append(partial(self.pools.holders, overload.socket_bytes))
         self.routes = TableUpdater(settings, self.proxy, self.listeners.server, self.handlers)
         self._keyring: Keyring | None = None
         self._resolver = GatewayResolver(

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smartgw.transport import sockets
-from smartgw.transport.downstream.last_resort import Activity, Holder
+from smartgw.transport.memory_holder import Activity, Holder
 from smartgw.transport.timeouts import Timing
 from smartgw_hosts import system
 from smartgw_hosts.http.writer import BufferedWriter

@@ -18,12 +18,7 @@ from smartgw.base.fair_share import connection_key
 from smartgw.routing.clusters.peer_hello import PADDED_RESPONSE_BYTES
 from smartgw.transport import scheduling
 from smartgw.transport.client_address import serves_many_clients
-from smartgw.transport.downstream.last_resort import (
-    PROXY_NETWORK,
-    Activity,
-    Holder,
-    connection_size,
-)
+from smartgw.transport.downstream.last_resort import PROXY_NETWORK, connection_size
 from smartgw.transport.downstream.listener import (
     Listener,
     slows_connection,
@@ -38,6 +33,7 @@ from smartgw.transport.exchange import (
     placeholder_request,
 )
 from smartgw.transport.headers import PEER_HELLO, add_hsts, parse_forward, switch_head
+from smartgw.transport.memory_holder import Activity, Holder
 from smartgw.transport.sockets import (
     discard_buffers,
     has_hung_up,

@@ -19,13 +19,7 @@ from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress, serves_many_clients
-from smartgw.transport.downstream.last_resort import (
-    PROXY_NETWORK,
-    STREAM_BYTES,
-    Activity,
-    Holder,
-    connection_size,
-)
+from smartgw.transport.downstream.last_resort import PROXY_NETWORK, STREAM_BYTES, connection_size
 from smartgw.transport.downstream.listener import (
     Listener,
     slows_connection,
@@ -40,6 +34,7 @@ from smartgw.transport.exchange import (
 from smartgw.transport.headers import add_hsts
 from smartgw.transport.http2_fields import plain_fields, read_request, response_fields
 from smartgw.transport.http2_frames import ReceivedFrames
+from smartgw.transport.memory_holder import Activity, Holder
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream

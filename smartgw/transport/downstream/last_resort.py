@@ -2,6 +2,9 @@
 
 `ClientMemory` counts the large buffers, and acts first. This rule works without such a list. It
 compares client networks by their connections, and the process's measured size says when to stop.
+
+Hosts are compared in the same way, with their tenant or apps in place of a network. Their
+connections are listed only while the host itself makes them hold more than an ordinary one does.
 """
 
 import heapq
@@ -10,10 +13,10 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST, REFUSE_CONNECTIONS
+from smartgw.transport.memory_holder import Holder
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 
 BACKED_UP_BYTES: Final = 8 * CONNECTION_BYTES
@@ -23,8 +26,6 @@ idle connections would be closed before the fewer connections that have filled t
 STREAM_BYTES: Final = CONNECTION_BYTES // 4
 PROTECTED_BYTES: Final = 64 * CONNECTION_BYTES
 """A network of at most this size loses nothing, so that browsers and small teams are left alone."""
-_QUIET_SOCKET_BYTES: Final = CONNECTION_BYTES // 4
-"""Closing a connection with at most this much in its socket hardly reduces the socket buffers."""
 _ROUND_DIVISOR: Final = 4
 """A round leaves every network a quarter of what the largest had. Sizes are only estimates, so the
 process is measured again before much smaller networks lose anything.
@@ -43,35 +44,6 @@ _PAUSE_FACTOR: Final = 4
 _LOG_SECONDS: Final = 60.0
 
 _log = logging.getLogger(__name__)
-
-
-class Activity(IntEnum):
-    """What a connection is doing. Within a network, the highest value is closed first."""
-
-    BUSY = 0
-    IDLE = 1
-    STALLED = 2
-    """A request has not arrived in full, or data is not being read."""
-
-
-class Holder(NamedTuple):
-    """A connection, or a stream of a proxy's connection, that can be closed to free memory.
-
-    Attributes:
-        network: the original client's IPv4 address or IPv6 /48, as for rate limits.
-        size: the estimated memory in bytes.
-        in_socket: the part of `size` that was measured in the socket's buffers.
-    """
-
-    network: str
-    activity: Activity
-    size: int
-    close: Callable[[], None]
-    in_socket: int = 0
-
-    @property
-    def has_full_socket(self) -> bool:
-        return self.in_socket > _QUIET_SOCKET_BYTES
 
 
 def connection_size(counted: int, *, is_backed_up: bool) -> int:

@@ -19,8 +19,6 @@ from smartgw.transport.downstream.closed_sockets import ClosedSockets
 from smartgw.transport.downstream.fullness import Fullness, FullnessWatch
 from smartgw.transport.downstream.last_resort import (
     PROXY_NETWORK,
-    Activity,
-    Holder,
     LastResort,
     is_excessive,
     is_much_in_sockets,
@@ -28,6 +26,7 @@ from smartgw.transport.downstream.last_resort import (
 )
 from smartgw.transport.downstream.memory_levels import MemoryPressure
 from smartgw.transport.exchange import ExchangeHandler
+from smartgw.transport.memory_holder import Activity, Holder
 from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit, socket_memory
 from smartgw.transport.sockets import (
     buffer_bytes,
@@ -103,8 +102,8 @@ class OverloadManager:
         pressure: The levels that are active.
         watch: Tells why the process is full, if it stays so.
         holder_sources: Callbacks that return what can be closed to free memory.
-        memory_holders: The client addresses that have recently lost requests or connections
-            because they held the most memory, for `smartgw status`.
+        memory_holders: The clients, tenants, apps and hosts that have recently lost requests or
+            connections because they held the most memory, for `smartgw status`.
     """
 
     def __init__(self, settings: "Settings", timing: Timing, clients: Clients) -> None:
@@ -164,7 +163,7 @@ class OverloadManager:
     # ---- called for connections ----
 
     def wake(self) -> None:
-        """Restore the frequent checks, because a connection has arrived."""
+        """Restore the frequent checks, because a connection has arrived or a tunnel is filling."""
         if self._checks_slowed and self._timer is not None:
             self._checks_slowed = False
             self._timer.cancel()
@@ -223,6 +222,12 @@ class OverloadManager:
         if (now := time.monotonic()) >= self._measurement_overdue_at:
             self._burst_until = now + _BURST_SECONDS
             self._handler.shedding |= self._is_container_full(self._measure())
+
+    def socket_bytes(self, transport: BufferedWriter) -> int:
+        """Return the bytes in a connection's socket that count toward the limit."""
+        if self._socket_memory is None:
+            return 0
+        return buffer_bytes(transport.get_extra_info("socket"))
 
     def keep_socket(self, connection: ClosableConnection) -> None:
         """Keep control of a closed connection's buffers, or free them if that is why it closed."""
@@ -335,7 +340,7 @@ class OverloadManager:
             return holders
         # One download can have megabytes in its socket, so that closing a few is enough.
         (holder,) = holders
-        in_socket = buffer_bytes(transport.get_extra_info("socket"))
+        in_socket = self.socket_bytes(transport)
         size = holder.size + in_socket
 
         def close() -> None:

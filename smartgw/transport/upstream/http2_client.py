@@ -8,8 +8,10 @@ import asyncio
 import logging
 import select
 from abc import abstractmethod
+from collections.abc import Callable
 from typing import Final, Protocol, cast
 
+from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
 from smartgw.routing.snapshot import HostEntry
@@ -24,7 +26,9 @@ from smartgw.transport.http2_fields import (
     read_response,
     request_fields,
 )
-from smartgw.transport.sockets import unsent
+from smartgw.transport.memory_holder import Activity, Holder
+from smartgw.transport.memory_limit import CONNECTION_BYTES
+from smartgw.transport.sockets import reset_on_close, unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.client_shares import Place
 from smartgw.transport.upstream.fair_queue import Shares
@@ -60,6 +64,17 @@ streams, so a slow client delays only its own response.
 _LINGER_SECONDS: Final = 5.0
 """Time for the host to read the last data before the connection closes."""
 _TIMER_SLACK: Final = 0.01  # timers can fire slightly early
+_MAX_QUEUED_HEAD_BYTES: Final = 65_536
+"""Bytes of request heads that may wait in the library, which keeps even those of canceled requests
+until it can write. Further requests wait in their pool, where a canceled one leaves nothing behind.
+"""
+_FIELD_OVERHEAD_BYTES: Final = 32
+_OWN_BYTES: Final = 2 * CONNECTION_BYTES
+"""The approximate memory of an idle connection, with its TLS and HTTP/2 state."""
+_STREAM_BYTES: Final = 1_024
+"""The approximate memory of a stream without its exchange."""
+STALLED_SECONDS: Final = 5.0
+"""How long data may wait before the host is blamed for it, rather than a burst of requests."""
 
 
 class VerifiedConnection(Protocol):
@@ -121,6 +136,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         "_initial_window",
         "_max_streams",
         "_poll",
+        "_queued_head_bytes",
         "_window_budget",
         "bounds",
         "checker",
@@ -181,6 +197,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.speaks_grpc = True
         self.token_line = b""
         self.flushes = 0
+        self._queued_head_bytes = 0
         self.own_streams = 0
         self.watch: ProgressWatch | None = None
         self.long_lived: set[int] = set()
@@ -212,6 +229,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             or self._closing
             or not self.ready
             or len(self.streams) >= self._max_streams
+            or self.is_congested
         ):
             return False
         idle = len(self.streams) <= self.own_streams
@@ -231,11 +249,62 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         """Whether the connection is usable and has no open streams."""
         return self.ready and not (self.streams or self._draining or self._closing)
 
+    @property
+    def is_congested(self) -> bool:
+        """Whether new requests have to wait, because earlier ones cannot be written yet."""
+        return self._write_paused and self._queued_head_bytes > _MAX_QUEUED_HEAD_BYTES
+
     def leave(self) -> None:
         """Open no new streams. Close the connection after the open ones have ended."""
         self._draining = True
         if not self.streams:
             self._end()
+
+    # ---- memory ----
+
+    def held_bytes(self) -> int:
+        """Estimate the memory of the connection and of everything that it holds for the host.
+
+        Requests in progress are left out, because they count toward their clients and
+        `WindowBudget`. Otherwise a client could make a host look like the largest holder.
+        """
+        without_request = sum([stream.app_id is None for stream in self.streams.values()])
+        unsent_bytes = (
+            self._queued_head_bytes
+            + self._h2.queued_body_size()
+            + self.transport.get_write_buffer_size()
+        )
+        return _OWN_BYTES + without_request * _STREAM_BYTES + unsent_bytes
+
+    def is_backed_up(self, now: float) -> bool:
+        """Return whether the host makes the connection hold more than an ordinary one does."""
+        scheduler = self._scheduler
+        return scheduler is not None and scheduler.limit.paused_seconds(now) >= STALLED_SECONDS
+
+    def as_holder(self, name: str, in_socket: int, elsewhere: int = 0) -> Holder:
+        """Describe the connection for the last resort under memory pressure.
+
+        Args:
+            name: who is charged, as in `Holder.network`.
+            in_socket: the bytes in the socket that count toward the memory limit.
+            elsewhere: the bytes that others hold for the connection, and release when it closes.
+        """
+        if elsewhere or self.is_backed_up(self.loop.time()):
+            activity = Activity.STALLED
+        else:
+            activity = Activity.BUSY if len(self.streams) > self.own_streams else Activity.IDLE
+        size = self.held_bytes() + in_socket + elsewhere
+        return Holder(name, activity, size, self._close_for_memory, in_socket)
+
+    def _close_for_memory(self) -> None:
+        self.handler.counters.capacity_rejected[CapacityLimit.MEMORY] += 1
+        self.discard()
+
+    def discard(self) -> None:
+        """Reset the connection, which also frees the kernel's buffers."""
+        if not self.transport.is_closing():
+            reset_on_close(self.transport)
+        self.transport.abort()
 
     # ---- the connection ----
 
@@ -253,8 +322,17 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     def _flush(self) -> None:
         # Don't send frames on a closing connection, so that their requests can be retried.
         if not self.transport.is_closing():
-            self.flushes += not self._write_paused
             super()._flush()
+
+    def _write_frames(self) -> None:
+        self.flushes += not self._write_paused
+        super()._write_frames()
+        # The library also holds heads back if the host has lowered its limit of streams.
+        if self._h2.want_write or len(self.streams) > self._max_streams:
+            return
+        if self._queued_head_bytes > _MAX_QUEUED_HEAD_BYTES:
+            self.flush_queue.call_before_flush(self.owner.stream_available)
+        self._queued_head_bytes = 0
 
     def _end(self) -> None:
         if not self._closing:
@@ -338,7 +416,13 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     def begin(self, stream: "ClientStream", fields: OutgoingFields, done: bool) -> int:
         """Send a request head, and return its stream id."""
+        if self._queued_head_bytes > _MAX_QUEUED_HEAD_BYTES and not self.transport.is_closing():
+            # Find out whether the socket is full, before a burst of requests piles up behind it.
+            self._write_frames()
+            self.transport.flush()
         number = self._h2.send_request(fields, end_stream=done)
+        for field in fields:
+            self._queued_head_bytes += len(field[0]) + len(field[1]) + _FIELD_OVERHEAD_BYTES
         stream.flushes = self.flushes
         self.streams[number] = stream
         self._add_window_update_credit(1)
@@ -865,6 +949,14 @@ class Http2HostPool(StreamPool):
             loses_data = watch.stall is not Stall.PROBING
             pools.leave_stuck(list(client.streams.values()), loses_data=loses_data)
         return min(next_check, watch.next_sample)
+
+    def holders(self, socket_bytes: Callable[[BufferedWriter], int]) -> list[Holder]:
+        now = self.pools.loop.time()
+        return [
+            client.as_holder(f"host {self.host_id}", socket_bytes(client.transport))
+            for client in self._clients
+            if client.is_backed_up(now)
+        ]
 
     def places(self) -> list[Place]:
         return [stream for client in self._clients for stream in client.streams.values()]

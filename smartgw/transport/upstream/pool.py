@@ -33,6 +33,7 @@ from smartgw.transport.exchange import (
     ExchangeHandler,
     UpstreamStream,
 )
+from smartgw.transport.memory_holder import Holder
 from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.client_shares import (
@@ -53,6 +54,7 @@ from smartgw.transport.upstream.http1_client import (
 from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, LivenessCheck
 from smartgw.transport.upstream.progress import ProgressWatch, Stall
 from smartgw_hosts.http.heads import HeadLimits
+from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tasks import cancel_and_wait
@@ -732,6 +734,14 @@ class HostPool(ExchangePool):
             self.adopt(self._endpoint, connection)
         return has_room
 
+    def holders(self, socket_bytes: Callable[[BufferedWriter], int]) -> list[Holder]:
+        """Return the connections that hold memory because the host does not read.
+
+        `socket_bytes` measures a connection's socket. An HTTP/1 connection closes with its request,
+        so it holds nothing that does not count toward a client.
+        """
+        return []
+
     def enqueue(self, exchange: Exchange) -> None:
         """Queue an exchange, or fail its attempt at once if the pool is retired."""
         if self._endpoint.retired:
@@ -1026,6 +1036,16 @@ class Pools:
             for pools in self._by_host.values()
             for pool in pools
             if pool.scores and not pool.retired
+        ]
+
+    def holders(self, socket_bytes: Callable[[BufferedWriter], int]) -> list[Holder]:
+        """Return the connections to direct hosts that can be closed under memory pressure."""
+        return [
+            holder
+            for pools in self._by_host.values()
+            for pool in pools
+            if pool.http2
+            for holder in pool.holders(socket_bytes)
         ]
 
     def lost_hosts(self) -> list[str]:

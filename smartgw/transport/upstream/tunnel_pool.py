@@ -15,10 +15,13 @@ from smartgw.routing.tunnels import PING_SECONDS, TUNNEL, AdmittedTunnel, Tunnel
 from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.http2_fields import OutgoingFields
+from smartgw.transport.http2_frames import MAX_FRAMES, TunnelFrames
+from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.sockets import seconds_since_data, tcp_state
 from smartgw.transport.upstream.client_shares import Place
 from smartgw.transport.upstream.fair_queue import Shares
 from smartgw.transport.upstream.http2_client import (
+    STALLED_SECONDS,
     ClientOwner,
     ClientStream,
     Http2Client,
@@ -62,6 +65,12 @@ _STALLED_TIMEOUTS: Final = 2
 """Consecutive retransmission timeouts after which a tunnel is checked even if it delivers data."""
 _STUCK_TIMEOUTS: Final = 4
 """Consecutive timeouts after which it fails that check. Fewer are common on a lossy link."""
+_FRAMES_PER_STREAM: Final = 8
+"""How many frames each open stream adds to those that are processed as soon as they arrive."""
+_MAX_IMMEDIATE_FRAMES: Final = 512
+_FRAMES_PER_TURN: Final = 1_024
+ORDINARY_INVENTORY_BYTES: Final = 65_536
+"""An inventory of up to this size lists a few hundred containers."""
 _REPLICAS_PATH: Final = b"/.well-known/smartgw/replicas"
 
 
@@ -81,14 +90,19 @@ class TunnelEvents(ClientOwner, Protocol):
 class TunnelHttp2Client(Http2Client):
     """A tunnel. The host receives the list of replicas first, and requests only after it responds.
 
+    If a read has more small frames than the open streams explain, the rest waits for its turn in
+    `turns`, and nothing more is read meanwhile.
+
     Attributes:
         agent: the tunnel carries the requests of the host's containers.
+        holder: the tenant or the apps that the tunnel counts toward.
         process_number: see `AdmittedTunnel`.
         end: why the tunnel has ended or is ending.
         max_requests: maximum number of requests of the host, or of each of its containers.
             Long-lived streams do not count.
         on_abandoned: called once if the tunnel counts as lost, but stays open for its requests.
         on_draining: called once if the tunnel stays open only to finish its requests.
+        on_filling: called when input from the host accumulates.
         on_polled: receives the result of each poll, and None when the tunnel becomes ready.
         failed_check: when the last unanswered liveness check began, or 0 if the tunnel works again.
         heard_at: when data last reached this machine. It may be up to a second behind.
@@ -99,8 +113,11 @@ class TunnelHttp2Client(Http2Client):
         "_any_resets",
         "_backlog_until",
         "_check_started",
+        "_deferred_at",
+        "_deferred_frames",
         "_deferred_resets",
-        "_holder",
+        "_frames",
+        "_has_eof",
         "_host_sending",
         "_inventory",
         "_last_sent",
@@ -110,16 +127,21 @@ class TunnelHttp2Client(Http2Client):
         "_next_ping",
         "_pending_replicas",
         "_pinged",
+        "_progressed",
         "_sending_replicas",
         "_stalled_at_byte",
         "_tunnel_owner",
+        "_turns",
         "agent",
         "end",
         "failed_check",
         "heard_at",
+        "holder",
+        "host_id",
         "max_requests",
         "on_abandoned",
         "on_draining",
+        "on_filling",
         "on_polled",
         "process_number",
         "round_trip",
@@ -133,17 +155,22 @@ class TunnelHttp2Client(Http2Client):
         windows: WindowBudget,
         replicas: bytes,
         max_requests: int,
+        turns: FairScheduler,
     ) -> None:
         """Start HTTP/2 on an admitted tunnel.
 
         Args:
             replicas: the body of the request that sends the list of replicas.
+            turns: schedules the tunnels that have many frames to process.
         """
         self.agent = admitted.agent
         self.max_requests = max_requests
         self.on_polled: Callable[[bytes | None], None] | None = None
         self.on_abandoned: Callable[[], None] | None = None
         self.on_draining: Callable[[], None] | None = None
+        self.on_filling: Callable[[], None] | None = None
+        self.holder = admitted.holder
+        self.host_id = admitted.host_id
         self.process_number = admitted.process_number
         self.end = TunnelEnd.LOST
         self.round_trip = 0.0
@@ -152,7 +179,12 @@ class TunnelHttp2Client(Http2Client):
         self._check_started = 0.0
         self._last_sent = 0.0
         self._next_ping = 0.0
-        self._holder = admitted.holder
+        self._turns = turns
+        self._frames = TunnelFrames()
+        self._deferred_frames = b""
+        self._deferred_at = 0.0
+        self._has_eof = False
+        self._progressed = False  # the last batch of frames had something for a request
         self._deferred_resets: dict[SessionStream, int] = {}
         self._inventory: InventoryStream | None = None
         self._host_sending: Sending | None = None
@@ -180,7 +212,7 @@ class TunnelHttp2Client(Http2Client):
         self.speaks_grpc = admitted.http2
 
     def new_window(self, tenant: str) -> GrowingWindow:
-        return super().new_window(tenant if self.agent else self._holder)
+        return super().new_window(tenant if self.agent else self.holder)
 
     @property
     def accepts_requests(self) -> bool:
@@ -190,7 +222,8 @@ class TunnelHttp2Client(Http2Client):
     @property
     def has_stream(self) -> bool:
         """Whether the tunnel can take another request now."""
-        return self.is_usable and not self.is_busy and len(self.streams) < self._max_streams
+        has_room = len(self.streams) < self._max_streams and not self.is_congested
+        return has_room and self.is_usable and not self.is_busy
 
     @property
     def is_usable(self) -> bool:
@@ -254,9 +287,13 @@ class TunnelHttp2Client(Http2Client):
             self.leave()
             self._report_poll(None)
 
+    def is_polling(self, stream: "InventoryStream") -> bool:
+        """Return whether a poll has neither ended nor been replaced."""
+        return stream is self._inventory
+
     def poll_ended(self, stream: "InventoryStream", body: bytes | None) -> None:
         """Report the result of a poll, unless another poll has replaced it."""
-        if stream is self._inventory:
+        if self.is_polling(stream):
             self._cancel_poll()
             self._report_poll(body)
 
@@ -268,6 +305,7 @@ class TunnelHttp2Client(Http2Client):
         stream = self._inventory
         if stream is not None:
             self._inventory = None
+            stream.body.clear()  # the stream stays open until its reset can be written
             self.own_streams = 0
             self.cancel(stream)
 
@@ -321,9 +359,78 @@ class TunnelHttp2Client(Http2Client):
             self._report_poll(None)
         self._send_pending_replicas()
 
-    # ---- liveness ----
+    # ---- memory ----
+
+    def held_bytes(self) -> int:
+        return super().held_bytes() + len(self._deferred_frames) + self._inventory_bytes()
+
+    def _inventory_bytes(self) -> int:
+        return 0 if self._inventory is None else len(self._inventory.body)
+
+    def is_backed_up(self, now: float) -> bool:
+        is_flooding = bool(self._deferred_frames) and (
+            not self._progressed or now - self._deferred_at >= STALLED_SECONDS
+        )
+        has_large_inventory = self._inventory_bytes() > ORDINARY_INVENTORY_BYTES
+        return is_flooding or has_large_inventory or super().is_backed_up(now)
+
+    def report_filling(self) -> None:
+        """Report that input from the host is accumulating."""
+        if self.on_filling is not None:
+            self.on_filling()
+
+    # ---- taking turns ----
 
     def data_received(self, data: bytes) -> None:
+        if self._deferred_frames:
+            self._deferred_frames += data
+            return
+        allowance = MAX_FRAMES + _FRAMES_PER_STREAM * len(self.streams)
+        if self._process_batch(data, min(allowance, _MAX_IMMEDIATE_FRAMES)):
+            self._deferred_at = self.last_received
+            self.transport.pause_reading()
+            self.report_filling()
+
+    def run_step(self) -> None:
+        """Take a turn: process the next batch of frames."""
+        has_more = self._process_batch(self._deferred_frames, _FRAMES_PER_TURN)
+        if self._progressed:
+            self._turns.credit(self.holder)  # real work stays out of the slow lane
+        if has_more or self.transport.is_closing():
+            return
+        if self._has_eof:
+            self.transport.close()
+        else:
+            self.transport.resume_reading()
+
+    def _process_batch(self, data: bytes, allowance: int) -> bool:
+        """Process the frames that `allowance` covers. Return whether others wait for a turn."""
+        size = self._frames.feed(data, allowance)
+        self._deferred_frames = b""
+        self._progressed = False
+        try:
+            self._process(data[:size])
+        except Exception:
+            self.transport.abort()  # in a turn, the event loop would leave the tunnel paused
+            raise
+        if size == len(data) or self._closing or self.transport.is_closing():
+            return False
+        self._deferred_frames = data[size:]
+        self._turns.add(self.holder, self)
+        return True
+
+    def consume(self, stream: SessionStream, size: int) -> None:
+        if size:
+            self._progressed = True
+        super().consume(stream, size)
+
+    def eof_received(self) -> bool | None:
+        self._has_eof = True
+        return bool(self._deferred_frames)  # they may complete responses, so stay open for them
+
+    # ---- liveness ----
+
+    def _process(self, data: bytes) -> None:
         self._missed = 0
         has_recovered = self.failed_check > 0 and not self._is_sending_stuck()
         if has_recovered:
@@ -348,6 +455,7 @@ class TunnelHttp2Client(Http2Client):
         return super().begin(stream, fields, done)
 
     def _on_streams_closed(self) -> None:
+        self._progressed = True
         self._tunnel_owner.stream_available()  # without postponing the next PING
 
     def expire(self, now: float) -> None:
@@ -457,6 +565,8 @@ class TunnelHttp2Client(Http2Client):
     def connection_lost(self, exc: Exception | None) -> None:
         if self.end is TunnelEnd.LOST and self._draining:
             self.end = TunnelEnd.DRAINED
+        self._turns.discard(self.holder, self)
+        self._deferred_frames = b""
         self._deferred_resets.clear()
         self._inventory = None
         self.on_polled = None
@@ -520,13 +630,13 @@ class ReplicasStream(ControlStream):
 
 
 class InventoryStream(ControlStream):
-    """The long poll for an agent's next list of containers."""
+    """The long poll for an agent's next list of containers. `body` is what has arrived of it."""
 
-    __slots__ = ("_body",)
+    __slots__ = ("body",)
 
     def __init__(self, tunnel: TunnelHttp2Client, h2: http2_library.Connection) -> None:
         super().__init__(tunnel, h2)
-        self._body = bytearray()
+        self.body = bytearray()
 
     def take_head(self, fields: tuple[tuple[bytes, bytes], ...], done: bool) -> None:
         if done or fields[0][1] != b"200":
@@ -534,13 +644,17 @@ class InventoryStream(ControlStream):
 
     def take_body(self, payload: bytes, done: bool) -> None:
         self._tunnel.consume(self, len(payload))
+        if not self._tunnel.is_polling(self):
+            return
         # One excess byte is enough for the parser to report the size.
-        self._body += payload[: inventory.MAX_INVENTORY_BYTES + 1 - len(self._body)]
-        if done or len(self._body) > inventory.MAX_INVENTORY_BYTES:
+        self.body += payload[: inventory.MAX_INVENTORY_BYTES + 1 - len(self.body)]
+        if len(self.body) > ORDINARY_INVENTORY_BYTES:
+            self._tunnel.report_filling()
+        if done or len(self.body) > inventory.MAX_INVENTORY_BYTES:
             self.take_end([])
 
     def take_end(self, trailers: list[bytes]) -> None:
-        body, self._body = bytes(self._body), bytearray()
+        body, self.body = bytes(self.body), bytearray()
         self._tunnel.poll_ended(self, body)
 
     def closed(self, error: int) -> None:
@@ -897,7 +1011,7 @@ class TunneledContainerPool(StreamPool):
         for tunnel in self._agent.agent_tunnels():
             free += max(0, tunnel.free_streams)
             max_requests += tunnel.max_requests
-            if best is None or tunnel.is_less_loaded_than(best):
+            if not tunnel.is_congested and (best is None or tunnel.is_less_loaded_than(best)):
                 best = tunnel
         held = self._agent.share.usage(self.holder[0], self.holder[1]) + len(self._streams)
         return best if len(self.requests) < max_requests and held < free else None

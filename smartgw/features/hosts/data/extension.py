@@ -4,7 +4,8 @@ import asyncio
 import json
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -12,6 +13,7 @@ from smartgw.base.allowance import Allowance
 from smartgw.base.client_ip import client_ip_key, parse_client_ip
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import FairShare
+from smartgw.base.os import memory
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.proxy.worker.topics import CLUSTERS, ChannelEvent, Rpc, Stage, Topic
@@ -37,6 +39,8 @@ from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
+from smartgw.transport.memory_holder import Holder
+from smartgw.transport.scheduling import FairScheduler
 from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
 from smartgw_hosts.system import use_bbr_if_distant
@@ -60,6 +64,8 @@ if TYPE_CHECKING:
 
 REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
+SUSPENDED: Final = Topic[Set[str]]("suspended tunnel holders", Stage.IMMEDIATE)
+"""The suspended tenants, named as in `AdmittedTunnel.holder`."""
 HANDOVER_BEGAN: Final = ChannelEvent[None]("tunnel handover began")
 """Signals that a handover has begun, so requests should wait longer for a host's first tunnel."""
 ADMIT: Final = Rpc[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
@@ -83,6 +89,10 @@ number.
 _MAX_HANDSHAKES: Final = 256
 """Maximum number of handshakes that a process receives, and verifies, at once."""
 _TOO_MANY_HANDSHAKES: Final = "too many handshakes are in progress"
+_ORDINARY_TUNNELS: Final = 4
+"""An ordinary host has at most two tunnels to a process, and two more while those drain."""
+_TRIM_DELAY: Final = 0.1
+"""Seconds until closed tunnels have released their memory."""
 _INITIAL_POLL_DELAY: Final = 0.005
 """Initial delay when polling for a complete handshake message. It doubles after each poll."""
 
@@ -152,12 +162,18 @@ class Tunnels(Extension):
         self._reporting: asyncio.Task[None] | None = None
         self._tunnels: dict[int, TunnelHttp2Client] = {}
         self._notices: dict[int, tuple[str, str]] = {}
+        self._overload = plane.listeners.server.overload
+        self._suspended: Set[str] = frozenset()
+        # Not the listener's scheduler, where a flood of clients would delay the tunnels.
+        self._turns = FairScheduler(plane.pools.loop)
         self._count = 0
-        self._rtt_timer: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self._keys: Sequence[PublicKey] = ()
         self._set_replicas(())
         self.configure(plane.settings)
         plane.proxy.serve_tunnels(self.open)
+        self._overload.holder_sources.append(self._holders)
+        plane.handlers.subscribe(SUSPENDED, self._set_suspended)
         plane.handlers.subscribe(REPLICAS, self._set_replicas)
         plane.handlers.subscribe(CLUSTERS, self._set_keys)
         plane.handlers.subscribe(NOTICE, self._set_notice)
@@ -214,13 +230,60 @@ class Tunnels(Extension):
 
     async def stop(self) -> None:
         """Cancel pending handshakes and close all tunnels gracefully."""
-        if self._rtt_timer is not None:
-            self._rtt_timer.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
         await cancel_and_wait(*self._handshakes)
         for tunnel in list(self._tunnels.values()):
             tunnel.on_polled = None
             tunnel.finish(TunnelEnd.DRAINED)
         await cancel_and_wait(self._reporting)
+
+    # ---- memory ----
+
+    def _excessive_tunnels(self) -> Iterator[tuple["TunnelHttp2Client", int]]:
+        """Yield the tunnels that hold more than an ordinary host needs.
+
+        Each comes with the size of its inventory that waits for the control plane. Ordinary tunnels
+        are left out, or a tenant with thousands of hosts would be the largest holder in any flood.
+        """
+        if not self._tunnels:
+            return
+        from smartgw.transport.upstream.tunnel_pool import ORDINARY_INVENTORY_BYTES
+
+        now = self.pools.loop.time()
+        counts = Counter(tunnel.host_id for tunnel in self._tunnels.values())
+        for number, tunnel in self._tunnels.items():
+            result = self._poll_results.get(number)
+            unreported = 0 if result is None else len(result.body or b"")
+            if (
+                counts[tunnel.host_id] > _ORDINARY_TUNNELS
+                or unreported > ORDINARY_INVENTORY_BYTES
+                or tunnel.is_backed_up(now)
+            ):
+                yield tunnel, unreported
+
+    def _holders(self) -> list[Holder]:
+        socket_bytes = self._overload.socket_bytes
+        return [
+            tunnel.as_holder(tunnel.holder, socket_bytes(tunnel.transport), unreported)
+            for tunnel, unreported in self._excessive_tunnels()
+        ]
+
+    def _set_suspended(self, holders: Set[str]) -> None:
+        self._suspended = holders
+        self._free_suspended()
+
+    def _free_suspended(self) -> None:
+        """Close the excessive tunnels of suspended tenants. The others are ready for a resume."""
+        if not self._suspended:
+            return
+        excessive = [
+            tunnel for tunnel, _ in self._excessive_tunnels() if tunnel.holder in self._suspended
+        ]
+        for tunnel in excessive:
+            tunnel.discard()
+        if excessive:
+            self.pools.loop.call_later(_TRIM_DELAY, memory.trim_heap)
 
     # ---- agents' inventories ----
 
@@ -368,32 +431,39 @@ class Tunnels(Extension):
             windows=self.pools.windows,
             replicas=self._announcement_for(number),
             max_requests=self._max_streams,
+            turns=self._turns,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
+        tunnel.on_filling = self._overload.wake
         tunnel.on_abandoned = partial(self._report_end, number, TunnelEnd.LOST)
         tunnel.on_draining = partial(self._control.notify, DRAINING, (self._replica_id, number))
         if admitted.agent:
             tunnel.on_polled = partial(self._on_polled, admitted.host_id, number)
         pool.add(tunnel)
-        if self._rtt_timer is None:
-            self._report_round_trips()
+        if self._check_timer is None:
+            self._check_periodically()
         exchange.begin_response(101)
         self._proxy.settle(exchange)
 
-    def _report_round_trips(self) -> None:
-        """Report round trips and links to the control process for as long as tunnels are open."""
-        self._rtt_timer = None
+    def _check_periodically(self) -> None:
+        """Do the recurring work, for as long as tunnels are open."""
+        self._check_timer = None
         if self._tunnels:
-            self._rtt_timer = self.pools.loop.call_later(PING_SECONDS, self._report_round_trips)
-            found = {number: tunnel.round_trip for number, tunnel in self._tunnels.items()}
-            self._control.notify(ROUND_TRIPS, (self._replica_id, found))
-            links = {
-                number: link
-                for number, tunnel in self._tunnels.items()
-                if (link := tunnel.measure_link()) is not None
-            }
-            if links:
-                self._control.notify(LINKS, (self._replica_id, links))
+            self._check_timer = self.pools.loop.call_later(PING_SECONDS, self._check_periodically)
+            self._report_round_trips()
+            self._free_suspended()
+
+    def _report_round_trips(self) -> None:
+        """Report round trips and links to the control process."""
+        found = {number: tunnel.round_trip for number, tunnel in self._tunnels.items()}
+        self._control.notify(ROUND_TRIPS, (self._replica_id, found))
+        links = {
+            number: link
+            for number, tunnel in self._tunnels.items()
+            if (link := tunnel.measure_link()) is not None
+        }
+        if links:
+            self._control.notify(LINKS, (self._replica_id, links))
 
     def ended(self, number: int, reason: TunnelEnd) -> None:
         """Forget a tunnel that has closed."""

@@ -64,6 +64,11 @@ _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 _log = logging.getLogger(__name__)
 
 
+def tenant_holder(tenant: str) -> str:
+    """Return the key under which a tenant's tunnels are counted."""
+    return f"tenant {tenant}"
+
+
 def share_holder(granted: Sequence[str], state: ConfigState | None) -> str:
     """Return the key under which a host's tunnels are counted for fair sharing.
 
@@ -72,10 +77,10 @@ def share_holder(granted: Sequence[str], state: ConfigState | None) -> str:
     """
     for app_id in granted:
         if (tenant := split_pattern(app_id)[1]) not in ("", "*", DEFAULT_TENANT):
-            return f"tenant {tenant}"
+            return tenant_holder(tenant)
         app = None if state is None else get_app(state, app_id)
         if app is not None and app.effective_tenant != DEFAULT_TENANT:
-            return f"tenant {app.tenant}"
+            return tenant_holder(app.effective_tenant)
     return f"apps {','.join(sorted(granted))}"
 
 

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import REPORT_SECONDS
-from smartgw.features.apps.queries import changed_apps
+from smartgw.control.tenants.records import TENANTS
+from smartgw.features.apps.queries import TENANT_CONFIGS, changed_apps
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.data.extension import (
     ADMIT,
@@ -25,6 +26,7 @@ from smartgw.features.hosts.data.extension import (
     POLLED,
     REPLICAS,
     ROUND_TRIPS,
+    SUSPENDED,
 )
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.notices import hosts_of, notice_for
@@ -34,7 +36,7 @@ from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.features.hosts.tunnels.enrollments import HostGrants, JoinTokens
 from smartgw.features.hosts.tunnels.handover import TunnelHandover
-from smartgw.features.hosts.tunnels.handshakes import TunnelAdmission
+from smartgw.features.hosts.tunnels.handshakes import TunnelAdmission, tenant_holder
 from smartgw.features.hosts.tunnels.inventories import InventoryPoller
 from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.features.hosts.tunnels.readiness import TunnelReadiness
@@ -114,6 +116,7 @@ class HostTunnels:
             app_url=lambda agent_id, app_id: self._grants.app_url(agent_id, [app_id]),
         )
         self._replicas: tuple[TunnelReplica, ...] = ()
+        self._suspended: frozenset[str] = frozenset()
         self._poll_task: asyncio.Task[None] | None = None
         self._rate_limited_log = RateLimitedLogger(REPORT_SECONDS, _log)
 
@@ -145,6 +148,15 @@ class HostTunnels:
         self._grants.verifier.invalidate(changed_apps(changed))
         if self._trust.ephemeral:
             self._start()
+        if changed.of(TENANTS):
+            self._publish_suspended(desired)
+
+    def _publish_suspended(self, desired: ConfigState) -> None:
+        configs = desired.index(TENANT_CONFIGS).items()
+        suspended = frozenset(tenant_holder(name) for name, config in configs if config.suspended)
+        if suspended != self._suspended:
+            self._suspended = suspended
+            self._gateway.data_plane.publish(SUSPENDED, suspended)
 
     def check_grants(self) -> None:
         """Stop routing to revoked hosts without waiting for the next poll."""

@@ -8,13 +8,12 @@ import pytest
 from smartgw.transport.downstream.last_resort import (
     BACKED_UP_BYTES,
     PROTECTED_BYTES,
-    Activity,
-    Holder,
     LastResort,
     choose_victims,
     choose_victims_for_sockets,
     is_excessive,
 )
+from smartgw.transport.memory_holder import Activity, Holder
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 
 LIMIT = 1_000 * CONNECTION_BYTES

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import ngh2
 from ngh2.events import StreamClosed
 
+from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_session import StreamTransport
@@ -57,8 +58,9 @@ class Wire:
         listener.handler.flush_queue = self.flushes
         listener.handler.counters.http2_floods = 0
         listener.hand_over.return_value = self.transport
+        admitted = Mock(resets=resets, process_number=1, holder="", host_id="host")
         self.client = TunnelHttp2Client(
-            listener, Mock(), Mock(resets=resets, process_number=1), WindowBudget(), b"{}", 100
+            listener, Mock(), admitted, WindowBudget(), b"{}", 100, FairScheduler(self.loop)
         )
         self.exchange_data()
         return self.client

@@ -1,0 +1,82 @@
+"""A tenant's hosts cannot take a gateway's memory from the other apps."""
+
+import contextlib
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.raw_tunnel_host import RawTunnel
+from tests.support.tunnel_hosts import tunneled_host
+
+LIMIT_MIB = 200
+INVENTORY_BYTES = 2_000_000
+
+
+class Tenant:
+    """A new tenant with one app, which opens raw tunnels."""
+
+    def __init__(self, cluster: Cluster, gateway: Gateway, stack: contextlib.ExitStack) -> None:
+        self.name = cluster.new_app("tenant")
+        self._cluster = cluster
+        self._gateway = gateway
+        self._stack = stack
+        self._app = cluster.new_app()
+        self.put({})
+        cluster.register(self._app, tenant=self.name)
+
+    def put(self, fields: dict[str, bool]) -> None:
+        status, body = self._gateway.internal(f"/api/v3/tenants/{self.name}", "PUT", fields)
+        assert status < 300, body
+
+    def new_agent(self) -> RawTunnel:
+        host_id = self._cluster.new_app("agent")
+        self._cluster.enroll(host_id, [f"*@{self.name}"])
+        connection = self._stack.enter_context(self._gateway.downstream())
+        return RawTunnel(connection, host_id, (), agent=True)
+
+
+@pytest.fixture
+def stack() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def test_the_tenant_that_fills_the_memory_loses_tunnels_and_is_named(
+    cluster: Cluster, stack: contextlib.ExitStack
+) -> None:
+    gateway = cluster.gateway({"limits": {"memory_mib": LIMIT_MIB}})
+    stack.callback(gateway.stop)
+    neighbor = stack.enter_context(tunneled_host(cluster, gateway))
+    tenant = Tenant(cluster, gateway, stack)
+    ordinary = tenant.new_agent()
+    agents = []
+    for _ in range((LIMIT_MIB << 20) // INVENTORY_BYTES):
+        agents.append(tenant.new_agent())
+        with contextlib.suppress(ConnectionError):
+            agents[-1].begin_inventory(INVENTORY_BYTES)
+        agents = [agent for agent in agents if agent.is_open()]
+        assert ordinary.is_open()
+    assert gateway.request(neighbor.hostname).status == 200
+    assert gateway.rss() < LIMIT_MIB << 20
+    wait_until(lambda: "limit_reached" in gateway.problems())
+    advice = gateway.problems()["limit_reached"]["next_step"]
+    assert f"smartgw tenants suspend {tenant.name}" in advice
+    assert "firewall" not in advice
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_suspended_tenant_keeps_only_its_ordinary_tunnels(
+    cluster: Cluster, stack: contextlib.ExitStack, workers: int
+) -> None:
+    gateway = cluster.gateway({"processes": {"workers": workers}})
+    stack.callback(gateway.stop)
+    tenant, other_tenant = Tenant(cluster, gateway, stack), Tenant(cluster, gateway, stack)
+    ordinary, excessive, other = tenant.new_agent(), tenant.new_agent(), other_tenant.new_agent()
+    excessive.begin_inventory(INVENTORY_BYTES)
+    other.begin_inventory(INVENTORY_BYTES)
+    assert excessive.is_open()
+    tenant.put({"suspended": True})
+    wait_until(lambda: not excessive.is_open())
+    assert ordinary.is_open()
+    assert other.is_open()
