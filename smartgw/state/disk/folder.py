@@ -186,7 +186,8 @@ class StateFolder:
 
     def _read(self, name: str, size: int | None = None) -> bytes:
         with open(self.path / name, "rb", opener=system.open_nonblocking) as file:
-            return file.read(size or self._kind.max_bytes + 1)
+            # `read` first allocates all that it is asked for, which a small machine refuses.
+            return file.read(size or min(os.fstat(file.fileno()).st_size, self._kind.max_bytes + 1))
 
     def close(self) -> None:
         """Release the lock, so that another process can write."""

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +26,7 @@ from smartgw.features.hosts.cache import (
 )
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.state.disk.bundle import FileRejectReason
-from smartgw.state.disk.folder import retired_key_file
+from smartgw.state.disk.folder import BundleFolder, retired_key_file
 from smartgw_hosts import keyfile
 from smartgw_hosts.resolver import CachingResolver
 from tests.support.gateway import identity_of, seed_file
@@ -338,3 +339,16 @@ async def test_stopping_keeps_a_write_that_is_waiting_for_a_thread(
     contents = reopen(folder).load()
     assert contents is not None
     assert contents.hosts == ()
+
+
+def test_reading_a_small_copy_needs_little_memory(tmp_path: Path) -> None:
+    """A 512 MB machine refuses to allocate the largest allowed size, and could not restart."""
+    folder = BundleFolder(tmp_path, None)
+    (tmp_path / folder.name).write_bytes(b"small")
+    tracemalloc.start()
+    try:
+        assert folder.read_files() == (b"small", b"")
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 1 << 20
