@@ -117,7 +117,7 @@ class Core(Context):
         )
         self.applier = ChangeApplier(self, self._apply, self.audit.event)
         self.applier.rejected_settings = lambda: self.resolver.rejected
-        self.recovery = MemoryRecovery(settings.state.dir)
+        self.recovery = MemoryRecovery(settings.state.dir, self.applier.end_probation)
         self.readiness = ReadinessTracker(self, lambda: self.health.findings())
         self.nats = NatsMonitor(settings)
         self.nats_client = self.connect("discovery", self.readiness.on_nats_state)

@@ -7,7 +7,7 @@ liveness check, and whatever runs the gateway replaces it. The record of a repla
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -78,9 +78,12 @@ class MemoryRecovery:
 
     Args:
         state_dir: The gateway's `state.dir`. Without one, a new gateway knows of no replacement.
+        end_probation: Called before a replacement, so that it does not count as a crash. Otherwise
+            whoever can fill a process could make the gateway reject its latest change.
     """
 
-    def __init__(self, state_dir: Path | None) -> None:
+    def __init__(self, state_dir: Path | None, end_probation: Callable[[], None]) -> None:
+        self._end_probation = end_probation
         self._file = None if state_dir is None else state_dir / FILE_NAME
         self._replacements: list[Replacement] = []
         self._stuck: Mapping[int, Fullness] = {}
@@ -110,6 +113,8 @@ class MemoryRecovery:
             for process, fullness in full.items()
             if fullness.seconds >= replacement_delay(process, fullness.cause, self._replacements)
         }
+        if due:
+            self._end_probation()
         own = due.pop(OWN_PROCESS, None)
         has_liveness_changed = (own is None) != self.is_alive
         for process, replacement in due.items():

@@ -251,10 +251,14 @@ class ChangeApplier(BackgroundService):
         if restored is not None:
             self.apply(restored, restored.full_diff())
 
-    def release_files(self) -> None:
-        """Release the files to the next process. A later crash is not blamed on any change."""
+    def end_probation(self) -> None:
+        """Blame no change that has been applied so far for a later crash."""
         self._refusals.probation = None
         self._persist()
+
+    def release_files(self) -> None:
+        """Release the files to the next process, and end the probation."""
+        self.end_probation()
         files, self._files = self._files, None
         for file in files or ():
             self._writer.submit(file.close)

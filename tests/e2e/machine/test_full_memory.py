@@ -52,6 +52,14 @@ def _serving_processes(machine: InstalledMachine) -> list[int]:
     return [child for child in children if "worker" in command(child)] or [pid]
 
 
+def _is_ready_without(machine: InstalledMachine, pid: int) -> bool:
+    with contextlib.suppress(CommandError, OSError):
+        is_recovering = "process_failing" in _problems(machine)
+        is_ready = _status(machine)["readiness"]["ready"] and not is_recovering
+        return is_ready and pid not in _serving_processes(machine)
+    return False
+
+
 @pytest.mark.parametrize(("workers", "processes"), [(1, 1), (2, 3)])
 def test_a_leaking_process_is_replaced(
     tmp_path: Path, leaking: dict[str, str], workers: int, processes: int
@@ -62,6 +70,7 @@ def test_a_leaking_process_is_replaced(
         with tunnel_host(machine, tmp_path / "host.seed"):
             wait_until(lambda: serves_shop(machine))
             victim, *others = _serving_processes(machine)
+            machine.api.put("/api/v3/apps/blog", {"label": "blog"})
             os.kill(victim, signal.SIGUSR1)
 
             wait_until(lambda: "memory_full" in _problems(machine))
@@ -76,6 +85,10 @@ def test_a_leaking_process_is_replaced(
             assert set(others) < set(serving)
             assert "once in the last hour" in _problems(machine)["process_replaced"]["message"]
             assert "did not free enough" in machine.directory.log("gateway").read_text()
+            # If the replacement had counted against the last change, this crash would undo it.
+            os.kill(serving[0], signal.SIGKILL)
+            wait_until(lambda: _is_ready_without(machine, serving[0]))
+            assert "change_not_applied" not in _problems(machine)
 
 
 @pytest.fixture

@@ -33,11 +33,13 @@ def plane_with(process: int, cause: FullCause, seconds: float) -> Mock:
 async def test_the_cause_decides_about_readiness_and_replacement(
     cause: FullCause, seconds: float, is_ready: bool, is_replaced: bool
 ) -> None:
-    recovery = MemoryRecovery(None)
+    end_probation = Mock()
+    recovery = MemoryRecovery(None, end_probation)
     plane = plane_with(2, cause, seconds)
     await recovery.check(plane, NOW)
     assert (not recovery.missing()) == is_ready
     assert plane.replace_worker.called == is_replaced
+    assert end_probation.called == is_replaced
     assert recovery.is_alive
 
 
@@ -49,19 +51,19 @@ async def test_each_restart_that_cannot_help_doubles_the_next_wait(
     tmp_path: Path, cause: FullCause, waits: list[int]
 ) -> None:
     for wait in waits:
-        recovery = MemoryRecovery(tmp_path)
+        recovery = MemoryRecovery(tmp_path, Mock())
         await recovery.check(plane_with(OWN_PROCESS, cause, wait - 1), NOW)
         assert recovery.is_alive
         await recovery.check(plane_with(OWN_PROCESS, cause, wait), NOW)
         assert not recovery.is_alive
-    (finding,) = MemoryRecovery(tmp_path).findings(NOW + 3_599)
+    (finding,) = MemoryRecovery(tmp_path, Mock()).findings(NOW + 3_599)
     assert finding.facts["times"] == "3 times"
-    assert not list(MemoryRecovery(tmp_path).findings(NOW + 3_600))
+    assert not list(MemoryRecovery(tmp_path, Mock()).findings(NOW + 3_600))
 
 
 async def test_a_damaged_or_unwritable_file_prevents_no_replacement(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_bytes(b'[{"time": "\xff')
     for folder in (tmp_path, tmp_path / "missing"):
-        recovery = MemoryRecovery(folder)
+        recovery = MemoryRecovery(folder, Mock())
         await recovery.check(plane_with(OWN_PROCESS, FullCause.UNKNOWN, 12), NOW)
         assert not recovery.is_alive
