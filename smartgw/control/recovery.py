@@ -36,7 +36,7 @@ _SAVE_SECONDS: Final = 1.0
 
 _REASONS: Final = {
     FullCause.CONNECTIONS: "many clients held connections",
-    FullCause.CONFIGURATION: "its apps and hosts alone need nearly all of it",
+    FullCause.CONFIGURATION: "it needs that much for its code, apps and hosts alone",
     FullCause.UNKNOWN: "closing connections did not free enough",
 }
 
@@ -170,13 +170,15 @@ def _describe(process: int, fullness: Fullness) -> str:
 
 def _advice(process: int, fullness: Fullness) -> str:
     if fullness.cause is FullCause.CONFIGURATION:
-        return (
+        advice = (
             "A restart would not help. Give the gateway more memory, or raise limits.memory_mib if "
-            "it is set. With fewer workers (processes.workers), each gets more."
+            f"it is set, so that each process gets about {2 * fullness.used >> 20} MiB."
         )
+        is_worker = process != OWN_PROCESS
+        return f"{advice} Using fewer workers also gives each more." if is_worker else advice
     if process == OWN_PROCESS:
         return (
-            "The supervisor, systemd or a liveness probe on /healthz replaces it within a minute. "
-            "If you use none of them, restart the gateway."
+            "Wait a minute for the process to be replaced. In a manual setup without systemd or a "
+            "liveness probe on /healthz, restart the gateway yourself."
         )
-    return "No action is needed, because the worker is about to be replaced."
+    return "Wait a few seconds for the worker to be replaced."

@@ -107,7 +107,7 @@ MEMORY_FULL = ProblemType(
 PROCESS_REPLACED = ProblemType(
     id="process_replaced",
     severity=Severity.WARNING,
-    message="{gateway} has replaced a full process {times} in the last hour: {why}.",
+    message="{gateway} has replaced a full process {times} in the last hour. Most recently, {why}.",
     effect="The old process's connections were lost. This notice ends after an hour.",
     next=(
         "If this keeps happening, give the gateway more memory. If it fills that too, report a "

@@ -4,6 +4,7 @@ import asyncio
 import os
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +13,13 @@ HUNG_SECONDS: Final = 30.0
 _TICK_SECONDS: Final = 1.0
 _CONNECT_SECONDS: Final = 5.0
 _RESPONSE_BYTES: Final = 64
+
+
+class Failure(StrEnum):
+    """Why a process must be replaced, worded for the log."""
+
+    HUNG = "is not responding"
+    REPORTED = "has failed its liveness check because its memory is full"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +68,7 @@ def seconds_available(before: Activity, after: Activity, tick: float) -> float:
     return min(tick, after.cpu_seconds - before.cpu_seconds) if after.busy else tick
 
 
-async def find_failure(pid: int, probe: Probe) -> str | None:
+async def find_failure(pid: int, probe: Probe) -> Failure | None:
     """Send a probe, and return why the process must be replaced, or None if it is alive.
 
     A server that cannot be reached is not hung: it may still be loading its data.
@@ -77,9 +85,9 @@ async def find_failure(pid: int, probe: Probe) -> str | None:
     except OSError:
         return None
     if response is None:
-        return "is not responding"
+        return Failure.HUNG
     if probe.failure is not None and response.startswith(probe.failure):
-        return "has failed its liveness check"
+        return Failure.REPORTED
     return None
 
 

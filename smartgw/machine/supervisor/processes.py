@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 
 from smartgw.base.os import notify
 from smartgw.base.os.parent import die_with
-from smartgw.machine.supervisor.liveness import Probe, find_failure
+from smartgw.machine.supervisor.liveness import Failure, Probe, find_failure
 from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.tasks import wait_at_most
 
@@ -207,6 +207,8 @@ class Service:
         failure = await find_failure(process.pid, probe)
         if failure is not None and process is self.process:
             _log.warning("%s (pid %d) %s; killing it", self.name, process.pid, failure)
+            if failure is Failure.REPORTED:
+                self._failures = 0  # the process had started, so a longer delay would not help
             process.kill()
 
     def export(self) -> dict[str, Any]:

@@ -296,7 +296,11 @@ class OverloadManager:
         self._handler.shedding = pressure.critical or self._is_container_full(used)
         self._check_overdue_at = time.monotonic() + _OVERDUE_SECONDS
         if high and not was_high:
-            _log.warning("Memory usage is near the limit; rejecting new connections with 503")
+            _log.warning(
+                "Memory usage is near the limit (%d of %d MiB); rejecting new connections",
+                used >> 20,
+                pressure.limit >> 20,
+            )
         elif was_high and not high:
             _log.warning("Memory usage is back to normal; accepting new connections")
 

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from smartgw.machine.supervisor import liveness
-from smartgw.machine.supervisor.liveness import Activity, Probe, find_failure
+from smartgw.machine.supervisor.liveness import Activity, Failure, Probe, find_failure
 
-HUNG = "is not responding"
 SERVER = """\
 import os, socket, sys, time
 listener = socket.socket(socket.AF_UNIX)
@@ -27,20 +26,20 @@ client, _ = listener.accept()
     [
         ("client.send(client.recv(4))", None),
         ("client.close()", None),
-        ("client.send(b'FULL since noon')", "has failed its liveness check"),
-        ("pass", HUNG),
-        ("while True: pass", HUNG),
-        (f"os.kill(os.getpid(), {signal.SIGSTOP})", HUNG),
+        ("client.send(b'FULL since noon')", Failure.REPORTED),
+        ("pass", Failure.HUNG),
+        ("while True: pass", Failure.HUNG),
+        (f"os.kill(os.getpid(), {signal.SIGSTOP})", Failure.HUNG),
     ],
 )
 def test_only_a_silent_or_failed_server_is_replaced(
     tmp_path_factory: pytest.TempPathFactory,
     monkeypatch: pytest.MonkeyPatch,
     behavior: str,
-    failure: str | None,
+    failure: Failure | None,
 ) -> None:
     monkeypatch.setattr(liveness, "_TICK_SECONDS", 0.02)
-    if failure == HUNG:
+    if failure is Failure.HUNG:
         monkeypatch.setattr(liveness, "HUNG_SECONDS", 0.1)
     path = tmp_path_factory.mktemp("probe") / "socket"
     command = [sys.executable, "-c", f"{SERVER}{behavior}\ntime.sleep(120)", str(path)]
