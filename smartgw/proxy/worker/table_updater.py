@@ -143,7 +143,6 @@ class TableUpdater:
         self._moves: dict[str, tuple[AppConfig, AppConfig]] = {}
         self._pins: dict[str, str] = {}
         self._complete = False
-        self._is_starting = True
         self._pending: _Generation | None = None
         self._staging: _Generation | None = None
         self._register_timer: asyncio.TimerHandle | None = None
@@ -326,11 +325,9 @@ class TableUpdater:
 
     def _publish(self, snapshot: Snapshot) -> None:
         self._proxy.set_snapshot(snapshot)
-        if self._is_starting:
-            entries = self.table.host_count + len(snapshot.apps) + len(snapshot.internal)
-            watch = self._server.overload.watch
-            watch.record_startup(entries, is_state_loaded=self.changes.loaded)
-            self._is_starting = not (snapshot.complete and self.changes.loaded)
+        entries = self.table.host_count + len(snapshot.apps) + len(snapshot.internal)
+        watch = self._server.overload.watch
+        watch.record_table(entries, time.monotonic(), is_state_loaded=self.changes.loaded)
         if self.table.behind and self._step_timer is None:
             pause = SLICE_SECONDS if self._server.accepting else 0
             self._step_timer = asyncio.get_running_loop().call_later(pause, self._step)

@@ -9,7 +9,9 @@ from smartgw.transport.downstream.memory_levels import REFUSE_CONNECTIONS
 _CONNECTIONS_SHARE: Final = 0.25
 """Open connections explain a full process if their estimated size is this much of its limit."""
 _NEGLIGIBLE_ENTRIES: Final = 100
-"""So few hosts and apps cannot be the reason why a process is full."""
+"""So few hosts, apps and tunnels cannot be the reason why a process is full."""
+_STARTUP_SECONDS: Final = 600.0
+"""How long after its start a process may still be getting back its predecessor's hosts."""
 
 
 class FullCause(StrEnum):
@@ -18,7 +20,7 @@ class FullCause(StrEnum):
     CONNECTIONS = "connections"
     """Many small clients, which are being served. Their memory returns when they leave."""
     CONFIGURATION = "configuration"
-    """The process never had room with its routing table loaded, so neither would a new one."""
+    """The process never had room with its routing table and tunnels, so neither would a new one."""
     UNKNOWN = "unknown"
     """Memory that closing connections does not free, and that a new process would not have."""
 
@@ -42,25 +44,40 @@ class FullnessWatch:
 
     Attributes:
         has_had_room: Whether usage has been low enough to end any refusal, with the routing table
-            that a new process would load.
+            and the tunnels that a new process would get.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now: float) -> None:
         self.has_had_room = False
         self._is_state_loaded = False
+        self._startup_ends = now + _STARTUP_SECONDS
+        self._table_entries = 0
+        self._tunnels = 0
         self._entries = 0
         self._used = 0
         self._limit = 0
         self._refusing_since = math.inf
         self._explained_at = -math.inf
 
-    def record_startup(self, entries: int, *, is_state_loaded: bool) -> None:
-        """Record the number of hosts and apps, until the routing table is complete.
+    def record_table(self, entries: int, now: float, *, is_state_loaded: bool) -> None:
+        """Record the number of hosts and apps in the routing table."""
+        self._table_entries = entries
+        self._record_growth(now)
+        self._is_state_loaded |= is_state_loaded
 
-        Waiting for that would be simpler, but a stranger could fill the process in the meantime.
+    def record_tunnels(self, count: int, now: float) -> None:
+        """Record the number of open tunnels."""
+        self._tunnels = count
+        self._record_growth(now)
+
+    def _record_growth(self, now: float) -> None:
+        """Forget the room that a starting process had only because hosts had not returned yet.
+
+        Waiting for them would be simpler, but a stranger could fill the process in the meantime.
+        Later growth is ignored, so that it cannot hide a leak. It causes one replacement at most.
         """
-        self._is_state_loaded = is_state_loaded
-        if entries > self._entries + _NEGLIGIBLE_ENTRIES:
+        entries = self._table_entries + self._tunnels
+        if now < self._startup_ends and entries > self._entries + _NEGLIGIBLE_ENTRIES:
             self._entries = entries
             self.has_had_room = False
 

@@ -117,7 +117,7 @@ class OverloadManager:
         self._measurement_overdue_at = 0.0
         self._check_overdue_at = 0.0
         self._burst_until = 0.0
-        self.watch = FullnessWatch()
+        self.watch = FullnessWatch(time.monotonic())
         self._reclaimer = memory.MemoryReclaimer()
         self._last_resort = LastResort(self._holders, self._record_memory_holder)
         self._closed_sockets = ClosedSockets(

@@ -434,6 +434,7 @@ class Tunnels(Extension):
             turns=self._turns,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
+        self._overload.watch.record_tunnels(len(self._tunnels), time.monotonic())
         tunnel.on_filling = self._overload.wake
         tunnel.on_abandoned = partial(self._report_end, number, TunnelEnd.LOST)
         tunnel.on_draining = partial(self._control.notify, DRAINING, (self._replica_id, number))
