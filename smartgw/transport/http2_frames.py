@@ -142,11 +142,17 @@ class TunnelFrames:
     Bulk data is free. Any other frame costs 1, and more if it is large.
     """
 
-    __slots__ = ("_left", "_partial_header")
+    __slots__ = ("_ends_head", "_head_stream", "_left", "_partial_header")
 
     def __init__(self) -> None:
         self._left = 0
         self._partial_header = b""
+        self._head_stream = 0  # 0 unless the last frame belongs to a header block
+        self._ends_head = False
+
+    def unfinished_head(self) -> int:
+        """Return the id of the stream whose header block has begun and not ended, or 0."""
+        return 0 if self._ends_head and not self._left else self._head_stream
 
     def feed(self, data: bytes, allowance: int) -> int:
         """Scan received bytes, and return how many of them a positive `allowance` covers.
@@ -163,8 +169,14 @@ class TunnelFrames:
                 self._left = 0
                 return offset - carried_over
             length = data[offset] * 65_536 + data[offset + 1] * 256 + data[offset + 2]
-            if length < _BULK_DATA_BYTES or data[offset + 3] != _DATA:
+            kind = data[offset + 3]
+            if length < _BULK_DATA_BYTES or kind != _DATA:
                 allowance -= 1 + length // _BYTES_PER_COST
+            if kind == _HEADERS:
+                self._head_stream = int.from_bytes(data[offset + 5 : offset + _FRAME_HEAD], "big")
+            elif kind != _CONTINUATION:
+                self._head_stream = 0
+            self._ends_head = data[offset + 4] & _END_HEADERS != 0
             offset += _FRAME_HEAD + length
         self._partial_header = data[offset:]
         self._left = max(offset - size, 0)

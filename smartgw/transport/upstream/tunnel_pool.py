@@ -69,6 +69,8 @@ _FRAMES_PER_STREAM: Final = 8
 """How many frames each open stream adds to those that are processed as soon as they arrive."""
 _MAX_IMMEDIATE_FRAMES: Final = 512
 _FRAMES_PER_TURN: Final = 1_024
+_HEAD_SECONDS: Final = 1.0
+"""A host writes a header block at once, so the parts of an ordinary one arrive close together."""
 ORDINARY_INVENTORY_BYTES: Final = 65_536
 """An inventory of up to this size lists a few hundred containers."""
 _REPLICAS_PATH: Final = b"/.well-known/smartgw/replicas"
@@ -118,6 +120,8 @@ class TunnelHttp2Client(Http2Client):
         "_deferred_resets",
         "_frames",
         "_has_eof",
+        "_head_began",
+        "_head_stream",
         "_host_sending",
         "_inventory",
         "_last_sent",
@@ -184,6 +188,8 @@ class TunnelHttp2Client(Http2Client):
         self._deferred_frames = b""
         self._deferred_at = 0.0
         self._has_eof = False
+        self._head_stream = 0  # the stream whose header block is unfinished
+        self._head_began = 0.0
         self._progressed = False  # the last batch of frames had something for a request
         self._deferred_resets: dict[SessionStream, int] = {}
         self._inventory: InventoryStream | None = None
@@ -362,7 +368,10 @@ class TunnelHttp2Client(Http2Client):
     # ---- memory ----
 
     def held_bytes(self) -> int:
-        return super().held_bytes() + len(self._deferred_frames) + self._inventory_bytes()
+        # The library keeps the decoded headers, whose size the frames do not reveal.
+        head_bytes = 2 * self.bounds.head if self._head_stream else 0
+        received = len(self._deferred_frames) + self._inventory_bytes() + head_bytes
+        return super().held_bytes() + received
 
     def _inventory_bytes(self) -> int:
         return 0 if self._inventory is None else len(self._inventory.body)
@@ -372,7 +381,8 @@ class TunnelHttp2Client(Http2Client):
             not self._progressed or now - self._deferred_at >= STALLED_SECONDS
         )
         has_large_inventory = self._inventory_bytes() > ORDINARY_INVENTORY_BYTES
-        return is_flooding or has_large_inventory or super().is_backed_up(now)
+        has_stalled_head = self._head_stream != 0 and now - self._head_began >= _HEAD_SECONDS
+        return is_flooding or has_large_inventory or has_stalled_head or super().is_backed_up(now)
 
     def report_filling(self) -> None:
         """Report that input from the host is accumulating."""
@@ -406,6 +416,9 @@ class TunnelHttp2Client(Http2Client):
     def _process_batch(self, data: bytes, allowance: int) -> bool:
         """Process the frames that `allowance` covers. Return whether others wait for a turn."""
         size = self._frames.feed(data, allowance)
+        if (head_stream := self._frames.unfinished_head()) != self._head_stream:
+            self._head_stream = head_stream
+            self._head_began = self.loop.time()
         self._deferred_frames = b""
         self._progressed = False
         try:

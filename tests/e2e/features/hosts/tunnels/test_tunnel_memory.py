@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.raw_tunnel_host import RawTunnel
+from tests.support.raw_tunnel_host import CONTINUATION, END_HEADERS, HEADERS, RawTunnel, block, frame
 from tests.support.tunnel_hosts import tunneled_host
 
 LIMIT_MIB = 200
@@ -80,3 +80,33 @@ def test_a_suspended_tenant_keeps_only_its_ordinary_tunnels(
     wait_until(lambda: not excessive.is_open())
     assert ordinary.is_open()
     assert other.is_open()
+
+
+@pytest.mark.parametrize("is_continued", [False, True])
+def test_a_tunnel_with_an_unfinished_response_head_is_excessive(
+    cluster: Cluster, stack: contextlib.ExitStack, is_continued: bool
+) -> None:
+    gateway = cluster.gateway()
+    stack.callback(gateway.stop)
+    tenant = Tenant(cluster, gateway, stack)
+    ordinary, stalled = tenant.new_agent(), tenant.new_agent()
+    value = "a" * 16_000
+    headers = block(("x-large", value))
+    ordinary.tunnel.send(frame(HEADERS, END_HEADERS, ordinary.next_request(), headers))
+    stream = stalled.next_request()
+    head = frame(HEADERS, END_HEADERS, stream, headers)
+    if is_continued:
+        head = frame(HEADERS, 0, stream) + frame(CONTINUATION, END_HEADERS, stream, headers)
+    stalled.tunnel.send(head[: -len(value)])
+    tenant.put({"suspended": True})
+
+    def has_been_reset() -> bool:
+        assert ordinary.is_open()
+        try:
+            stalled.tunnel.send(b"a")  # a silent tunnel would be closed anyway
+        except ConnectionError:
+            return True
+        return False
+
+    wait_until(has_been_reset)
+    assert ordinary.is_open()
