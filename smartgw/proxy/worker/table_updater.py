@@ -326,8 +326,7 @@ class TableUpdater:
     def _publish(self, snapshot: Snapshot) -> None:
         self._proxy.set_snapshot(snapshot)
         entries = self.table.host_count + len(snapshot.apps) + len(snapshot.internal)
-        watch = self._server.overload.watch
-        watch.record_table(entries, time.monotonic(), is_state_loaded=self.changes.loaded)
+        self._server.overload.table_changed(entries, is_state_loaded=self.changes.loaded)
         if self.table.behind and self._step_timer is None:
             pause = SLICE_SECONDS if self._server.accepting else 0
             self._step_timer = asyncio.get_running_loop().call_later(pause, self._step)

@@ -14,6 +14,11 @@ _STARTUP_SECONDS: Final = 600.0
 """How long after its start a process may still be getting back its predecessor's hosts."""
 
 
+def explains_fullness(held: int, limit: int) -> bool:
+    """Return whether connections that hold `held` bytes are a main reason for a full process."""
+    return held >= limit * _CONNECTIONS_SHARE
+
+
 class FullCause(StrEnum):
     """What has filled a process."""
 
@@ -83,6 +88,11 @@ class FullnessWatch:
 
     def record_usage(self, used: int, limit: int, now: float, *, is_refusing: bool) -> None:
         """Record a measurement, and whether new connections are being refused."""
+        self.record_room(used, limit)
+        self._refusing_since = min(self._refusing_since, now) if is_refusing else math.inf
+
+    def record_room(self, used: int, limit: int) -> None:
+        """Record a measurement that has not led to any action."""
         if limit < self._limit:
             self.has_had_room = False
         self._used = used
@@ -90,12 +100,11 @@ class FullnessWatch:
         has_room = not REFUSE_CONNECTIONS.is_reached(used, limit, is_active=True)
         if has_room and self._is_state_loaded:
             self.has_had_room = True
-        self._refusing_since = min(self._refusing_since, now) if is_refusing else math.inf
 
     def fullness(self, held: int, now: float) -> Fullness:
         """Describe a refusing process whose connections hold `held` bytes. Call it every second."""
         since = self._refusing_since
-        if held >= self._limit * _CONNECTIONS_SHARE:
+        if explains_fullness(held, self._limit):
             cause = FullCause.CONNECTIONS
             self._explained_at = now
         else:

@@ -100,7 +100,6 @@ class OverloadManager:
     Attributes:
         limit: The gateway's memory limit.
         pressure: The levels that are active.
-        watch: Tells why the process is full, if it stays so.
         holder_sources: Callbacks that return what can be closed to free memory.
         memory_holders: The clients, tenants, apps and hosts that have recently lost requests or
             connections because they held the most memory, for `smartgw status`.
@@ -117,7 +116,7 @@ class OverloadManager:
         self._measurement_overdue_at = 0.0
         self._check_overdue_at = 0.0
         self._burst_until = 0.0
-        self.watch = FullnessWatch(time.monotonic())
+        self._watch = FullnessWatch(time.monotonic())
         self._reclaimer = memory.MemoryReclaimer()
         self._last_resort = LastResort(self._holders, self._record_memory_holder)
         self._closed_sockets = ClosedSockets(
@@ -158,7 +157,22 @@ class OverloadManager:
         if not self.pressure.high:
             return None
         held = sum(holder.size for holder in self._holders())
-        return self.watch.fullness(held, time.monotonic())
+        return self._watch.fullness(held, time.monotonic())
+
+    def table_changed(self, entries: int, *, is_state_loaded: bool) -> None:
+        """Record the number of hosts and apps in the routing table."""
+        self._watch.record_table(entries, time.monotonic(), is_state_loaded=is_state_loaded)
+        self._look_for_room()
+
+    def tunnels_changed(self, count: int) -> None:
+        """Record the number of open tunnels."""
+        self._watch.record_tunnels(count, time.monotonic())
+        self._look_for_room()
+
+    def _look_for_room(self) -> None:
+        # By the next periodic check, something else may have filled the process.
+        if not self._watch.has_had_room:
+            self._watch.record_room(self._measure(), self.pressure.limit)
 
     # ---- called for connections ----
 
@@ -288,9 +302,9 @@ class OverloadManager:
             used = self._measure()
         last_resort.step(max(used, self._clients.claimed_memory()), pressure.limit, now, in_sockets)
         high = pressure.update(
-            used, is_freeing=last_resort.is_freeing(now), has_had_room=self.watch.has_had_room
+            used, is_freeing=last_resort.is_freeing(now), has_had_room=self._watch.has_had_room
         )
-        self.watch.record_usage(used, pressure.limit, now, is_refusing=high)
+        self._watch.record_usage(used, pressure.limit, now, is_refusing=high)
         if high:
             self._reclaimer.step(now)  # try to free unused memory
         self._handler.shedding = pressure.critical or self._is_container_full(used)

@@ -36,6 +36,7 @@ from smartgw.routing.tunnels import (
 )
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.labels import TunnelEnd
+from smartgw.transport.downstream.fullness import explains_fullness
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
@@ -240,11 +241,11 @@ class Tunnels(Extension):
 
     # ---- memory ----
 
-    def _excessive_tunnels(self) -> Iterator[tuple["TunnelHttp2Client", int]]:
-        """Yield the tunnels that hold more than an ordinary host needs.
+    def _excessive_tunnels(self) -> Iterator[int]:
+        """Yield the numbers of the tunnels that hold more than an ordinary host needs.
 
-        Each comes with the size of its inventory that waits for the control plane. Ordinary tunnels
-        are left out, or a tenant with thousands of hosts would be the largest holder in any flood.
+        They count first, or a tenant with thousands of hosts would be the largest holder in any
+        flood of clients.
         """
         if not self._tunnels:
             return
@@ -253,21 +254,31 @@ class Tunnels(Extension):
         now = self.pools.loop.time()
         counts = Counter(tunnel.host_id for tunnel in self._tunnels.values())
         for number, tunnel in self._tunnels.items():
-            result = self._poll_results.get(number)
-            unreported = 0 if result is None else len(result.body or b"")
             if (
                 counts[tunnel.host_id] > _ORDINARY_TUNNELS
-                or unreported > ORDINARY_INVENTORY_BYTES
+                or self._unreported_bytes(number) > ORDINARY_INVENTORY_BYTES
                 or tunnel.is_backed_up(now)
             ):
-                yield tunnel, unreported
+                yield number
 
     def _holders(self) -> list[Holder]:
-        socket_bytes = self._overload.socket_bytes
-        return [
-            tunnel.as_holder(tunnel.holder, socket_bytes(tunnel.transport), unreported)
-            for tunnel, unreported in self._excessive_tunnels()
-        ]
+        """Return the excessive tunnels, or all if they are why everybody is being refused."""
+        pressure = self._overload.pressure
+        if pressure.high:
+            holders = [self._as_holder(number) for number in self._tunnels]
+            if explains_fullness(sum(holder.size for holder in holders), pressure.limit):
+                return holders
+        return [self._as_holder(number) for number in self._excessive_tunnels()]
+
+    def _as_holder(self, number: int) -> Holder:
+        tunnel = self._tunnels[number]
+        in_socket = self._overload.socket_bytes(tunnel.transport)
+        return tunnel.as_holder(tunnel.holder, in_socket, self._unreported_bytes(number))
+
+    def _unreported_bytes(self, number: int) -> int:
+        """Return the size of a tunnel's inventory that waits for the control plane."""
+        result = self._poll_results.get(number)
+        return 0 if result is None else len(result.body or b"")
 
     def _set_suspended(self, holders: Set[str]) -> None:
         self._suspended = holders
@@ -277,9 +288,8 @@ class Tunnels(Extension):
         """Close the excessive tunnels of suspended tenants. The others are ready for a resume."""
         if not self._suspended:
             return
-        excessive = [
-            tunnel for tunnel, _ in self._excessive_tunnels() if tunnel.holder in self._suspended
-        ]
+        tunnels = [self._tunnels[number] for number in self._excessive_tunnels()]
+        excessive = [tunnel for tunnel in tunnels if tunnel.holder in self._suspended]
         for tunnel in excessive:
             tunnel.discard()
         if excessive:
@@ -434,7 +444,7 @@ class Tunnels(Extension):
             turns=self._turns,
         )
         accepted.tunnel = self._tunnels[number] = tunnel
-        self._overload.watch.record_tunnels(len(self._tunnels), time.monotonic())
+        self._overload.tunnels_changed(len(self._tunnels))
         tunnel.on_filling = self._overload.wake
         tunnel.on_abandoned = partial(self._report_end, number, TunnelEnd.LOST)
         tunnel.on_draining = partial(self._control.notify, DRAINING, (self._replica_id, number))

@@ -1,12 +1,20 @@
 """A tenant's hosts cannot take a gateway's memory from the other apps."""
 
 import contextlib
+import signal
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.raw_tunnel_host import CONTINUATION, END_HEADERS, HEADERS, RawTunnel, block, frame
+from tests.support.raw_tunnel_host import (
+    CONTINUATION,
+    END_HEADERS,
+    HEADERS,
+    RawTunnel,
+    block,
+    frame,
+)
 from tests.support.tunnel_hosts import tunneled_host
 
 LIMIT_MIB = 200
@@ -25,7 +33,7 @@ class Tenant:
         self.put({})
         cluster.register(self._app, tenant=self.name)
 
-    def put(self, fields: dict[str, bool]) -> None:
+    def put(self, fields: dict[str, object]) -> None:
         status, body = self._gateway.internal(f"/api/v3/tenants/{self.name}", "PUT", fields)
         assert status < 300, body
 
@@ -63,6 +71,30 @@ def test_the_tenant_that_fills_the_memory_loses_tunnels_and_is_named(
     advice = gateway.problems()["limit_reached"]["next_step"]
     assert f"smartgw tenants suspend {tenant.name}" in advice
     assert "firewall" not in advice
+
+
+def test_a_tenant_cannot_fill_the_memory_with_tunnels_that_each_look_ordinary(
+    cluster: Cluster, stack: contextlib.ExitStack
+) -> None:
+    gateway = cluster.gateway()
+    stack.callback(gateway.stop)
+    idle_mib = gateway.rss() >> 20
+    gateway.edit_config({"limits": {"memory_mib": idle_mib * 7 // 4}})
+    gateway.signal(signal.SIGHUP)
+    neighbor = stack.enter_context(tunneled_host(cluster, gateway))
+    tenant = Tenant(cluster, gateway, stack)
+    tenant.put({"quotas": {"hosts": 2_000}})
+    agents: list[RawTunnel] = []
+    for number in range(2_000):
+        with contextlib.suppress(ConnectionError, AssertionError, ValueError):  # it may be refused
+            agents.append(tenant.new_agent())
+            agents[-1].begin_inventory(60_000)
+        # The pings also keep the tunnels from being closed as silent.
+        if number % 25 == 0 and not all(agent.is_open() for agent in agents):
+            break
+    wait_until(lambda: gateway.request(neighbor.hostname).status == 200)
+    advice = f"smartgw tenants suspend {tenant.name}"
+    wait_until(lambda: advice in gateway.problems().get("limit_reached", {}).get("next_step", ""))
 
 
 @pytest.mark.parametrize("workers", [1, 2])
