@@ -5,6 +5,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from socket import AF_INET, inet_pton
 from typing import Final
 
+from smartgw_hosts.cache import MIB, Memo
+
 # IPv6 prefixes that embed an IPv4 address: IPv4-mapped (RFC 4291 2.5.5.2) and NAT64 (RFC 6052 2.1,
 # RFC 8215). The address is taken from the last 32 bits, as in the recommended /96 layout.
 _IPV4_EMBEDDING_PREFIXES: Final = (
@@ -51,13 +53,19 @@ def client_ip_key(address: str) -> str:
 
     Any other string, such as the path of a Unix socket, is returned unchanged.
     """
-    if ":" not in address:
-        return address
+    return _IPV6_KEYS[address] if ":" in address else address
+
+
+def _ipv6_key(address: str) -> str:
     ip = parse_client_ip(address)
     if not isinstance(ip, IPv6Address):
         return address if ip is None else str(ip)
     shift = 128 - _PREFIX_BITS
     return f"{IPv6Address(int(ip) >> shift << shift)}/{_PREFIX_BITS}"
+
+
+_IPV6_KEYS: Final[Memo[str, str]] = Memo(_ipv6_key, 2 * MIB, lambda address: 2 * len(address))
+"""Parsing an IPv6 address is too slow to repeat for every request."""
 
 
 def identity_key(*parts: str) -> str:

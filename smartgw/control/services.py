@@ -49,6 +49,9 @@ class AppLookup(Protocol):
     def is_active(self, app_id: str) -> bool:
         """Return whether an app is registered, and neither suspended nor retired."""
 
+    def avoids_bad_hosts(self, app_id: str) -> bool:
+        """Return whether an app is registered, and has `avoid_bad_hosts` turned on."""
+
     def expects_hosts(self, app_id: str) -> bool:
         """Return whether an app is active, not temporary, and more than a host's default record."""
 

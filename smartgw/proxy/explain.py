@@ -353,6 +353,7 @@ class Explanation:
             "timeouts": {"response_headers": config.response_timeout, "idle": config.idle_timeout},
             "sticky": write_sticky(config.sticky),
             "plain_http": config.plain_http,
+            "avoid_bad_hosts": config.avoid_bad_hosts,
         }
         if self._query.origin:
             allowed = cors.allows(config, self._query.origin.encode())
@@ -593,7 +594,7 @@ class Explanation:
                 "weight": host.weight,
                 "outstanding": pool.outstanding,
                 "suspect": pool.suspect,
-                "failing": pool.is_ejected() or _is_avoided(pool, vhost.app_id),
+                "failing": pool.is_ejected() or _is_avoided(pool, vhost),
                 "error": self._address_refusal(host)
                 or pool.last_error
                 or (_TUNNELS_FULL if pool.is_busy() else ""),
@@ -639,6 +640,6 @@ class Explanation:
         }
 
 
-def _is_avoided(pool: HostPool, app_id: str) -> bool:
-    score = pool.scores.get(app_id)
-    return score is not None and score.avoided_for(pool.pools.loop.time()) is not None
+def _is_avoided(pool: HostPool, vhost: VirtualHost) -> bool:
+    score = pool.scores.get(vhost.app_id) if vhost.config.avoid_bad_hosts else None
+    return score is not None and score.is_reported(pool.pools.loop.time())

@@ -1,7 +1,7 @@
 """Chooses one of an app's healthy hosts.
 
-`pick` takes the less loaded of two random hosts. It avoids suspect hosts, and those with a bad
-`HostScore`. `pick_by_hash` always gives a caller the same host.
+`pick` takes the less loaded of two random hosts, or the least loaded of a few. It avoids suspect
+hosts, and those with a bad `HostScore`. `pick_by_hash` always gives a caller the same host.
 """
 
 import math
@@ -12,9 +12,11 @@ from itertools import accumulate
 from typing import Final, TypeVar
 
 from smartgw.routing.host_candidate import HostCandidate
+from smartgw.routing.host_score import HostScore
 from smartgw.routing.snapshot import HostEntry
 
-_MAX_INSPECTED: Final = 10
+_FEW_HOSTS: Final = 8
+"""So many hosts are all compared. With more, the search for a better host stops after these."""
 
 Host = TypeVar("Host")
 C = TypeVar("C", bound=HostCandidate)
@@ -30,6 +32,7 @@ def pick(
     client: str = "",
     is_read: bool = True,
     now: float = 0.0,
+    avoid_bad_hosts: bool = True,
 ) -> C | None:
     """Choose a host by the power of two choices, or return None if there are no hosts.
 
@@ -39,40 +42,91 @@ def pick(
         shares: cumulative host weights. If empty, all hosts are equally likely.
         client: the address of the request's client.
         now: the monotonic time in seconds.
+        avoid_bad_hosts: whether to consult the hosts' scores.
     """
     count = len(hosts)
     if count < 2:
         return candidate(hosts[0]) if count else None
     first, second = _two_by_weight(shares, draw) if shares else _two_of(count, draw)
-    first_host, second_host = candidate(hosts[first]), candidate(hosts[second])
-    first_score, second_score = first_host.score_for(app_id), second_host.score_for(app_id)
-    if first_score.is_suspected(client, now) and second_score.is_suspected(client, now):
-        # Two bad hosts would pass for equals, so look for a good one to compare with.
-        for offset in range(1, min(count, _MAX_INSPECTED)):
-            neighbor = candidate(hosts[(second + offset) % count])
-            if not neighbor.score_for(app_id).is_suspected(client, now):
-                second_host = neighbor
-                second_score = neighbor.score_for(app_id)
-                break
-    if first_host.suspect or second_host.suspect:
+    chosen, other = candidate(hosts[first]), candidate(hosts[second])
+    if chosen.suspect or other.suspect:
         # This is rare, and a full scan is cheaper than a failed attempt on a suspect host.
         healthy = [host for host in hosts if not candidate(host).suspect]
         if healthy and len(healthy) < count:
-            shares = tuple(accumulate([candidate(host).weight for host in healthy]))
             return pick(
-                healthy, candidate, draw, app_id, shares, client=client, is_read=is_read, now=now
+                healthy,
+                candidate,
+                draw,
+                app_id,
+                tuple(accumulate([candidate(host).weight for host in healthy])),
+                client=client,
+                is_read=is_read,
+                now=now,
+                avoid_bad_hosts=avoid_bad_hosts,
             )
-    first_score.reference = second_score.own
-    second_score.reference = first_score.own
-    # Take the second host only if it is less loaded both before and after adding this request. The
-    # first test alone overloads low-weight hosts, and the second starves them.
-    if (
-        first_host.outstanding * second_host.weight > second_host.outstanding * first_host.weight
-        and (first_host.outstanding + 1) * second_host.weight
-        > (second_host.outstanding + 1) * first_host.weight
-    ):
-        return first_host if second_score.divert(first_score, client, is_read, now) else second_host
-    return second_host if first_score.divert(second_score, client, is_read, now) else first_host
+    if _is_less_loaded(other, chosen):
+        chosen, other = other, chosen
+    if avoid_bad_hosts:
+        score, other_score = chosen.score_for(app_id), other.score_for(app_id)
+        score.rival = other_score.evidence
+        other_score.rival = score.evidence
+        if score.is_avoided or score.is_worse_than(other_score, client):
+            # The other host may be bad too, so look further.
+            rivals = [other, *_neighbors(hosts, candidate, first, second)]
+            better = _find_better(score, rivals, app_id, client)
+            if better is None:
+                score.reconsider(now)
+            elif score.divert(better.score_for(app_id), client, now, is_read=is_read):
+                chosen = better
+            else:
+                return chosen
+    if 2 < count <= _FEW_HOSTS and chosen.outstanding:
+        for host in _neighbors(hosts, candidate, first, second):
+            if host.suspect or not _is_less_loaded(host, chosen):
+                continue
+            if not avoid_bad_hosts or _is_as_good(host, chosen, app_id, client):
+                chosen = host
+    return chosen
+
+
+def _is_less_loaded(host: HostCandidate, other: HostCandidate) -> bool:
+    # It must be less loaded both before and after adding this request. The first test alone
+    # overloads low-weight hosts, and the second starves them.
+    return (
+        host.outstanding * other.weight < other.outstanding * host.weight
+        and (host.outstanding + 1) * other.weight < (other.outstanding + 1) * host.weight
+    )
+
+
+def _neighbors(
+    hosts: Sequence[Host], candidate: Callable[[Host], C], first: int, second: int
+) -> list[C]:
+    """Return a few hosts other than the two that were drawn."""
+    count = len(hosts)
+    indexes = [(second + offset) % count for offset in range(1, min(count, _FEW_HOSTS))]
+    return [candidate(hosts[index]) for index in indexes if index != first]
+
+
+def _find_better(score: HostScore, rivals: list[C], app_id: str, client: str) -> C | None:
+    """Return the first host that is clearly better, and preferably is not avoided itself."""
+    found = None
+    for rival in rivals:
+        rival_score = rival.score_for(app_id)
+        if not rival.suspect and score.is_worse_than(rival_score, client):
+            if not rival_score.is_avoided:
+                return rival
+            found = found or rival
+    return found
+
+
+def _is_as_good(host: HostCandidate, other: HostCandidate, app_id: str, client: str) -> bool:
+    """Return whether a less loaded host may take a request that was not drawn for it.
+
+    A host that answers wrongly but at once is always idle, and would otherwise get everything.
+    """
+    score, other_score = host.score_for(app_id), other.score_for(app_id)
+    is_doubtful = score.is_avoided or score.is_far_quicker_than(other_score)
+    return not is_doubtful and not score.is_worse_than(other_score, client)
 
 
 def pick_by_hash(hosts: Sequence[HostEntry], caller: bytes) -> HostEntry | None:

@@ -251,7 +251,7 @@ class Router:
         exchange.pool = pool
         pool.outstanding += 1
         target = exchange.target
-        if exchange.to_peer is None and target is not None and len(target.hosts) > 1:
+        if exchange.to_peer is None and target is not None and target.scores_hosts:
             exchange.score = pool.score_for(target.app_id)
             exchange.waiting_since = self._loop.time()
         if exchange.trace is not None:

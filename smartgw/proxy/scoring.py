@@ -1,8 +1,9 @@
 """Reports the end of each attempt at a local host to that host's score.
 
-`Exchange.score` is None if the app has no other host, and after the attempt has counted as failed.
-Only the time for which a complete request has waited for its response head or a small body counts,
-so slow uploads and downloads do not. `now` is the event loop's time.
+`Exchange.score` is None if the app has no other host or does not avoid bad hosts, and after the
+attempt has counted as failed. Only the time for which a complete request has waited for its
+response head or a small body counts, so slow uploads and downloads do not. `now` is the event
+loop's time.
 """
 
 from typing import Final
@@ -20,6 +21,8 @@ def on_head(exchange: Exchange, score: HostScore, head: ResponseHead, now: float
     """Record a final response head."""
     if head.status >= 500:
         on_failure(exchange, HostFault.ERRORS, now)
+    elif head.status >= 400:
+        on_failure(exchange, HostFault.REJECTIONS, now)
     elif 0 < head.length <= _MAX_TIMED_BYTES:
         exchange.unscored_wait = _wait(exchange, now)
         exchange.is_body_timed = True

@@ -124,6 +124,7 @@ class Selector:
             client=exchange.client,
             is_read=exchange.request.method in SAFE_METHODS,
             now=exchange.started,
+            avoid_bad_hosts=_avoids_bad_hosts(exchange),
         )
 
     def untried(self, exchange: Exchange, tried: set[ConnectionPool]) -> list[HostEntry]:
@@ -190,7 +191,7 @@ class StickySelector(Selector):
         if host is None or (target.external and self._pool_for(host).is_ejected()):
             return super().first(exchange, target)
         pool = self._pool_for(host)
-        if len(target.hosts) > 1 and self._should_leave(exchange, target, pool):
+        if target.scores_hosts and self._should_leave(exchange, target, pool):
             others = self.untried(exchange, tried={pool})
             working = [each for each in others if not _is_failing(self._pool_for(each), exchange)]
             return self.choose(exchange, working or others) or pool
@@ -204,7 +205,7 @@ class StickySelector(Selector):
             other = self._pool_for(target.hosts[index - 1])
         is_read = exchange.request.method in SAFE_METHODS
         return pool.score_for(target.app_id).divert_session(
-            other.score_for(target.app_id), exchange.client, is_read, exchange.started
+            other.score_for(target.app_id), exchange.client, exchange.started, is_read=is_read
         )
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
@@ -259,5 +260,10 @@ class StickySelector(Selector):
         )
 
 
+def _avoids_bad_hosts(exchange: Exchange) -> bool:
+    target = exchange.target
+    return target is not None and target.scores_hosts
+
+
 def _is_failing(pool: ConnectionPool, exchange: Exchange) -> bool:
-    return pool.is_failing(exchange.app_id, exchange.client, exchange.started)
+    return _avoids_bad_hosts(exchange) and pool.is_failing(exchange.app_id, exchange.client)

@@ -113,6 +113,8 @@ class AppConfig:
         overridden_policies: the app's earlier policies, which its hosts can no longer require.
         wide_cookies: the app's cookies may cover a base domain that no other tenant uses.
         provider_secrets: the API keys of a catalog's providers by secret name, still encrypted.
+        avoid_bad_hosts: the scores of the app's hosts and URLs are kept and consulted. If another
+            app's route sends a request to these hosts, this setting applies too.
     """
 
     state: AppState = AppState.ACTIVE
@@ -137,6 +139,7 @@ class AppConfig:
     provider_secrets: dict[str, Secret] | None = None
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
+    avoid_bad_hosts: bool = True
 
     def networks_for(self, urls: Iterable[UpstreamUrl]) -> Networks | None:
         """Return the `networks` that apply to the URLs of an upstream or a login service."""

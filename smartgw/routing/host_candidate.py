@@ -47,7 +47,7 @@ class HostCandidate:
             score = self.scores[app_id] = HostScore()
         return score
 
-    def is_failing(self, app_id: str, client: str, now: float) -> bool:
+    def is_failing(self, app_id: str, client: str) -> bool:
         """Return whether the host's score speaks against sending it a request of this client."""
         score = self.scores.get(app_id)
-        return score is not None and score.is_suspected(client, now)
+        return score is not None and score.is_avoided_by(client)

@@ -1,9 +1,18 @@
-"""Judges a host by how its requests for one app end, compared with the app's other hosts.
+"""Decides when an app's requests should avoid one of its hosts.
 
-The score is a sequential test (Page's CUSUM) of whether the host spoils about half of the requests
-that another host would serve. A bad result raises it by how surprising that result would be at the
-other host, so a page that is slow or broken everywhere counts for little. Good results and time
-lower it. All times are monotonic seconds.
+The load balancer first picks the less loaded host. This module may then divert the request to
+another host. It follows three rules:
+
+1. **A quick answer proves nothing.** A host is slow only compared with its own past, and a 4xx
+   response is not a success.
+2. **One client has one vote.** However many requests a client sends, they count as one result for
+   everybody else.
+3. **Never do worse than least-loaded balancing.** A request is diverted only to a host that is
+   clearly better, and only while that host keeps up with its load.
+
+`Evidence` records how requests have ended, and compares two hosts. `Trials` decides which requests
+an avoided host still gets. `should_report` decides whether to tell the operator. `HostScore`
+connects the three for one host and app. All times are monotonic seconds.
 """
 
 import math
@@ -12,49 +21,41 @@ from typing import Final
 
 from smartgw.base.client_ip import client_ip_key
 
-MAX_TRIAL_INTERVAL: Final = 40.0
-"""The longest time for which an avoided host is not tried."""
-SESSION_PATIENCE: Final = 10.0
-"""How long a host must have failed every request before sticky sessions leave it."""
-
-_THRESHOLD: Final = 6.5
-"""The score of a bad host. Two results reach it if the other hosts have had none like them."""
-_MIN_SCORE: Final = 0.1
-_MAX_SCORE: Final = 12.0
-_GOOD_RESULT: Final = math.log(2)
-_HALF_LIFE: Final = 120.0
-_MAX_HALF_LIVES: Final = 30.0
-_MAX_CLIENTS: Final = 16
+_VOTERS: Final = 16
+"""How many clients' votes a host keeps. More would be slower to notice a fault or a repair."""
+_MEMORY_SECONDS: Final = 120.0
+"""How long a vote counts. An avoided host gets several trials in this time."""
+_RESULT_DECAY: Final = 0.88
+"""Each of a host's results reduces the weight of the earlier results in a vote by this factor."""
+_ROUND_RESULTS: Final = 5
+"""A round lasts for at least this many results, and a second. The first gives a host its past."""
+_BASELINE_STEP: Final = 0.05
+"""How far the baseline moves toward the votes after each round."""
 _MIN_RATE: Final = 0.003
-_MAX_SURPRISE: Final = math.log((1 + _MIN_RATE) / (2 * _MIN_RATE))
-_RATE_WEIGHT: Final = 0.005
-_FREQUENCY_WEIGHT: Final = 0.02
-_COST_WEIGHT: Final = 0.1
-_MEDIAN_STEP: Final = 1.1
-_MIN_MEDIAN: Final = 0.1
+"""No host is assumed to fail less often. One bad vote then gives evidence of at most 5.8."""
+_THRESHOLD: Final = 6.0
+"""The evidence at which a host is clearly worse. Chance reaches it about once in e^6 times."""
+_REPORT_THRESHOLD: Final = 8.0
+"""The evidence at which the operator is told."""
+_MIN_USUAL_SECONDS: Final = 0.1
+"""A host that usually responds faster counts as this fast, because nobody notices less."""
 _SLOW_FACTOR: Final = 5.0
-"""A response is slow if it takes this many times the faster host's median."""
-_MIN_ABANDONED_SECONDS: Final = 1.0
-"""People often cancel a request sooner than this, for example by typing on."""
-_MIN_HANG_SECONDS: Final = 2.0
-_MIN_FAILURE_COST: Final = 5.0
-_COST_FACTOR: Final = 2.0
-"""A slow host is avoided only while its requests cost this many times the other host's."""
-_MIN_REPORTED_FAILURES: Final = 0.14
-_MIN_REPORTED_DELAYS: Final = 0.2
-_MIN_REPORTED_SLOW_SECONDS: Final = 35.0
-_MAX_WORKING_BAD_RATE: Final = 0.9
-_REPORT_FACTOR: Final = 5.0
-"""A host is named only if bad results are this many times as common as at the other host."""
-_MAX_BACKOFF_FACTOR: Final = 20.0
-_MIN_SHARE: Final = 0.002
-_MAX_FAILING_SHARE: Final = 0.3
-_MAX_USELESS_SHARE: Final = 0.05
-"""These bound the fraction of its requests that an avoided host keeps. See `_share_next_to`."""
-_UNSERVED_LIMIT: Final = 5
+"""A response is slow if it takes this many times as long as usual."""
+_HANG_SECONDS: Final = 2.0
+"""People often cancel a request sooner than this, so only a longer wait is a failure."""
+_PAUSE_FACTOR: Final = 5.0
+"""The pause between trials is this many times as long as the trouble has lasted."""
+_MAX_PAUSE_SECONDS: Final = 40.0
+"""The longest pause, which is how late a repair can be noticed."""
+SETTLE_SECONDS: Final = 10.0
+"""After this long, a recovery counts as complete, and a total failure ends sticky sessions."""
 _WRITES_BEFORE_TRIAL: Final = 10
+"""A failed read does less harm, so a trial is a write only after this many writes in a row."""
 _LIGHT_TRAFFIC_SECONDS: Final = 0.2
 """Traffic is light if three results take longer. A response that is cut short can yield two."""
+
+_EVERYBODY: Final = ""
+"""In place of a client's address, this gives every vote the same weight."""
 
 
 class HostFault(StrEnum):
@@ -64,370 +65,519 @@ class HostFault(StrEnum):
     """The host answered with 5xx, or closed the connection without a response."""
     TRUNCATED = "truncated"
     TIMEOUTS = "timeouts"
+    REJECTIONS = "rejections"
+    """The host answered with 4xx."""
     ABANDONED = "abandoned"
     """The client gave up after an unusually long wait."""
     SLOW = "slow"
 
 
-class Frequency:
-    """The fraction of a host's requests with one kind of result, `usually` and `lately`."""
-
-    __slots__ = ("lately", "usually")
-
-    def __init__(self) -> None:
-        self.usually = 0.0
-        self.lately = 0.0
-
-    def add(self, has_occurred: bool) -> None:
-        """Include one request."""
-        value = 1.0 if has_occurred else 0.0
-        self.usually += (value - self.usually) * _FREQUENCY_WEIGHT
-        self.lately += (value - self.lately) * _COST_WEIGHT
-
-    def stands_out(self, other: "Frequency", minimum: float) -> bool:
-        """Return whether the result has lately been far more common than at another host."""
-        return self.lately > max(other.usually * _REPORT_FACTOR, minimum)
+# ---- the evidence ----
 
 
-class Baseline:
-    """Moving averages of a host's results, by which the app's other hosts are judged.
+class Rates:
+    """The fractions of requests that have ended badly. Each includes the ones before it.
 
     Attributes:
-        median: an estimate of the median time to a response head.
-        cost: the mean time of the last few requests, in which a failure counts as very slow.
-        failure_rate: the fraction of requests that fail.
-        slow_rate: the fraction of requests that are slow or abandoned.
-        all_failures, all_delays: the same fractions, including clients that keep causing them.
+        failed: 5xx responses, truncated responses, timeouts and hangs.
+        unserved: those, and 4xx responses.
+        spoiled: those, and slow responses.
     """
 
-    __slots__ = ("all_delays", "all_failures", "cost", "failure_rate", "median", "slow_rate")
+    __slots__ = ("failed", "spoiled", "unserved")
 
-    def __init__(self) -> None:
-        self.median = _MIN_MEDIAN
-        self.cost = 0.0
-        self.failure_rate = 0.0
-        self.slow_rate = 0.0
-        self.all_failures = Frequency()
-        self.all_delays = Frequency()
+    def __init__(self, failed: float = 0.0, unserved: float = 0.0, spoiled: float = 0.0) -> None:
+        self.failed = failed
+        self.unserved = unserved
+        self.spoiled = spoiled
 
-    def count(self, has_failed: bool, is_slow: bool) -> None:
-        """Include one request in `all_failures` and `all_delays`."""
-        self.all_failures.add(has_failed)
-        self.all_delays.add(is_slow)
+    def add(self, other: "Rates", factor: float) -> None:
+        """Add a multiple of other rates."""
+        self.failed += other.failed * factor
+        self.unserved += other.unserved * factor
+        self.spoiled += other.spoiled * factor
 
-    def add(self, cost: float, has_failed: bool, is_slow: bool) -> None:
-        """Include one request in the averages."""
-        self.cost += (cost - self.cost) * _COST_WEIGHT
-        self.failure_rate += ((1.0 if has_failed else 0.0) - self.failure_rate) * _RATE_WEIGHT
-        self.slow_rate += ((1.0 if is_slow else 0.0) - self.slow_rate) * _RATE_WEIGHT
-        if has_failed:
-            return
-        if cost > self.median:
-            self.median *= _MEDIAN_STEP
-        elif self.median > _MIN_MEDIAN:
-            self.median /= _MEDIAN_STEP
+    def move_toward(self, other: "Rates", step: float) -> None:
+        """Move a fraction of the way to other rates."""
+        self.failed += (other.failed - self.failed) * step
+        self.unserved += (other.unserved - self.unserved) * step
+        self.spoiled += (other.spoiled - self.spoiled) * step
 
 
-class HostScore:
-    """The score of one host for one app. `client` is always the address of a request's client.
+_GOOD: Final = Rates()
+_SLOW: Final = Rates(spoiled=1.0)
+_REJECTED: Final = Rates(unserved=1.0, spoiled=1.0)
+_FAILED: Final = Rates(failed=1.0, unserved=1.0, spoiled=1.0)
+
+
+class Vote:
+    """The average of one client's latest results at a host.
 
     Attributes:
-        own: this host's results.
-        reference: the results of the host with which this one was last compared.
-        by_client: each client's part of the score. It is empty while all goes well.
-        fault: the latest bad result.
+        weight: how many results that average stands for.
+        seconds: the time that the host took, or None if it has only answered with errors.
+        number: the position of the latest result among all of the host's results.
+        time: when that result arrived.
+        bad_since: when the client's current run of bad results began, or infinity.
+    """
+
+    __slots__ = ("bad_since", "number", "rates", "seconds", "time", "weight")
+
+    def __init__(self) -> None:
+        self.rates = Rates()
+        self.weight = 0.0
+        self.seconds: float | None = None
+        self.number = 0
+        self.time = 0.0
+        self.bad_since = math.inf
+
+    def add(self, result: Rates, seconds: float | None, number: int, now: float) -> None:
+        """Include the client's next result."""
+        if self.weight:
+            self.weight *= math.pow(_RESULT_DECAY, min(number - self.number, 100))
+        self.weight += 1
+        self.rates.move_toward(result, 1 / self.weight)
+        if seconds is not None:
+            earlier = seconds if self.seconds is None else self.seconds
+            self.seconds = earlier + (seconds - earlier) / self.weight
+        self.number = number
+        self.time = now
+        self.bad_since = math.inf if result is _GOOD else min(self.bad_since, now)
+
+
+class Evidence:
+    """The votes of a host's latest clients, and its baseline, which slowly follows those votes.
+
+    Attributes:
+        votes: the votes by `client_ip_key`, oldest first.
+        usual_rates: the baseline of the rates.
+        usual_seconds: the baseline of the time to a response head, or None without a past.
+        recent_seconds: the mean of that time in the votes, at the end of the last round.
+        has_taken_load: whether requests have been diverted to the host since then. The baseline of
+            its time then must not rise, or an overload would become usual.
     """
 
     __slots__ = (
-        "_avoided_since",
-        "_credit",
-        "_earlier_result_at",
-        "_failing_since",
-        "_first_fault_at",
-        "_is_on_trial",
-        "_last_fault_at",
-        "_last_result_at",
-        "_repeat_trial_at",
-        "_served_at",
-        "_served_client",
-        "_trial_at",
-        "_trial_interval",
-        "_unserved",
-        "_writes_since_read",
-        "by_client",
-        "fault",
-        "own",
-        "reference",
+        "_first_times",
+        "_results",
+        "_round_end_result",
+        "_round_end_time",
+        "_sum",
+        "has_taken_load",
+        "recent_seconds",
+        "usual_rates",
+        "usual_seconds",
+        "votes",
     )
 
     def __init__(self) -> None:
-        self.own = Baseline()
-        self.reference = Baseline()
-        self.by_client: dict[str, float] = {}
+        self.votes: dict[str, Vote] = {}
+        self.usual_rates = Rates()
+        self.usual_seconds: float | None = None
+        self.recent_seconds: float | None = None
+        self.has_taken_load = False
+        self._sum = Rates()  # of all votes, so that comparing hosts takes constant time
+        self._results = 0
+        self._first_times: list[float] = []
+        self._round_end_result = _ROUND_RESULTS
+        self._round_end_time = -math.inf
+
+    def add(
+        self, result: Rates, seconds: float | None, client: str, now: float, *, is_in_trouble: bool
+    ) -> None:
+        """Include a result.
+
+        Args:
+            seconds: None if the result says nothing about the host's speed.
+            is_in_trouble: keeps the baseline as it is, so that a fault does not become usual.
+        """
+        vote = self._remove(client) or Vote()
+        self._results += 1
+        vote.add(result, seconds, self._results, now)
+        self.votes[client] = vote
+        self._sum.add(vote.rates, 1.0)
+        self._forget_old_votes(now)
+        if self.usual_seconds is None and result is _GOOD and seconds is not None:
+            self._first_times.append(seconds)
+            if len(self._first_times) == _ROUND_RESULTS:
+                self.usual_seconds = sum(self._first_times) / _ROUND_RESULTS
+        if self._results >= self._round_end_result and now >= self._round_end_time:
+            self._round_end_result = self._results + _ROUND_RESULTS
+            self._round_end_time = now + 1
+            self._end_round(is_in_trouble=is_in_trouble)
+
+    def _remove(self, client: str) -> Vote | None:
+        vote = self.votes.pop(client, None)
+        if vote is not None:
+            self._sum.add(vote.rates, -1.0)
+        return vote
+
+    def _forget_old_votes(self, now: float) -> None:
+        while True:
+            client, oldest = next(iter(self.votes.items()))
+            if len(self.votes) <= _VOTERS and now - oldest.time <= _MEMORY_SECONDS:
+                return
+            self._remove(client)
+
+    def _end_round(self, *, is_in_trouble: bool) -> None:
+        has_taken_load, self.has_taken_load = self.has_taken_load, False
+        if times := self._sorted_times():
+            times = times[:-1] or times  # one client's long polls must not decide the mean
+            self.recent_seconds = sum(times) / len(times)
+        if is_in_trouble:
+            return
+        self.usual_rates.move_toward(self.rates_for(_EVERYBODY)[0], _BASELINE_STEP)
+        usual, recent = self.usual_seconds, self.recent_seconds
+        if usual is not None and recent is not None and (recent < usual or not has_taken_load):
+            self.usual_seconds = usual + (recent - usual) * _BASELINE_STEP
+
+    @property
+    def has_bad_votes(self) -> bool:
+        """Whether any recent request has ended badly."""
+        return self._sum.spoiled > _MIN_RATE
+
+    @property
+    def slow_seconds(self) -> float:
+        """The time beyond which a response is slow for this host."""
+        return _SLOW_FACTOR * max(self.usual_seconds or 0.0, _MIN_USUAL_SECONDS)
+
+    def trouble_since(self, now: float) -> float:
+        """Return since when requests have been going badly. One client cannot backdate it."""
+        times = sorted([vote.bad_since for vote in self.votes.values()])
+        return min(times[:2][-1], now) if times else now
+
+    def _sorted_times(self) -> list[float]:
+        return sorted([vote.seconds for vote in self.votes.values() if vote.seconds is not None])
+
+    def strain(self) -> float:
+        """Return 0 while the host is as fast as usual, rising to 1 when most requests are slow.
+
+        The curve starts flat so that it ignores noise. It has no step, because a step would make
+        two busy hosts oscillate.
+        """
+        if self.usual_seconds is None:
+            return 0.0
+        limit = self.slow_seconds
+        usual = limit / _SLOW_FACTOR
+        times = self._sorted_times()
+        # A queue delays every request, whereas a slow page leaves the median alone.
+        median = times[(len(times) - 1) // 2] if times else 0.0
+        excess = (median - usual) / (limit - usual)
+        return min(max(excess, 0.0), 1.0) ** 3
+
+    def rates_for(self, client: str) -> tuple[Rates, float]:
+        """Return the rates that a client can expect, and how many results they stand for.
+
+        The client's own results count in full, so an app with a single client is protected too.
+        """
+        own = self.votes.get(client)
+        extra = 0.0 if own is None else own.weight - 1
+        count = len(self.votes) + extra
+        rates = Rates()
+        if count:
+            rates.add(self._sum, 1 / count)
+        if own is not None:
+            rates.add(own.rates, extra / count)
+        return rates, count
+
+    def against(self, other: "Evidence", client: str) -> float:
+        """Return how strong the evidence is that `other` would serve a client better.
+
+        It is 0 if `other` is clearly worse in another respect, as when one host is slow and the
+        other one fails.
+        """
+        evidence = self._excess_over(other, client)
+        is_mixed = evidence > 0 and other._excess_over(self, client) >= _THRESHOLD
+        return 0.0 if is_mixed else evidence
+
+    def _excess_over(self, other: "Evidence", client: str) -> float:
+        if not self.has_bad_votes:
+            return 0.0
+        own, count = self.rates_for(client)
+        # The other host's latest votes may be good by chance, so its baseline counts too.
+        recent, usual = other.rates_for(client)[0], other.usual_rates
+        usually_slow = self.usual_rates.spoiled - self.usual_rates.unserved
+        return count * max(
+            _surprise(own.failed, max(recent.failed, usual.failed)),
+            _surprise(own.unserved, max(recent.unserved, usual.unserved)),
+            _surprise(own.spoiled, max(recent.spoiled, usual.spoiled, usually_slow)),
+        )
+
+
+def _surprise(rate: float, expected: float) -> float:
+    """Return the log-likelihood ratio, for each result, of a rate that is higher than expected.
+
+    This is the Kullback-Leibler divergence of two Bernoulli distributions, as in a G-test.
+    """
+    expected = max(expected, _MIN_RATE)
+    if rate <= expected or expected >= 1:
+        return 0.0
+    good_part = (1 - rate) * math.log((1 - rate) / (1 - expected)) if rate < 1 else 0.0
+    return rate * math.log(rate / expected) + good_part
+
+
+# ---- the trials ----
+
+
+class Trials:
+    """Decides which requests an avoided host still gets, so that a repair is noticed.
+
+    After a trial has begun or a request has gone badly, there is a pause. A good trial lifts it.
+    The pause grows with the duration of the trouble, so that one restart or one garbage collection
+    does not keep traffic away, however many requests it has hit.
+
+    Attributes:
+        is_passing: the latest trial was good, and nothing has gone badly since.
+    """
+
+    __slots__ = (
+        "_credit",
+        "_due_at",
+        "_ended_at",
+        "_last_complainant",
+        "_since",
+        "_trial_client",
+        "_writes",
+        "is_passing",
+    )
+
+    def __init__(self) -> None:
+        self.is_passing = False
+        self._since = 0.0
+        self._ended_at = -math.inf
+        self._due_at = 0.0
+        self._credit = 0.0
+        self._writes = 0
+        self._trial_client: str | None = None
+        self._last_complainant: str | None = None
+
+    def start(self, since: float, now: float) -> None:
+        """Begin to avoid the host for trouble since a time. A relapse continues the last one."""
+        if not self.has_just_ended(now):
+            self._since = since
+        self._pause(now)
+
+    def end(self, now: float) -> None:
+        """Record that the host is no longer avoided."""
+        self._ended_at = now
+
+    def has_just_ended(self, now: float) -> bool:
+        """Return whether the host was avoided so recently that its trouble may not be over."""
+        return now - self._ended_at <= SETTLE_SECONDS
+
+    def record(self, client: str, now: float, *, is_good: bool, is_only_client: bool) -> None:
+        """Record a result, which may also come from a sticky session or another worker."""
+        is_trial = client == self._trial_client
+        if is_trial:
+            self._trial_client = None
+            self.is_passing = is_good
+        # A client that keeps failing on its own must not put off everybody's trials.
+        if not is_good and (is_trial or is_only_client or client != self._last_complainant):
+            self._last_complainant = client
+            self._pause(now)
+
+    def admit(
+        self, share: float, client: str, now: float, *, is_read: bool, is_typical: bool
+    ) -> bool:
+        """Return whether the host gets a request, as a trial or because it keeps a `share` of them.
+
+        Args:
+            is_typical: False for a client whose requests also go badly at the other host, and which
+                would therefore spoil a trial.
+        """
+        self._writes = 0 if is_read else self._writes + 1
+        is_suitable = is_typical and (is_read or self._writes > _WRITES_BEFORE_TRIAL)
+        # A small share can wait for a suitable request, but a large one cannot.
+        self._credit += share
+        if self._credit >= (1 if is_suitable else 2):
+            self._credit -= 1
+        elif is_suitable and now >= self._due_at and not self.is_passing:
+            self._pause(now)
+        elif not (self.is_passing and is_typical):
+            return False
+        self._trial_client = client
+        return True
+
+    def _pause(self, now: float) -> None:
+        self.is_passing = False
+        self._due_at = now + min(_PAUSE_FACTOR * (now - self._since), _MAX_PAUSE_SECONDS)
+
+
+# ---- the warning ----
+
+
+def should_report(host: Evidence, better: Evidence) -> bool:
+    """Return whether to name an avoided host to the operator.
+
+    A brief detour is cheap, but a false alarm is not. So the evidence must be stronger, and
+    it must hold for most of the two hosts' clients.
+    """
+    clients = host.votes.keys() | better.votes.keys()
+    convinced = sum([host.against(better, client) >= _REPORT_THRESHOLD for client in clients])
+    return 2 * convinced > len(clients)
+
+
+# ---- one host and app ----
+
+
+_NO_RIVAL: Final = Evidence()
+
+
+class HostScore:
+    """How well one host serves one app. `client` is always the address of a request's client.
+
+    Attributes:
+        rival: the evidence of the host that this one was last compared with.
+        fault: the latest bad result.
+        last_fault_at: its time.
+    """
+
+    __slots__ = (
+        "_better",
+        "_earlier_result_at",
+        "_failing_since",
+        "_last_result_at",
+        "_trials",
+        "evidence",
+        "fault",
+        "last_fault_at",
+        "rival",
+    )
+
+    def __init__(self) -> None:
+        self.evidence = Evidence()
+        self.rival = _NO_RIVAL
         self.fault = HostFault.ERRORS
-        self._first_fault_at = 0.0
-        self._last_fault_at = 0.0
+        self.last_fault_at = -math.inf
+        self._trials = Trials()
+        self._better: Evidence | None = None  # the host to which requests were last diverted
+        self._failing_since = math.inf
         self._last_result_at = -math.inf
         self._earlier_result_at = -math.inf
-        self._failing_since = 0.0
-        self._unserved = 0
-        self._avoided_since: float | None = None
-        self._served_client = ""
-        self._served_at = -math.inf
-        self._trial_at = 0.0
-        self._repeat_trial_at = 0.0
-        self._trial_interval = 0.0
-        self._is_on_trial = False
-        self._credit = 0.0
-        self._writes_since_read = 0
 
-    # ---- results ----
+    @property
+    def is_avoided(self) -> bool:
+        """Whether the latest comparison has found a clearly better host."""
+        return self._better is not None
 
     @property
     def needs_whole_response(self) -> bool:
         """Whether a response head proves nothing, because the host has been cutting bodies."""
-        return bool(self.by_client) and self.fault is HostFault.TRUNCATED
+        return self.fault is HostFault.TRUNCATED and self.evidence.has_bad_votes
 
     def record(self, fault: HostFault | None, seconds: float, client: str, now: float) -> bool:
-        """Record any result, and return whether the gateway's other workers should record it too.
+        """Record a result, and return whether the gateway's other workers should record it too.
 
         They should if traffic is light and the host is in doubt. That includes its good results,
         or every worker would add up the occasional failures of all of them.
 
         Args:
-            fault: None for a response, which may still turn out to be slow.
+            fault: None for a response below 400, which may still turn out to be slow.
             seconds: how long the client has waited.
         """
-        was_in_doubt = bool(self.by_client)
+        evidence = self.evidence
+        client = client_ip_key(client)
+        is_slow = seconds > evidence.slow_seconds
+        if fault is HostFault.ABANDONED and not is_slow:
+            # Count it as a good trial, or an impatient client could waste every one.
+            self._trials.record(client, now, is_good=True, is_only_client=False)
+            return False
+        if fault is None and is_slow and evidence.usual_seconds is not None:
+            # Being slower than before is no reason to leave a host if the other is no quicker.
+            is_rival_quicker = seconds > _SLOW_FACTOR * (self.rival.recent_seconds or 0.0)
+            fault = HostFault.SLOW if is_rival_quicker else None
+        result = _result_of(fault, seconds)
+        was_in_doubt = evidence.has_bad_votes or evidence.usual_seconds is None
+        is_in_trouble = self.is_avoided or self._trials.has_just_ended(now)
+        is_timed = fault is not HostFault.ERRORS and fault is not HostFault.REJECTIONS
+        evidence.add(
+            result, seconds if is_timed else None, client, now, is_in_trouble=is_in_trouble
+        )
+        is_only_client = len(evidence.votes) == 1
+        self._trials.record(client, now, is_good=fault is None, is_only_client=is_only_client)
+        self._failing_since = min(self._failing_since, now) if result is _FAILED else math.inf
+        if fault is not None:
+            self.fault = fault
+            self.last_fault_at = now
+            # Don't wait for a request, or each worker would go through the short pauses again.
+            rival = self.rival
+            if rival is not _NO_RIVAL and evidence.against(rival, client) >= _THRESHOLD:
+                self._avoid(rival, now)
         is_light = now - self._earlier_result_at > _LIGHT_TRAFFIC_SECONDS
         self._earlier_result_at = self._last_result_at
         self._last_result_at = now
-        if fault is None:
-            self.responded(seconds, client, now)
-        elif fault is HostFault.ABANDONED:
-            self.abandoned(seconds, client, now)
-        else:
-            self.failed(fault, client, now)
-        return is_light and (was_in_doubt or bool(self.by_client))
+        return is_light and (was_in_doubt or evidence.has_bad_votes)
 
-    def responded(self, seconds: float, client: str, now: float) -> None:
-        """Record a response other than 5xx, whose head took `seconds`."""
-        self._unserved = 0
-        if seconds > self._slow_seconds():
-            self._raise(HostFault.SLOW, seconds, client, now)
-            return
-        self.own.add(seconds, has_failed=False, is_slow=False)
-        self.own.count(has_failed=False, is_slow=False)
-        self._served_client = client
-        self._served_at = now
-        if self.by_client:
-            self._lower(now)
-            if not self.is_suspected(client, now):
-                self._avoided_since = None
+    def is_worse_than(self, other: "HostScore", client: str) -> bool:
+        """Return whether the other host would clearly serve a client better."""
+        evidence = self.evidence
+        return (
+            evidence.has_bad_votes
+            and evidence.against(other.evidence, client_ip_key(client)) >= _THRESHOLD
+        )
 
-    def failed(self, fault: HostFault, client: str, now: float) -> None:
-        """Record a 5xx response, a truncated response or a timeout."""
-        self._count_unserved(now)
-        self._raise(fault, math.inf, client, now)
+    def is_avoided_by(self, client: str) -> bool:
+        """Return whether the host is avoided, and the evidence also applies to this client."""
+        better = self._better
+        return (
+            better is not None
+            and self.evidence.against(better, client_ip_key(client)) >= _THRESHOLD
+        )
 
-    def abandoned(self, seconds: float, client: str, now: float) -> None:
-        """Record that a client left after waiting `seconds` for the response head."""
-        if seconds <= max(self._slow_seconds(), _MIN_ABANDONED_SECONDS):
-            self._end_trial(now)
-            return
-        if seconds >= _MIN_HANG_SECONDS:
-            self._count_unserved(now)
-        self._raise(HostFault.ABANDONED, seconds, client, now)
+    def is_far_quicker_than(self, other: "HostScore") -> bool:
+        """Return whether the host answers so much sooner that it may not be doing the same work."""
+        own, others = self.evidence.recent_seconds, other.evidence.recent_seconds
+        return own is not None and others is not None and own * _SLOW_FACTOR < others
 
-    def _slow_seconds(self) -> float:
-        # Both hosts need the same limit, or a page close to it would count against only one.
-        return min(self.own.median, self.reference.median) * _SLOW_FACTOR
+    def divert(self, better: "HostScore", client: str, now: float, *, is_read: bool) -> bool:
+        """Return whether a request should go to a host that this one `is_worse_than`."""
+        client = client_ip_key(client)
+        target = better.evidence
+        self._avoid(target, now)
+        # The host keeps much of its traffic while the evidence is weak, and gets it back when the
+        # other host cannot cope.
+        doubt = math.exp(_THRESHOLD - self.evidence.against(target, client))
+        share = min(doubt + target.strain(), 1.0)
+        expected, average = target.rates_for(client)[0], target.rates_for(_EVERYBODY)[0]
+        is_typical = expected.spoiled <= average.spoiled + _MIN_RATE
+        is_diverted = not self._trials.admit(
+            share, client, now, is_read=is_read, is_typical=is_typical
+        )
+        # Least-loaded balancing alone moves the load of a slow host.
+        target.has_taken_load |= is_diverted or self.evidence.strain() > 0
+        return is_diverted
 
-    def _count_unserved(self, now: float) -> None:
-        if not self._unserved:
-            self._failing_since = now
-        self._unserved += 1
+    def _avoid(self, better: Evidence, now: float) -> None:
+        if self._better is None:
+            self._trials.start(self.evidence.trouble_since(now), now)
+        self._better = better
 
-    def _end_trial(self, now: float) -> None:
-        """Allow the next trial at once, if one has just ended without a fault."""
-        if self._is_on_trial:
-            self._is_on_trial = False
-            self._schedule_trial(now, is_repeat=False)
+    def divert_session(self, other: "HostScore", client: str, now: float, *, is_read: bool) -> bool:
+        """Like `divert`, but for any other host, and for a caller that would lose its session."""
+        self.rival = other.evidence
+        fails_everybody = self.last_fault_at - self._failing_since >= SETTLE_SECONDS
+        if fails_everybody and self.is_worse_than(other, client):
+            return self.divert(other, client, now, is_read=is_read)
+        self.reconsider(now)
+        return False
 
-    def _schedule_trial(self, at: float, *, is_repeat: bool) -> None:
-        self._repeat_trial_at = at
-        if not is_repeat:
-            self._trial_at = at
+    def reconsider(self, now: float) -> None:
+        """End the avoidance if the evidence no longer holds for clients in general."""
+        if self._better is not None and not self.is_avoided_by(_EVERYBODY):
+            self._better = None
+            self._trials.end(now)
 
-    def _keeps_failing_for(self, client: str, now: float) -> bool:
-        """Return whether a client's results alone would make the host a suspect.
+    def is_reported(self, now: float) -> bool:
+        """Return whether the operator should see the host as avoided."""
+        is_current = now - self.last_fault_at < _MEMORY_SECONDS and not self._trials.is_passing
+        return (
+            is_current and self._better is not None and should_report(self.evidence, self._better)
+        )
 
-        That client may be the cause, so it neither delays others' trials nor spoils the baseline.
-        """
-        return self.by_client.get(client_ip_key(client), 0.0) * self._decay(now) >= _THRESHOLD
 
-    def _failure_cost(self) -> float:
-        return max(_MIN_FAILURE_COST, 2 * _SLOW_FACTOR * self.own.median)
-
-    def _decay(self, now: float) -> float:
-        half_lives = max(0.0, now - self._last_fault_at) / _HALF_LIFE
-        return math.pow(0.5, min(half_lives, _MAX_HALF_LIVES))
-
-    def _lower(self, now: float) -> None:
-        """Lower the largest part and the sum of the others alike, so that neither shields one."""
-        step = _GOOD_RESULT / self._decay(now)
-        parts = self.by_client
-        largest = max(parts, key=parts.__getitem__)
-        rest = sum(parts.values()) - parts[largest]
-        kept = min(rest, _MAX_SCORE) - step
-        lowered = {key: part * kept / rest for key, part in parts.items() if kept > 0}
-        if parts[largest] > step:
-            lowered[largest] = parts[largest] - step
-        self.by_client = lowered
-        self._end_trial(now)
-
-    def _raise(self, fault: HostFault, seconds: float, client: str, now: float) -> None:
-        is_slow = fault is HostFault.SLOW or fault is HostFault.ABANDONED
-        is_repeat = self._keeps_failing_for(client, now)
-        self.own.count(not is_slow, is_slow)
-        serves_others = self._served_client != client and now - self._served_at < _HALF_LIFE
-        if not (is_repeat and serves_others):
-            self.own.add(min(seconds, self._failure_cost()), not is_slow, is_slow)
-        rate = max(self.reference.slow_rate if is_slow else self.reference.failure_rate, _MIN_RATE)
-        surprise = math.log((1 + rate) / (2 * rate))
-        decay = self._decay(now)
-        parts = {key: part * decay for key, part in self.by_client.items()}
-        if sum(parts.values()) < _MIN_SCORE:
-            self._first_fault_at = now
-            self._avoided_since = None
-        key = client_ip_key(client)
-        parts[key] = min(parts.get(key, 0.0) + surprise, _MAX_SCORE)
-        if len(parts) > _MAX_CLIENTS:
-            del parts[min(parts, key=parts.__getitem__)]
-        self.by_client = parts
-        self.fault = fault
-        self._last_fault_at = now
-        # The pause grows with the duration of the trouble, so that one restart or one garbage
-        # collection does not keep traffic away, however many requests it has hit.
-        factor = min(math.exp(sum(parts.values()) - _THRESHOLD), _MAX_BACKOFF_FACTOR)
-        interval = min((now - self._first_fault_at) * factor, MAX_TRIAL_INTERVAL)
-        self._trial_interval = interval * surprise / _MAX_SURPRISE
-        self._schedule_trial(now + self._trial_interval, is_repeat=is_repeat)
-        if not is_repeat:
-            self._is_on_trial = False
-
-    # ---- decisions ----
-
-    def is_suspected(self, client: str, now: float) -> bool:
-        """Return whether the host's bad results are too many to be chance.
-
-        The other client with the largest part is left out if it has had several bad results, so
-        that no client can decide for another.
-        """
-        if not self.by_client:
-            return False
-        own_key = client_ip_key(client)
-        others = [part for key, part in self.by_client.items() if key != own_key]
-        score = sum(self.by_client.values())
-        largest = max(others, default=0.0)
-        if largest > _MAX_SURPRISE:
-            score -= largest
-        return score * self._decay(now) >= _THRESHOLD
-
-    def divert(self, other: "HostScore", client: str, is_read: bool, now: float) -> bool:
-        """Return whether a request that would come here should go to the `other` host instead."""
-        if not self.is_suspected(client, now):
-            return False
-        share = 1.0 if self._fails_like(other, client, now) else self._share_next_to(other)
-        if share >= 1:
-            if other.is_suspected(client, now):
-                self._avoided_since = None
-            return False
-        if self._avoided_since is None:
-            self._avoided_since = now
-        return not self._begin_trial(share, client, is_read, now)
-
-    def divert_session(self, other: "HostScore", client: str, is_read: bool, now: float) -> bool:
-        """Like `divert`, but for a caller that would lose its session."""
-        self.reference = other.own
-        if not self._serves_nobody or self._last_fault_at - self._failing_since < SESSION_PATIENCE:
-            return False
-        if other._serves_nobody or other._is_failing(client, now):
-            return False
-        return self.divert(other, client, is_read, now)
-
-    def _is_failing(self, client: str, now: float) -> bool:
-        return self.fault is not HostFault.SLOW and self.is_suspected(client, now)
-
-    def _fails_like(self, other: "HostScore", client: str, now: float) -> bool:
-        if other._is_failing(client, now):
-            return other._serves_nobody or not self._serves_nobody
-        is_slow = self.fault is HostFault.SLOW or self.fault is HostFault.ABANDONED
-        own_rate = self.own.slow_rate if is_slow else self.own.failure_rate
-        other_rate = other.own.slow_rate if is_slow else other.own.failure_rate
-        return self.fault is not HostFault.SLOW and other_rate * _COST_FACTOR > own_rate
-
-    @property
-    def _serves_nobody(self) -> bool:
-        """Whether the host would be no help, even to one that is very slow."""
-        return self._unserved >= _UNSERVED_LIMIT
-
-    def _share_next_to(self, other: "HostScore") -> float:
-        """Return the fraction of its requests that this suspected host keeps.
-
-        It rises steeply but without a step as the other host slows down, because a step would make
-        two busy hosts oscillate.
-        """
-        if self.own.cost < _MIN_MEDIAN:
-            return 1.0  # its bad results belong to a few clients, or are over
-        ratio = _COST_FACTOR * other.own.cost / self.own.cost
-        share = _MIN_SHARE + ratio**4
-        if self._serves_nobody:
-            return min(share, _MAX_USELESS_SHARE)
-        # A host that fails fast is never busy, so it would otherwise get all of the traffic.
-        return share if self.fault is HostFault.SLOW else min(share, _MAX_FAILING_SHARE)
-
-    def _begin_trial(self, share: float, client: str, is_read: bool, now: float) -> bool:
-        self._credit += share
-        self._writes_since_read = 0 if is_read else self._writes_since_read + 1
-        is_repeat = self._keeps_failing_for(client, now)
-        trial_at = self._repeat_trial_at if is_repeat else self._trial_at
-        is_due = now >= trial_at or self._credit >= 1
-        is_suitable = is_read or self._writes_since_read > _WRITES_BEFORE_TRIAL
-        if not (is_due and is_suitable):
-            return False
-        self._is_on_trial = True
-        self._schedule_trial(now + self._trial_interval, is_repeat=is_repeat)
-        self._credit = min(max(self._credit - 1, 0.0), 1.0)
-        return True
-
-    @property
-    def last_fault_at(self) -> float:
-        """The time of the latest bad result."""
-        return self._last_fault_at
-
-    def avoided_for(self, now: float) -> float | None:
-        """Return for how long the host has been avoided and has kept failing, or None if it is not.
-
-        The time ends at the latest bad result, so it does not grow while there is no traffic.
-        """
-        score = sum(self.by_client.values()) * self._decay(now)
-        if self._avoided_since is None or score < _THRESHOLD:
-            return None
-        if not self._is_clearly_worse():
-            return None  # a brief detour is cheap, but a false alarm is not
-        has_served_recently = now - self._served_at < _HALF_LIFE
-        if has_served_recently and not self.is_suspected(self._served_client, now):
-            return None  # only one client avoids the host, which serves another
-        return max(0.0, self._last_fault_at - self._avoided_since)
-
-    def _is_clearly_worse(self) -> bool:
-        own, other = self.own, self.reference
-        if own.all_failures.stands_out(other.all_failures, _MIN_REPORTED_FAILURES):
-            return True
-        # A host that is busy with long polls gets few other requests, but answers those promptly.
-        if self._last_fault_at - self._served_at < _MIN_REPORTED_SLOW_SECONDS:
-            return False
-        other_bad_rate = other.all_failures.usually + other.all_delays.usually
-        fails_alone = self._serves_nobody and other_bad_rate < _MAX_WORKING_BAD_RATE
-        return fails_alone or own.all_delays.stands_out(other.all_delays, _MIN_REPORTED_DELAYS)
+def _result_of(fault: HostFault | None, seconds: float) -> Rates:
+    if fault is None:
+        return _GOOD
+    if fault is HostFault.SLOW or (fault is HostFault.ABANDONED and seconds < _HANG_SECONDS):
+        return _SLOW
+    return _REJECTED if fault is HostFault.REJECTIONS else _FAILED

@@ -82,6 +82,7 @@ class VirtualHost:
         prefix: the hostname prefix from which a host can derive the app (see `guard.app_of`).
         external: whether `hosts` are external URLs that belong to no cluster.
         selector: how the proxy chooses among `hosts`: `BALANCED` or `STICKY`.
+        scores_hosts: whether requests avoid bad hosts, which also requires several `hosts`.
         placement_line: the header that tells hosts the app's placement, or None if the app has
             never been pinned or moved.
     """
@@ -100,6 +101,7 @@ class VirtualHost:
     prefix: bytes = field(init=False)
     external: bool = field(init=False)
     selector: int = field(init=False)
+    scores_hosts: bool = field(init=False)
     placement_line: bytes | None = field(init=False)
     _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(
         init=False, repr=False
@@ -109,6 +111,8 @@ class VirtualHost:
         object.__setattr__(self, "_upstream_cache", None)
         object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
         object.__setattr__(self, "selector", BALANCED if self.config.sticky is None else STICKY)
+        scores_hosts = self.config.avoid_bad_hosts and len(self.hosts) > 1
+        object.__setattr__(self, "scores_hosts", scores_hosts)
         placement = self.config.placement
         line = None if placement is None else b"X-Smartgw-Placement: " + placement.text.encode()
         object.__setattr__(self, "placement_line", line)

@@ -158,7 +158,6 @@ class TimedDownstream(Downstream):
 
     __slots__ = (
         "_client",
-        "_client_key",
         "_handler",
         "_timing",
         "_unsent",
@@ -175,7 +174,7 @@ class TimedDownstream(Downstream):
         self._handler = handler
         self._timing = timing
         self._unsent = self.charged = 0
-        self._client = self._client_key = ""
+        self._client = ""
         self.deadline = 0.0
         self.exchange: Exchange | None = None
         self.paused = False
@@ -211,11 +210,9 @@ class TimedDownstream(Downstream):
     def charged_client(self) -> str:
         """Return the key of the latest request's original client, even behind a proxy."""
         exchange = self.exchange
-        client = (self._client or self.client_address.peer) if exchange is None else exchange.client
-        if client != self._client:
-            self._client = client
-            self._client_key = client_ip_key(client)
-        return self._client_key
+        if exchange is not None:
+            self._client = exchange.client
+        return client_ip_key(self._client or self.client_address.peer)
 
     def limit_buffered(self) -> None:
         """Count the input that was just processed, and slow down or refuse a client with too much.
@@ -224,7 +221,7 @@ class TimedDownstream(Downstream):
         """
         self.count_buffered()
         memory, exchange = self._timing.unread, self.exchange
-        if not self.charged or not memory.is_tight(self._client_key):
+        if not self.charged or not memory.is_tight(self.charged_client()):
             return
         if exchange is not None and _can_wait_unread(exchange):
             self.pause_reading()

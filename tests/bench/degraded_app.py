@@ -32,6 +32,8 @@ def create_app() -> web.Application:
         fault = faults.get(request.host, "none")
         if random.random() < _ERROR_SHARES.get(fault, 0):
             return web.Response(status=500)
+        if fault == "not-found":
+            return web.Response(status=404)
         if fault == "truncates":
             return await _truncate(request)
         await asyncio.sleep(_SECONDS.get(fault, _NORMAL_SECONDS))

@@ -15,7 +15,8 @@ DETECTION_SECONDS = 5
 """Requests count from this long after the faults begin."""
 _SLOW_SECONDS = 1.0
 _TIMEOUT = 8.0
-_WARM_UP_SECONDS = 10
+_WARM_UP_SECONDS = 20
+"""A host is slow only compared with its own past, so it needs one even at the lowest rate."""
 _MAX_WARM_UP_PERCENT = 0.5
 _READY_SECONDS = 90
 _METHODS = ("GET", "GET", "GET", "POST")

@@ -21,6 +21,7 @@ FAULTS = {
     "none": "Has no fault",
     "errors-all": "Returns 500 for everything",
     "errors-half": "Returns 500 for half",
+    "not-found": "Returns 404 at once",
     "truncates": "Cuts its responses short",
     "slow": "Takes 2 s instead of 50 ms",
     "hangs": "Never answers",

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
+from statistics import quantiles
 
 from smartgw.features.status.avoided_hosts import AvoidanceHistory
 from smartgw.proxy.load_balancer import pick
@@ -25,15 +26,25 @@ class Host:
 
     Attributes:
         errors: the fraction of requests that get a 500.
+        rejects: the fraction of requests that get a 404.
+        is_placeholder: it answers at once with 200, but not with the app's page.
         delay: additional seconds before each response head.
         threads: how many requests it serves at once, at all times. Others queue.
+        slowness: how many times as long its work takes.
+        cold: the number of its first requests whose work takes twenty times as long.
+        joins: when it begins to get requests.
     """
 
     errors: float = 0.0
+    rejects: float = 0.0
+    is_placeholder: bool = False
     fails_writes: bool = False
     truncates: bool = False
     delay: float = 0.0
     threads: int = 1_000
+    slowness: float = 1.0
+    cold: int = 0
+    joins: float = -math.inf
     start: float = 0.0
     end: float = math.inf
 
@@ -46,7 +57,9 @@ class Visitors:
         rate: requests per second.
         seconds: the page's mean time to a response head.
         body_seconds: how long the body takes, because it is a stream or its client is slow.
-        is_broken: the page fails on every host.
+        has_long_tail: that time is log-normal, instead of close to its mean.
+        errors: the fraction of these requests that get a 500 from every host.
+        rejects: the same for 404.
         session: the host to which the clients stick.
         shares_addresses: the clients are the same as those of the first stream.
     """
@@ -56,14 +69,16 @@ class Visitors:
     writes: float = 0.25
     seconds: float = 0.05
     body_seconds: float = 0.01
-    is_broken: bool = False
+    has_long_tail: bool = False
+    errors: float = 0.0
+    rejects: float = 0.0
     session: int | None = None
     shares_addresses: bool = False
 
 
 @dataclass(frozen=True)
 class Visit:
-    """A request and its result. `met_suspicion` means that some host was suspected for it."""
+    """A request and its result. `met_suspicion` means that some host was avoided for it."""
 
     at: float
     visitors: Visitors
@@ -90,6 +105,8 @@ class Candidate(HostCandidate):
 class Simulation:
     """Runs traffic from a minute before time 0 until `seconds`.
 
+    With `is_plain`, each request goes to the less loaded of two random hosts instead.
+
     Attributes:
         warned_about: the hosts that `smartgw status` has named at any time.
     """
@@ -101,6 +118,7 @@ class Simulation:
         seconds: float = 120,
         workers: int = 1,
         seed: int = 1,
+        is_plain: bool = False,
     ) -> None:
         self.visits: list[Visit] = []
         self.workers = [[Candidate(name) for name in range(len(hosts))] for _ in range(workers)]
@@ -108,7 +126,11 @@ class Simulation:
         self._history = AvoidanceHistory()
         self._hosts = hosts
         self._traffic = traffic
+        self._is_plain = is_plain
+        # The balancer has its own random numbers, so that both kinds of run get the same traffic.
         self._random = Random(seed)
+        self._balancer_random = Random(-seed - 1)
+        self._served = [0] * len(hosts)
         self._free_at = [[-math.inf] * host.threads for host in hosts]
         self._events: list[tuple[float, int, Callable[[float], None]]] = []
         self._order = itertools.count()
@@ -129,10 +151,14 @@ class Simulation:
         visits = self.between(start, end)
         return sum(visit.host == host for visit in visits) / len(visits)
 
-    def spoiled(self, start: float) -> float:
-        """Return the fraction of those requests that failed or took over a second."""
+    def spoiled(self, start: float, limit: float = 1.0) -> float:
+        """Return the fraction of those requests that failed or took over `limit` seconds."""
         visits = self.between(start)
-        return sum(visit.has_failed or visit.seconds > 1 for visit in visits) / len(visits)
+        return sum(visit.has_failed or visit.seconds > limit for visit in visits) / len(visits)
+
+    def p99(self, start: float) -> float:
+        """Return the 99th percentile of those requests' times."""
+        return quantiles([visit.seconds for visit in self.between(start)], n=100)[98]
 
     def _schedule(self, at: float, event: Callable[[float], None]) -> None:
         heapq.heappush(self._events, (at, next(self._order), event))
@@ -141,26 +167,26 @@ class Simulation:
         self._schedule(now + 2, self._report)
         for host in itertools.chain(*self.workers):
             score = host.score_for(APP)
-            if (seconds := score.avoided_for(now)) is not None:
-                last = score.last_fault_at
-                item = Avoidance(
-                    app_id=APP,
-                    host=str(host.name),
-                    fault=score.fault,
-                    since=last - seconds,
-                    failed_at=last,
-                )
+            if score.is_reported(now):
+                item = Avoidance(APP, str(host.name), score.fault, score.last_fault_at)
                 self._history.add(item, now)
         reported = self._history.report(lambda _: True, now)
         self.warned_about.update(int(item.host) for item in reported if item.lasting)
 
     def _choose(self, visitors: Visitors, client: str, is_read: bool, now: float) -> Candidate:
-        hosts = self._random.choice(self.workers)
+        random = self._balancer_random
+        hosts = [
+            host for host in random.choice(self.workers) if now >= self._hosts[host.name].joins
+        ]
         if visitors.session is not None:
             own, other = hosts[visitors.session], hosts[visitors.session - 1]
-            leaves = own.score_for(APP).divert_session(other.score_for(APP), client, is_read, now)
-            return other if leaves else own
-        draw = self._random.random
+            leaves = own.score_for(APP).divert_session(
+                other.score_for(APP), client, now, is_read=is_read
+            )
+            return other if leaves and not self._is_plain else own
+        if self._is_plain:
+            return min(random.sample(hosts, min(2, len(hosts))), key=lambda host: host.outstanding)
+        draw = random.random
         chosen = pick(hosts, lambda host: host, draw, APP, client=client, is_read=is_read, now=now)
         assert chosen is not None
         return chosen
@@ -173,26 +199,37 @@ class Simulation:
         is_read = random.random() >= visitors.writes
         chosen = self._choose(visitors, client, is_read, now)
         scores = (host.score_for(APP) for host in self.workers[0])
-        met_suspicion = any(each.is_suspected(client, now) for each in scores)
+        met_suspicion = any(each.is_avoided_by(client) for each in scores)
         chosen.outstanding += 1
         score = chosen.score_for(APP)
         host = self._hosts[chosen.name]
         if not host.start <= now < host.end:
             host = Host()
         refuses_write = host.fails_writes and not is_read
-        is_error = visitors.is_broken or refuses_write or random.random() < host.errors
-        work = 0.002 if is_error else visitors.seconds * random.gammavariate(4, 0.25)
+        is_error = random.random() < max(visitors.errors, host.errors) or refuses_write
+        is_rejected = random.random() < max(visitors.rejects, host.rejects)
+        size = (
+            random.lognormvariate(-0.5, 1)
+            if visitors.has_long_tail
+            else random.gammavariate(4, 0.25)
+        )
+        self._served[chosen.name] += 1
+        is_cold = self._served[chosen.name] <= host.cold
+        work = visitors.seconds * size * host.slowness * (20 if is_cold else 1)
+        is_wrong = is_error or is_rejected or host.is_placeholder
+        if is_wrong:
+            work = 0.002
         threads = self._free_at[chosen.name]
         done_at = max(now, threads[0]) + work
         heapq.heapreplace(threads, done_at)
         seconds = min(done_at - now + host.delay, PATIENCE)
-        has_failed = is_error or host.truncates or seconds == PATIENCE
+        has_failed = is_wrong or host.truncates or seconds == PATIENCE
         self.visits.append(
             Visit(now, visitors, is_read, chosen.name, seconds, has_failed, met_suspicion)
         )
 
         def record(fault: HostFault | None, at: float) -> None:
-            if score.record(fault, seconds, client, at):
+            if not self._is_plain and score.record(fault, seconds, client, at):
                 for worker in self.workers:
                     if worker[chosen.name] is not chosen:
                         worker[chosen.name].score_for(APP).record(fault, seconds, client, at)
@@ -202,6 +239,8 @@ class Simulation:
                 record(HostFault.ABANDONED, at)
             elif is_error:
                 record(HostFault.ERRORS, at)
+            elif is_rejected:
+                record(HostFault.REJECTIONS, at)
             else:
                 is_deferred = score.needs_whole_response
                 if not is_deferred:

@@ -163,6 +163,9 @@ class RegisteredApps:
     def is_active(self, app_id: str) -> bool:
         return (app := self.get(app_id)) is not None and app.state is AppState.ACTIVE
 
+    def avoids_bad_hosts(self, app_id: str) -> bool:
+        return (app := self.get(app_id)) is not None and app.avoid_bad_hosts
+
     def expects_hosts(self, app_id: str) -> bool:
         is_permanent = self.is_active(app_id) and not self.is_temporary(app_id)
         return is_permanent and not is_unconfigured(self._context.state, app_id)

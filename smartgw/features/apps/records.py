@@ -328,6 +328,16 @@ class App:
             ),
         ),
     ] = None
+    avoid_bad_hosts: Annotated[
+        bool,
+        OPTIONAL,
+        Writable(
+            description=(
+                "Whether requests avoid a host or an upstream URL that keeps failing or has become "
+                "slow, although it passes its health checks."
+            )
+        ),
+    ] = True
 
     def __post_init__(self) -> None:
         # Every request, stored record and copy passes here, so the default tenant has one spelling.
@@ -456,6 +466,7 @@ class App:
             https_only=is_site and not self.plain_http,
             acme=self.acme,
             named_policy=self.policy,
+            avoid_bad_hosts=self.avoid_bad_hosts,
             # Backends need it too, because a forwarded request names only its backend.
             wide_cookies=in_kubernetes and self.effective_tenant == DEFAULT_TENANT,
         )

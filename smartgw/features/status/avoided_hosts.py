@@ -5,7 +5,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.base import slices
 from smartgw.control.context import Context
@@ -51,6 +51,7 @@ _MESSAGES: Final[dict[str, str]] = {
     HostFault.ERRORS: "5xx errors or no response",
     HostFault.TRUNCATED: "truncated responses",
     HostFault.TIMEOUTS: "timeouts",
+    HostFault.REJECTIONS: "far more 4xx responses than the other hosts",
     HostFault.ABANDONED: "clients give up waiting",
     HostFault.SLOW: "slow responses",
 }
@@ -58,27 +59,35 @@ _MESSAGES: Final[dict[str, str]] = {
 _log = logging.getLogger(__name__)
 
 
+class _Episode(NamedTuple):
+    """A host's latest avoidance, its first bad result, and when a worker last reported it."""
+
+    latest: Avoidance
+    since: float
+    seen_at: float
+
+
 class AvoidanceHistory:
     """Merges the answers of a gateway's workers, and bridges the pauses in them."""
 
     def __init__(self) -> None:
-        self._last_seen: dict[tuple[str, str], tuple[Avoidance, float]] = {}
+        self._episodes: dict[tuple[str, str], _Episode] = {}
 
     def add(self, item: Avoidance, now: float) -> None:
         """Record that a worker avoids a host at the monotonic time `now`."""
         key = item.app_id, item.host
-        before, _ = self._last_seen.get(key, (item, now))
-        latest = item if item.failed_at >= before.failed_at else before
-        self._last_seen[key] = latest._replace(since=min(item.since, before.since)), now
+        before = self._episodes.get(key) or _Episode(item, item.failed_at, now)
+        latest = item if item.failed_at >= before.latest.failed_at else before.latest
+        self._episodes[key] = _Episode(latest, before.since, now)
 
     def report(
         self, is_in_use: Callable[[Avoidance], bool], now: float
     ) -> Iterator[ReportedAvoidance]:
         """Yield what was added at `now` or is lasting, and forget what has ended."""
-        for key, (item, seen_at) in list(self._last_seen.items()):
-            lasting = item.failed_at - item.since >= LASTING_SECONDS
+        for key, (item, since, seen_at) in list(self._episodes.items()):
+            lasting = item.failed_at - since >= LASTING_SECONDS
             if now - seen_at >= HOLD_SECONDS or not is_in_use(item):
-                del self._last_seen[key]
+                del self._episodes[key]
             elif lasting or seen_at == now:
                 yield ReportedAvoidance(
                     app_id=item.app_id,
@@ -160,7 +169,8 @@ class AvoidedHosts(BackgroundService):
             context.heartbeat.report_soon()
 
     def _is_in_use(self, item: Avoidance) -> bool:
-        if not self._context.apps.is_active(item.app_id):
+        apps = self._context.apps
+        if not (apps.is_active(item.app_id) and apps.avoids_bad_hosts(item.app_id)):
             return False
         host = self._known.find(item.host)
         return _is_url(item.host) if host is None else host.state is HostState.HEALTHY

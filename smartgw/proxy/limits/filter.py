@@ -32,7 +32,6 @@ from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, FilterAction
 from smartgw.transport.headers import CALLER, ORIGIN, first_value
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
-from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.http.heads import ResponseHead
 
 if TYPE_CHECKING:
@@ -84,7 +83,6 @@ class Limits:
         self.meter = self.selector.meter
         self.api_tokens: dict[str, str] = {}
         self._accepted_jwts: dict[str, None] = {}
-        self._callers: Memo[str, str] = Memo(client_ip_key, 2 * MIB, len)
         self._policies: dict[tuple[str, int], LimitPolicy] = {}
         self._unknown_limit = self._gateway_limit = self._app_limit = self._credential_limit = 0
 
@@ -127,7 +125,7 @@ class Limits:
             exchange.limits = self.headers_for(exchange)
             return None
         limit = self._charge_for(exchange.vhost, exchange.client).limit
-        charge = Charge(API_CHARGED_WINDOW, "", self._caller(exchange.client), limit)
+        charge = Charge(API_CHARGED_WINDOW, "", client_ip_key(exchange.client), limit)
         return self._count(exchange, charge, 0)
 
     def charge_unenforced(self, exchange: Exchange) -> None:
@@ -258,7 +256,7 @@ class Limits:
         if digest in self._accepted_jwts:
             caller = digest
         else:
-            caller = self.api_tokens.get(digest) or self._caller(exchange.client)
+            caller = self.api_tokens.get(digest) or client_ip_key(exchange.client)
         charge = Charge(CREDENTIAL_WINDOW, "", caller, self._credential_limit)
         return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED
 
@@ -279,13 +277,13 @@ class Limits:
         These have their own window, so that they cannot use up a service's credential checks.
         """
         limit = _CORS_LIMIT_FACTOR * self._gateway_limit
-        charge = Charge(CORS_WINDOW, "", self._caller(exchange.client), limit)
+        charge = Charge(CORS_WINDOW, "", client_ip_key(exchange.client), limit)
         return self.selector.local.charge(charge, monotonic_us()) is CounterOutcome.ADMITTED
 
     # ---- windows and headers ----
 
     def _charge_for(self, vhost: VirtualHost | None, client: str) -> Charge:
-        caller = self._caller(client)
+        caller = client_ip_key(client)
         if vhost is None:
             return Charge(UNKNOWN, "", caller, self._unknown_limit)
         if not vhost.app_id:
@@ -294,9 +292,6 @@ class Limits:
         if limit is None:
             limit = self._app_limit
         return Charge(APP, vhost.app_id, caller, limit, vhost.tenant)
-
-    def _caller(self, client: str) -> str:
-        return self._callers[client] if ":" in client else client
 
     def _local_usage(self, charge: Charge) -> tuple[int, int]:
         now = monotonic_us()

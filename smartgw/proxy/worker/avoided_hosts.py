@@ -23,7 +23,6 @@ class Avoidance(NamedTuple):
     app_id: str
     host: str
     fault: HostFault
-    since: float
     failed_at: float
 
 
@@ -35,18 +34,21 @@ async def find_avoided(
     counts = Counter[str]()
     scores = ((pool, *item) for pool in pools for item in list(pool.scores.items()))
     async for pool, app_id, score in slices.sliced(scores):
-        seconds = score.avoided_for(now) if score.by_client else None
-        if seconds is None or (app := snapshot.app(app_id)) is None:
+        if not score.is_reported(now) or (app := snapshot.app(app_id)) is None:
             continue
-        if counts[app.tenant] < _MAX_PER_TENANT and _is_one_of_several(pool, app):
+        if counts[app.tenant] < _MAX_PER_TENANT and _score_applies(pool, app):
             counts[app.tenant] += 1
-            since = score.last_fault_at - seconds
-            found.append(Avoidance(app_id, pool.host_id, score.fault, since, score.last_fault_at))
+            found.append(Avoidance(app_id, pool.host_id, score.fault, score.last_fault_at))
     return found
 
 
-def _is_one_of_several(pool: HostPool, app: VirtualHost) -> bool:
-    """Return whether a score still applies. It remains when the host or all the others leave."""
+def _score_applies(pool: HostPool, app: VirtualHost) -> bool:
+    """Return whether the app avoids bad hosts, and this host is one of several.
+
+    A score remains when avoidance is turned off, and when the host or all the others leave.
+    """
+    if not app.config.avoid_bad_hosts:
+        return False
     if pool.url is None:
         hosts = app.hosts + app.dedicated
         return len(hosts) > 1 and any(host.host_id == pool.host_id for host in hosts)

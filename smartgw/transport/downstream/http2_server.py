@@ -39,7 +39,6 @@ from smartgw.transport.memory_limit import CONNECTION_BYTES
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, TimedDownstream
 from smartgw.transport.upgrade import RelayEnd
-from smartgw.transport.upstream.client_shares import address_of
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.heads import HTTP_2, MessageRefused, ResponseHead
 from smartgw_hosts.http.http2_session import (
@@ -92,7 +91,6 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     __slots__ = (
         "_charged",
-        "_client_key",
         "_deferred_frames",
         "_frames",
         "_head_deadline",
@@ -124,7 +122,6 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self._frames = ReceivedFrames()
         self._head_deadline = NEVER  # set while a request head is incomplete
         self._deferred_frames = b""
-        self._client_key = ""  # the address whose memory is charged, computed on first use
         self._window = _CONNECTION_WINDOW  # the size of the receive window
         self._charged = 0  # the bytes that are charged to that address
         self._unsent_bytes = 0  # what was unsent at the last deadline, to detect progress
@@ -337,8 +334,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if size == previous or self.client_address.trusted or self.transport.is_closing():
             return False
         self._charged = size
-        self._client_key = self._client_key or client_ip_key(self.client_address.peer)
-        self.listener.unread.hold(self, self._client_key, size)
+        self.listener.unread.hold(self, client_ip_key(self.client_address.peer), size)
         return size > previous
 
     def evict(self) -> None:
@@ -367,7 +363,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             activity = max([stream.activity for stream in streams], default=Activity.IDLE)
         counted = len(self._deferred_frames) + sum(stream.size for stream in streams)
         size = connection_size(counted, is_backed_up=is_backed_up)
-        network = PROXY_NETWORK if is_proxy else address_of(self.client_address.peer)
+        network = PROXY_NETWORK if is_proxy else client_ip_key(self.client_address.peer)
         return [Holder(network, activity, size, self._close_for_memory)]
 
     def _close_for_memory(self) -> None:

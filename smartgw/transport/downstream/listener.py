@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import can_acquire_share, connection_key
 from smartgw.base.os import descriptors
@@ -34,7 +35,6 @@ from smartgw.transport.headers import bounds_for_peers
 from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing
 from smartgw.transport.upgrade import UpgradeRelay
-from smartgw.transport.upstream.client_shares import address_of
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.tunnel.windows import WindowBudget
@@ -165,7 +165,7 @@ class Listener(BaseListener):
         addresses.
         """
         self._count_by_client: dict[str, int] = {}  # admitted connections by `connection_key`
-        self._count_by_network: dict[str, int] = {}  # the same, by `address_of`
+        self._count_by_network: dict[str, int] = {}  # the same, by `client_ip_key`
         self._open: set[ClientConnection] = set()
         self.postponed: set[ClientConnection] = set()
         """New connections that exceed a limit, and wait for their turn in `throttled`."""
@@ -254,7 +254,7 @@ class Listener(BaseListener):
         # from both that and the limit for one address.
         within_address_limit = count < self._max_per_address or address.cdn
         # The fair share is for a whole IPv6 /48, whose /64s could otherwise take every place.
-        in_network = self._count_by_network.get(address_of(address.peer), 0)
+        in_network = self._count_by_network.get(client_ip_key(address.peer), 0)
         within_share = within_address_limit and can_acquire_share(
             self._max_connections, len(self._open), in_network
         )
@@ -295,7 +295,7 @@ class Listener(BaseListener):
             counters.capacity_rejected[self.exceeded_limit(connection.client_address)] += 1
             return False
         self._count_by_client[client_key] = count + 1
-        adjust_count(self._count_by_network, address_of(connection.client_address.peer), 1)
+        adjust_count(self._count_by_network, client_ip_key(connection.client_address.peer), 1)
         self._open.add(connection)
         self.checker.add(connection)
         counters.connections += 1
@@ -377,7 +377,7 @@ class Listener(BaseListener):
         clients.
         """
         adjust_count(self._count_by_client, connection_key(address), -1)
-        adjust_count(self._count_by_network, address_of(address), -1)
+        adjust_count(self._count_by_network, client_ip_key(address), -1)
 
     @property
     def accepting(self) -> bool:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.os import descriptors, memory
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, serves_many_clients
 from smartgw.transport.downstream.closed_sockets import ClosedSockets
@@ -37,7 +38,7 @@ from smartgw.transport.sockets import (
     reset_on_close,
 )
 from smartgw.transport.timeouts import Timing
-from smartgw.transport.upstream.client_shares import RecentCauses, address_of
+from smartgw.transport.upstream.client_shares import RecentCauses
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.ticks import until_tick
 
@@ -190,7 +191,7 @@ class OverloadManager:
     def is_refused(self, address: str) -> bool:
         """Return whether an IP address's network has just lost connections for lack of memory."""
         refused = self._last_resort.refused
-        return bool(refused) and address_of(address) in refused and not self._is_proxy(address)
+        return bool(refused) and client_ip_key(address) in refused and not self._is_proxy(address)
 
     def count_closed(self) -> None:
         """Count a connection without a request that was closed under memory pressure."""
@@ -222,7 +223,7 @@ class OverloadManager:
         is_exempt = serves_many_clients(address) or address.peer_connection is not None
         if self._socket_memory is None or is_exempt:
             return
-        connections = self._clients.connections_from(address_of(address.peer))
+        connections = self._clients.connections_from(client_ip_key(address.peer))
         if connections * _GROWING_SOCKET_BYTES > self.pressure.limit:
             fix_receive_buffer(transport)
 
@@ -252,7 +253,7 @@ class OverloadManager:
         if transport is None or not transport.is_closing():  # a tunnel has taken it over
             return
         if not self.is_refused(address.peer):
-            network = PROXY_NETWORK if serves_many_clients(address) else address_of(address.peer)
+            network = PROXY_NETWORK if serves_many_clients(address) else client_ip_key(address.peer)
             self._closed_sockets.add(transport, network)
         elif queued_bytes(transport.get_extra_info("socket")):
             reset_on_close(transport)
@@ -334,7 +335,7 @@ class OverloadManager:
     def _preface_holders(self) -> list[Holder]:
         return [
             Holder(
-                address_of(address),
+                client_ip_key(address),
                 Activity.STALLED,
                 CONNECTION_BYTES,
                 partial(self._abort_preface, transport),

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final, cast
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.fair_share import FairShare, can_acquire_share
 from smartgw.base.os import descriptors
 from smartgw.telemetry.counters import HandshakeFault
@@ -19,7 +20,6 @@ from smartgw.transport.downstream.certificates import ServerTls
 from smartgw.transport.downstream.listener import BaseListener, Listener
 from smartgw.transport.sockets import has_unread
 from smartgw.transport.timeouts import NEVER
-from smartgw.transport.upstream.client_shares import address_of
 from smartgw_hosts.http.buffer_budget import FULL_READ_BYTES
 from smartgw_hosts.http.reader import SizedReader
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
@@ -380,7 +380,7 @@ class TlsTransport(TlsLayer):
         super().connection_made(transport)
         transport.set_protocol(SizedReader(self, self._handshakes.read_buffer, self._read_size))
         address = self.client_key or remote_address(transport)
-        self.client_key = address_of(address)
+        self.client_key = client_ip_key(address)
         self._handshakes.begin(self, address)
 
     def _read_size(self) -> int:

@@ -10,7 +10,6 @@ connection or stream.
 """
 
 from collections import Counter
-from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
 from smartgw.base.client_ip import client_ip_key
@@ -42,9 +41,6 @@ _MIN_REQUESTS: Final = 64
 """The requests that an address may always add to a crowded gateway."""
 _CAUSE_SECONDS: Final = 60.0
 _MAX_CAUSES: Final = 5
-
-address_of: Final = lru_cache(maxsize=2_048)(client_ip_key)
-"""Groups client addresses as the rate limiter does. Parsing IPv6 is slow, hence the cache."""
 
 
 class Place(Protocol):
@@ -163,7 +159,7 @@ class ClientShares:
                 stall = self._current_stall(exchange, now)
                 stalls[exchange] = stall
                 stalled_since = stall.since
-            address = address_of(exchange.client)
+            address = client_ip_key(exchange.client)
             exchanges.append(exchange)
             holders.append(Holder(exchange.tenant, exchange.app_id, address, now - stalled_since))
         self._stalls = stalls
@@ -213,7 +209,7 @@ def _choose_victims(
             decisions += 1
             if decisions > _MAX_DECISIONS:
                 return victims
-            claimant = Holder(exchange.tenant, exchange.app_id, address_of(exchange.client))
+            claimant = Holder(exchange.tenant, exchange.app_id, client_ip_key(exchange.client))
             index = choose_victim(holders, claimant)
             if index is None:
                 break  # the app's later claimants hold at least as many places, so would fail too
@@ -245,7 +241,7 @@ class AddressShares:
         `free` is the number of further requests that the app may have. An address may hold that
         many, or `_MIN_REQUESTS` if that is more, so it always leaves room for other addresses.
         """
-        holder = f"{app_id} {address_of(exchange.client)}"
+        holder = f"{app_id} {client_ip_key(exchange.client)}"
         if self._held.member_usage(holder) >= max(free, _MIN_REQUESTS):
             return False
         self.requests[exchange] = holder

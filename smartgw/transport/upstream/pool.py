@@ -19,6 +19,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Protocol
 
 from smartgw.base.capacity import CapacityLimit
+from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors
@@ -42,7 +43,6 @@ from smartgw.transport.upstream.client_shares import (
     ClientShares,
     Place,
     RecentCauses,
-    address_of,
 )
 from smartgw.transport.upstream.dialer import UNIX, ChallengeFields, ConnectFailed, Dialer
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
@@ -441,7 +441,7 @@ class ExchangePool(ConnectionPool):
 
     def enqueue(self, exchange: Exchange) -> None:
         """Queue an exchange until a connection is free and it is next in the fair queue."""
-        self.waiting.add(exchange, address_of(exchange.client))
+        self.waiting.add(exchange, client_ip_key(exchange.client))
         if self._client_shares is None:
             # Start the periodic reviews, which keep one client from holding the whole pool.
             self._client_shares = ClientShares()

@@ -1,6 +1,6 @@
 """Failed and slow requests while one of an app's hosts is half broken, next to Envoy and HAProxy.
 
-Each round builds a new installation, and takes about three minutes. Requires root.
+Each round builds a new installation, and takes about five minutes. Requires root.
 """
 
 import argparse

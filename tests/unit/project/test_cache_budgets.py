@@ -39,7 +39,6 @@ FUNCTOOLS_BOUNDS = {
     "smartgw/routing/clusters/forward_tokens.py:_encode_hosts": 64 * KIB,
     "smartgw/routing/clusters/forward_tokens.py:_encoded": 256 * KIB,
     "smartgw/routing/clusters/forward_tokens.py:_template": 256 * 2 * KIB,
-    "smartgw/transport/upstream/client_shares.py:address_of": 2_048 * 250,
 }
 """Caches whose validated input has a maximum length: the entries times the size of the largest."""
 

@@ -20,7 +20,7 @@ def failing_host(name: int, app: str = APP) -> Candidate:
     """Return a host that has failed an app's requests for the last ten seconds."""
     host = Candidate(name)
     for second in range(-10, 0):
-        host.score_for(app).failed(HostFault.ERRORS, f"10.0.0.{-second}", second)
+        host.score_for(app).record(HostFault.ERRORS, 0.0, f"10.0.0.{-second}", second)
     return host
 
 
@@ -140,7 +140,7 @@ def draw_traffic(idle: Candidate, rounds: int = 4_000, concurrency: int = 20) ->
 def test_fast_failing_host_does_not_attract_traffic() -> None:
     """A host that always fails looks idle but is not preferred."""
     assert draw_traffic(Candidate(0)) > 0.9
-    assert 0 < draw_traffic(failing_host(0)) < 0.005
+    assert draw_traffic(failing_host(0)) < 0.005
 
 
 def test_failures_are_tracked_per_app() -> None:
@@ -154,6 +154,24 @@ def test_hosts_are_equal_when_all_fail() -> None:
     assert picked([first, other]) == {0, 1}
     first.outstanding = 3
     assert picked([first, other]) == {1}
+
+
+@pytest.mark.parametrize("count", [3, 4, 8])
+@pytest.mark.parametrize("avoid_bad_hosts", [True, False])
+def test_no_request_queues_next_to_an_idle_host_of_a_few(count: int, avoid_bad_hosts: bool) -> None:
+    draw = Random(2).random
+    for _ in range(50):
+        hosts = make_hosts(*[100] * count)
+        for _ in hosts:
+            chosen = pick(hosts, lambda host: host, draw, APP, avoid_bad_hosts=avoid_bad_hosts)
+            assert chosen is not None
+            chosen.outstanding += 1
+        assert [host.outstanding for host in hosts] == [1] * count
+
+
+def test_an_idle_host_that_fails_or_is_suspect_takes_nothing_from_busy_ones() -> None:
+    busy = [Candidate(name, outstanding=5) for name in (2, 3, 4)]
+    assert picked([failing_host(0), Candidate(1, suspect=True), *busy]) == {2, 3, 4}
 
 
 def test_only_two_hosts_are_inspected() -> None:

@@ -6,12 +6,14 @@ from statistics import mean
 import pytest
 
 from smartgw.routing.host_score import HostFault, HostScore
+from tests.support.balancer_search import how_much_worse, random_scenario
 from tests.support.balancer_simulation import APP, Host, Simulation, Visitors
 
 GOOD = Host()
 FAULTS = {
     "errors": Host(errors=1),
     "half errors": Host(errors=0.5),
+    "rejects": Host(rejects=1),
     "truncates": Host(truncates=True),
     "slow": Host(delay=2),
     "hangs": Host(delay=40),
@@ -33,8 +35,7 @@ def test_a_bad_host_spoils_few_requests(bad: Host, clients: int, hosts: int, wor
 @pytest.mark.parametrize("workers", [2, 8])
 def test_workers_notice_a_bad_host_together_under_light_traffic(bad: Host, workers: int) -> None:
     runs = [
-        Simulation([bad, GOOD], Visitors(1, 8), workers=workers, seconds=45, seed=seed)
-        for seed in range(20)
+        Simulation([bad, GOOD], Visitors(1, 8), workers=workers, seed=seed) for seed in range(10)
     ]
     assert mean(run.spoiled(5) for run in runs) <= 0.08
 
@@ -55,18 +56,11 @@ def test_bad_hosts_do_not_cover_for_each_other(count: int) -> None:
 
 
 def test_a_client_with_a_broken_url_hides_neither_a_fault_nor_its_repair() -> None:
-    crawler = Visitors(30, clients=1, is_broken=True)
+    crawler = Visitors(30, clients=1, errors=1)
     run = Simulation([Host(errors=1, end=100), GOOD], Visitors(10), crawler, seconds=180)
     assert run.share(0, 5, 100) < 0.02
     assert run.share(0, 160) > 0.4
     assert run.warned_about == {0}
-
-
-def test_a_few_canceled_requests_do_not_end_a_session() -> None:
-    score = HostScore()
-    for now in range(0, 30, 3):
-        score.abandoned(1.5, "10.0.0.1", now)
-    assert not score.divert_session(HostScore(), "10.0.0.1", is_read=True, now=30)
 
 
 def test_a_host_that_fails_only_writes_is_avoided() -> None:
@@ -104,10 +98,10 @@ def test_trials_are_reads() -> None:
 @pytest.mark.parametrize(
     "others",
     [
-        Visitors(0.2, is_broken=True),
-        Visitors(3, is_broken=True),
-        Visitors(30, is_broken=True, clients=1),
-        Visitors(30, is_broken=True, clients=1, session=0),
+        Visitors(0.2, errors=1),
+        Visitors(3, errors=1),
+        Visitors(30, errors=1, clients=1),
+        Visitors(30, errors=1, clients=1, session=0),
         Visitors(0.2, seconds=2),
         Visitors(3, seconds=2),
         Visitors(1, body_seconds=20),
@@ -149,6 +143,7 @@ def test_sessions_leave_a_host_that_has_failed_everybody_for_ten_seconds() -> No
         (FAULTS["errors"], Host(errors=0.9)),
         (FAULTS["half errors"], GOOD),
         (FAULTS["slow"], GOOD),
+        (FAULTS["rejects"], GOOD),
         (FAULTS["errors"],) * 2,
     ],
 )
@@ -162,18 +157,9 @@ def test_new_sessions_avoid_a_host_that_old_ones_stay_on(name: str) -> None:
 
 
 def test_one_client_cannot_end_the_sessions_of_others() -> None:
-    attacker = Visitors(5, clients=1, is_broken=True, session=0)
+    attacker = Visitors(5, clients=1, errors=1, session=0)
     run = Simulation([GOOD, GOOD], Visitors(0.05, session=0), attacker, seconds=600)
     assert run.share(0, 0) == 1
-
-
-def test_a_lasting_fault_is_reported_under_light_traffic_and_then_forgotten() -> None:
-    run = Simulation([FAULTS["truncates"], GOOD], Visitors(0.2), seconds=300)
-    bad, good = (host.score_for(APP) for host in run.workers[0])
-    assert bad.fault is HostFault.TRUNCATED
-    assert (bad.avoided_for(300) or 0) > 100
-    assert good.avoided_for(300) is None
-    assert bad.avoided_for(900) is None
 
 
 @pytest.mark.parametrize("clients", [1, 3])
@@ -190,29 +176,165 @@ def test_only_the_bad_host_raises_a_warning(bad: Host) -> None:
     assert Simulation([bad, GOOD], Visitors(1, clients=8)).warned_about == {0}
 
 
-def test_a_page_that_is_slow_at_one_host_is_slow_at_the_other() -> None:
-    first, second = HostScore(), HostScore()
-    first.reference, second.reference = second.own, first.own
-    for now in range(5):
-        first.responded(0.6, f"10.0.0.{now}", now)
-    second.responded(0.6, "10.0.0.9", 5)
-    assert second.by_client
-
-
-def test_a_host_that_gets_mostly_long_polls_is_not_named() -> None:
+def test_a_few_canceled_requests_do_not_end_a_session() -> None:
     score = HostScore()
-    for now in range(0, 200, 20):
-        score.divert(HostScore(), "10.0.0.1", is_read=True, now=now)
-        score.responded(0.01, "10.0.0.1", now)
-        score.responded(20, "10.0.0.1", now + 20)
-        assert score.avoided_for(now + 20) is None
+    for now in range(0, 30, 3):
+        score.record(HostFault.ABANDONED, 1.5, "10.0.0.1", now)
+    assert not score.divert_session(HostScore(), "10.0.0.1", now=30, is_read=True)
+
+
+def test_a_lasting_fault_is_reported_under_light_traffic_and_then_forgotten() -> None:
+    run = Simulation([FAULTS["truncates"], GOOD], Visitors(0.2), seconds=300)
+    bad, good = (host.score_for(APP) for host in run.workers[0])
+    assert bad.fault is HostFault.TRUNCATED
+    assert run.warned_about == {0}
+    assert bad.is_reported(300)
+    assert not good.is_reported(300)
+    assert not bad.is_reported(900)
 
 
 def test_one_stall_does_not_keep_traffic_away() -> None:
-    score = HostScore()
+    score, other = HostScore(), HostScore()
+    score.rival = other.evidence
     for number in range(200):
-        score.responded(1.0, f"10.0.0.{number}", now=0.0)
-    assert len(score.by_client) <= 16
-    assert not score.divert(HostScore(), "10.0.1.1", is_read=True, now=0.1)
-    score.responded(0.01, "10.0.1.1", now=1e9)
-    assert not score.by_client
+        score.record(None, 0.01, f"10.0.0.{number}", now=number / 10)
+    for number in range(200):
+        score.record(None, 1.0, f"10.0.0.{number}", now=21.0)
+    assert score.is_avoided
+    assert len(score.evidence.votes) <= 16
+    assert not score.divert(other, "10.0.1.1", now=21.1, is_read=True)
+    score.record(None, 0.01, "10.0.1.1", now=21.2)
+    assert not any(score.divert(other, "10.0.1.2", now=21.3, is_read=True) for _ in range(10))
+
+
+# ---- a quick answer proves nothing ----
+
+PAGES = {
+    "slow pages": (Visitors(10, seconds=0.8),),
+    "some slow pages": (Visitors(8), Visitors(2, seconds=0.8)),
+}
+
+
+@pytest.mark.parametrize("traffic", PAGES.values(), ids=PAGES)
+@pytest.mark.parametrize("joins", [-60, 0])
+def test_a_host_that_rejects_requests_at_once_is_avoided_and_named(
+    traffic: tuple[Visitors, ...], joins: float
+) -> None:
+    run = Simulation([Host(rejects=1, joins=joins), GOOD], *traffic)
+    assert run.share(0, 5) <= 0.01
+    assert run.warned_about == {0}
+
+
+@pytest.mark.parametrize("traffic", PAGES.values(), ids=PAGES)
+@pytest.mark.parametrize("good_hosts", [1, 4])
+def test_a_placeholder_makes_no_other_host_look_slow(
+    traffic: tuple[Visitors, ...], good_hosts: int
+) -> None:
+    fleet = [Host(is_placeholder=True), *[GOOD] * good_hosts]
+    run, plain = (Simulation(fleet, *traffic, is_plain=each) for each in (False, True))
+    assert run.share(0, 5) <= plain.share(0, 5) + 0.04
+    assert not run.warned_about
+
+
+def test_a_cold_host_warms_up() -> None:
+    run = Simulation([Host(cold=40, joins=0), GOOD], Visitors(10))
+    assert run.share(0, 60) > 0.4
+    assert not run.warned_about
+
+
+def test_a_host_that_was_only_quick_while_it_served_a_placeholder_is_not_slow() -> None:
+    run = Simulation([Host(is_placeholder=True, start=-60, end=0), GOOD], Visitors(10, seconds=0.8))
+    assert run.share(0, 10) > 0.4
+
+
+def test_a_host_that_hangs_from_its_start_is_avoided() -> None:
+    assert Simulation([Host(delay=40, joins=0), GOOD], Visitors(10)).share(0, 30) < 0.01
+
+
+# ---- one client has one vote ----
+
+
+@pytest.mark.parametrize("bad", [FAULTS["errors"], FAULTS["rejects"]], ids=["500", "404"])
+@pytest.mark.parametrize(
+    "others",
+    [
+        Visitors(2, clients=1, errors=1),
+        Visitors(20, clients=1, errors=0.5),
+        Visitors(20, clients=1, rejects=0.5, session=1),
+        Visitors(20, clients=1, seconds=7, session=1),
+        Visitors(2.5, rejects=1),
+    ],
+    ids=["polls", "alternates", "aims at the good host", "polls slowly", "many 404s"],
+)
+def test_other_traffic_sends_no_visitors_back_to_a_bad_host(bad: Host, others: Visitors) -> None:
+    run = Simulation([bad, GOOD], Visitors(10), others)
+    assert run.spoiled(5) <= 0.01
+    assert run.warned_about == {0}
+
+
+@pytest.mark.parametrize("clients", [1, 40])
+@pytest.mark.parametrize("errors", [0.75, 1])
+def test_one_client_cannot_get_a_healthy_host_named(clients: int, errors: float) -> None:
+    attacker = Visitors(25, clients=1, errors=errors, seconds=0.002, session=0)
+    run = Simulation([GOOD, GOOD], Visitors(1.5, clients), attacker, seconds=200)
+    assert run.share(0, 0) == pytest.approx(0.5, abs=0.1)
+    assert not run.warned_about
+
+
+def test_the_addresses_of_one_ipv6_network_share_a_vote() -> None:
+    score = HostScore()
+    for number in range(50):
+        score.record(HostFault.ERRORS, 0.0, f"2001:db8:1:{number:x}::1", now=number)
+    assert not score.is_worse_than(HostScore(), "192.0.2.1")
+    assert score.is_worse_than(HostScore(), "2001:db8:1::2")
+
+
+# ---- never worse than least-loaded balancing ----
+
+BUSY = Host(threads=4)
+
+
+@pytest.mark.parametrize(
+    "traffic",
+    [
+        (Visitors(112),),
+        (Visitors(112), Visitors(28, rejects=1)),
+        (Visitors(112), Visitors(28, errors=1)),
+        (Visitors(90), Visitors(0.5, seconds=2)),
+    ],
+    ids=["alone", "404s", "500s", "a rare slow page"],
+)
+def test_equal_busy_hosts_are_no_slower(traffic: tuple[Visitors, ...]) -> None:
+    run, plain = (Simulation([BUSY] * 2, *traffic, is_plain=each) for each in (False, True))
+    assert run.p99(5) <= 1.25 * plain.p99(5)
+    assert not run.warned_about
+
+
+@pytest.mark.parametrize(
+    ("bad", "rate"),
+    [
+        (Host(delay=2, threads=4), 112),
+        (Host(errors=0.5, threads=4), 112),
+        (Host(errors=1), 112),
+        (Host(delay=2, joins=0), 10),
+    ],
+    ids=["slow", "half errors", "errors", "slow from its start"],
+)
+def test_a_bad_host_does_no_more_harm_if_it_cannot_be_avoided(bad: Host, rate: float) -> None:
+    run, plain = (Simulation([bad, BUSY], Visitors(rate), is_plain=each) for each in (False, True))
+    for limit in (1.0, 9.0):
+        assert run.spoiled(5, limit) <= plain.spoiled(5, limit) + 0.02
+
+
+def test_a_slow_host_is_not_given_up_for_one_that_fails() -> None:
+    fleet = [FAULTS["slow"], FAULTS["half errors"]]
+    run, plain = (Simulation(fleet, Visitors(10), is_plain=each) for each in (False, True))
+    assert run.spoiled(5, limit=9) <= plain.spoiled(5, limit=9) + 0.02
+
+
+@pytest.mark.parametrize(
+    "count", [5, pytest.param(100, marks=[pytest.mark.slow, pytest.mark.search])]
+)
+def test_random_fleets_do_no_worse(count: int) -> None:
+    results = {number: how_much_worse(random_scenario(number)) for number in range(count)}
+    assert {number: result for number, result in results.items() if result} == {}

@@ -75,6 +75,7 @@ class RoutingSettings(Model):
     timeouts: AppTimeouts = Field(examples=[{"response_headers": 300, "idle": None}])
     sticky: StickyName = Field(examples=["cookie"], description=STICKY_DESCRIPTION)
     plain_http: bool = Field(examples=[False])
+    avoid_bad_hosts: bool = Field(examples=[True])
 
 
 # A response includes every `AppWrite` field. Fields are redeclared here so that they are documented

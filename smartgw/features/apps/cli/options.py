@@ -127,6 +127,7 @@ OPTIONS: Final = (
         "session affinity: cookie, cookie:NAME (set by the app), header:NAME, address or off",
         _sticky,
     ),
+    _switch("avoid_bad_hosts", "whether requests avoid a host that keeps failing or is slow"),
     _switch("plain_http", "whether to also serve the app over plain HTTP"),
     Option(
         "exposure",
@@ -149,5 +150,5 @@ OPTIONS: Final = (
     Option("state", "", "lifecycle state of the app", choices=STATES),
 )
 """The options of `smartgw apps set`, in the order shown by `--help`."""
-DEFAULTS: Final = {"acme": True, "exposure": "auto", "protocol": "http"}
+DEFAULTS: Final = {"acme": True, "avoid_bad_hosts": True, "exposure": "auto", "protocol": "http"}
 """The defaults that are neither false nor empty, which `smartgw apps show` also omits."""

@@ -1,5 +1,6 @@
 """Every view names an avoided host, even at a gateway that has none of the traffic."""
 
+import json
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -90,16 +91,44 @@ def site() -> Iterator[Site]:
 
 
 @pytest.mark.extended
-def test_a_hosts_record_says_why_it_is_avoided(gateway: Gateway) -> None:
-    bad = gateway.cluster.host(per_request(lambda connection, _: connection.reply(b"", "500 No")))
+@pytest.mark.parametrize(
+    ("status", "reason", "message"),
+    [
+        ("500 Broken", "errors", WHY),
+        ("404 Not Found", "rejections", "far more 4xx responses than the other hosts"),
+    ],
+)
+def test_a_host_is_named_with_the_reason_unless_avoidance_is_off(
+    gateway: Gateway, status: str, reason: str, message: str
+) -> None:
+    bad = gateway.cluster.host(per_request(lambda connection, _: connection.reply(b"", status)))
     good = gateway.cluster.host(serve, bad.app)
 
     def is_named() -> bool:
         gateway.request(bad.hostname)
-        return [item["message"] for item in gateway.host_record(bad.host_id)["avoided"]] == [WHY]
+        entries = gateway.host_record(bad.host_id)["avoided"]
+        return [(item["reason"], item["message"]) for item in entries] == [(reason, message)]
+
+    def explain() -> tuple[bool, list[str]]:
+        """Return the setting, and the hosts that are marked as failing."""
+        result = json.loads(gateway.internal(f"/api/v3/explain?host={bad.hostname}")[1])
+        failing = [host["host_id"] for host in result["attempts"][0]["hosts"] if host["failing"]]
+        return result["policy"]["avoid_bad_hosts"], failing
 
     wait_until(is_named)
     assert not gateway.host_record(good.host_id)["avoided"]
+    assert explain() == (True, [bad.host_id])
+    metrics = gateway.internal("/metrics")[1].decode()
+    assert f'smartgw_hosts_avoided{{reason="{reason}"}} 1' in metrics
+
+    gateway.cluster.register(bad.app, avoid_bad_hosts=False)
+    assert explain() == (False, [])
+    wait_until(lambda: not gateway.host_record(bad.host_id)["avoided"])
+
+    gateway.cluster.register(bad.app, avoid_bad_hosts=True)
+    wait_until(is_named)
+    gateway.cluster.register(bad.app, avoid_bad_hosts=False)  # the next test counts avoided hosts
+    wait_until(lambda: not gateway.host_record(bad.host_id)["avoided"])
 
 
 @pytest.mark.slow
@@ -139,6 +168,11 @@ def test_the_warning_lasts_until_the_repair(site: Site) -> None:
         assert f"Requests to {app} avoid {host} in c1 ({WHY})." in message
     assert site.warnings(ACME) == set(APPS)
     assert not site.warnings(OTHER)
+
+    # Turning avoidance off does not wait for the 30 seconds for which a warning is held.
+    site.api.call_ok("PATCH", "apps/linked", {"avoid_bad_hosts": False})
+    wait_until(lambda: site.warnings(ACME) == {"direct", "boxed"}, 20)
+    assert "linked" not in site.avoided()
 
     site.repaired.set()
     site.visit_until(lambda: not site.warnings() and not site.avoided())

@@ -123,6 +123,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "unpinning": False,
         "listener": None,
         "acme": True,
+        "avoid_bad_hosts": True,
         "policy": None,
         **write_access_config(None),
         "internal": False,

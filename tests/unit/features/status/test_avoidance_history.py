@@ -4,48 +4,39 @@ from smartgw.control.health.heartbeat import MAX_AVOIDED, ReportedAvoidance
 from smartgw.control.live_status import AvoidedHost
 from smartgw.features.status.avoided_hosts import AvoidanceHistory, avoided_findings, fit_in_report
 from smartgw.proxy.worker.avoided_hosts import Avoidance
-from smartgw.routing.host_score import HostFault, HostScore
+from smartgw.routing.host_score import HostFault
 
 
-def poll(history: AvoidanceHistory, now: float, *workers: tuple[float, float]) -> list[bool]:
-    """Add each worker's `since` and `failed_at`, and return whether each entry is lasting."""
-    for since, failed_at in workers:
-        history.add(Avoidance("shop", "h1", HostFault.ERRORS, since, failed_at), now)
+def poll(history: AvoidanceHistory, now: float, *workers: float) -> list[bool]:
+    """Add each worker's `failed_at`, and return whether each entry is lasting."""
+    for failed_at in workers:
+        history.add(Avoidance("shop", "h1", HostFault.ERRORS, failed_at), now)
     return [item.lasting for item in history.report(lambda _: True, now)]
 
 
 def test_a_burst_of_failures_does_not_last_just_because_no_request_follows() -> None:
     history = AvoidanceHistory()
     for now in range(2, 100, 2):
-        assert poll(history, now, (0, 1)) == [False]
+        assert poll(history, now, 1) == [False]
     assert poll(history, 100) == []
 
 
 def test_pauses_neither_prevent_nor_end_a_warning() -> None:
     history = AvoidanceHistory()
-    assert poll(history, 10, (0, 10)) == [False]
+    assert poll(history, 10, 1) == [False]
     assert poll(history, 20) == []
-    assert poll(history, 32, (29, 31), (22, 23)) == [True]
+    assert poll(history, 32, 31, 23) == [True]
     assert poll(history, 60) == [True]
     assert poll(history, 62) == []
-    assert poll(history, 64, (63, 64)) == [False]
+    assert poll(history, 64, 64) == [False]
 
 
 def test_the_warning_ends_at_once_when_the_host_leaves() -> None:
     history = AvoidanceHistory()
-    assert poll(history, 40, (0, 40)) == [True]
+    assert poll(history, 20, 0) == [False]
+    assert poll(history, 40, 40) == [True]
     assert not list(history.report(lambda _: False, 42))
     assert poll(history, 44) == []
-
-
-def test_one_clients_failures_do_not_name_a_host_that_serves_another() -> None:
-    score = HostScore()
-    score.responded(0.01, "192.0.2.1", 0)
-    for client, is_named in (("192.0.2.2", False), ("192.0.2.3", True)):
-        for _ in range(10):
-            score.failed(HostFault.ERRORS, client, 1)
-            score.divert(HostScore(), client, True, 1)
-        assert (score.avoided_for(1) is not None) == is_named
 
 
 def test_a_remote_gateway_cannot_add_to_the_problem_of_a_host() -> None:

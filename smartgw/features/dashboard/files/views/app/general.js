@@ -50,6 +50,7 @@ export const APP_SETTINGS = [
   { ...LIMIT, name: "timeouts.idle", label: "Idle timeout (seconds)", flag: "idle-timeout" },
   { name: "plain_http", label: "Also serve plain HTTP", type: "checkbox" },
   { name: "cors_passthrough", label: "The app handles CORS", type: "checkbox" },
+  { name: "avoid_bad_hosts", label: "Avoid failing or slow hosts", type: "checkbox" },
   {
     name: "sticky",
     label: "Session affinity",
