@@ -33,7 +33,10 @@ HOST_AVOIDED: Final = ProblemType(
     id="host_avoided",
     severity=Severity.WARNING,
     message="Requests to {apps} avoid {hosts}.",
-    effect="Other hosts take the load. This warning ends 30 s after trial requests succeed again.",
+    effect=(
+        "Other hosts take the load, but sticky sessions may stay on this one. This warning ends "
+        "30 s after trial requests succeed again."
+    ),
     next="Check the app's log on that host. For the failed requests: smartgw apps show {quoted}",
     tenant_text=TenantText(
         message="Requests to {app} avoid a host that keeps failing or is slow.",

@@ -367,7 +367,7 @@ class View:
                 descending=query.sort == "-state",
             )
         page = await self._page(found, query, busiest, lambda key: key)
-        rows = [self._host_row(key, tally) async for key, tally in slices.sliced(page)]
+        rows = [self._host_row(key, tally, query.app) async for key, tally in slices.sliced(page)]
         return {"hosts": rows, **self._page_fields(query, len(found), len(visible))}
 
     async def _load_hosts(self) -> None:
@@ -411,9 +411,12 @@ class View:
         cells = (*key, state, host.reason, host.address or "", host.version, *host.apps)
         return "\n".join(cells).lower()
 
-    def _host_row(self, key: HostKey, traffic: Tally) -> Json:
-        statuses = self._context.extensions.statuses
-        row = self._shown_host(key).as_json(statuses) | {"stats": self._stats(traffic)}
+    def _host_row(self, key: HostKey, traffic: Tally, app_id: str | None = None) -> Json:
+        """Describe a host. In the list for one of its apps, only that app's avoidance counts."""
+        host = self._shown_host(key)
+        row = host.as_json(self._context.extensions.statuses) | {"stats": self._stats(traffic)}
+        if app_id in host.apps:
+            row["avoided"] = [item for item in row["avoided"] if item["app_id"] == app_id]
         return row if self._tenants is None else row | {"gateway": None, "address": None}
 
     # ---- recent requests ----
