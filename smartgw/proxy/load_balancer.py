@@ -16,7 +16,7 @@ from smartgw.routing.host_score import HostScore
 from smartgw.routing.snapshot import HostEntry
 
 _FEW_HOSTS: Final = 8
-"""So many hosts are all compared. With more, the search for a better host stops after these."""
+"""Up to this many hosts are all compared. It also bounds the search for a better host."""
 
 Host = TypeVar("Host")
 C = TypeVar("C", bound=HostCandidate)
@@ -41,6 +41,7 @@ def pick(
         draw: returns random numbers in [0, 1).
         shares: cumulative host weights. If empty, all hosts are equally likely.
         client: the address of the request's client.
+        is_read: whether the request's method is safe, which makes it suitable as a trial.
         now: the monotonic time in seconds.
         avoid_bad_hosts: whether to consult the hosts' scores.
     """
@@ -79,7 +80,7 @@ def pick(
             elif score.divert(better.score_for(app_id), client, now, is_read=is_read):
                 chosen = better
             else:
-                return chosen
+                return chosen  # a trial, which a less loaded host must not take away
     if 2 < count <= _FEW_HOSTS and chosen.outstanding:
         for host in _neighbors(hosts, candidate, first, second):
             if host.suspect or not _is_less_loaded(host, chosen):

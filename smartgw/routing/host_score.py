@@ -13,6 +13,11 @@ another host. It follows three rules:
 `Evidence` records how requests have ended, and compares two hosts. `Trials` decides which requests
 an avoided host still gets. `should_report` decides whether to tell the operator. `HostScore`
 connects the three for one host and app. All times are monotonic seconds.
+
+A host keeps one `Vote` for each of its latest clients. The evidence against it is a number: the
+logarithm of how unlikely those votes would be if it were as good as the other host. The load
+balancer asks `is_worse_than`, then `divert` if there is a better host, or else `reconsider`. The
+end of every request goes to `record`.
 """
 
 import math
@@ -26,9 +31,12 @@ _VOTERS: Final = 16
 _MEMORY_SECONDS: Final = 120.0
 """How long a vote counts. An avoided host gets several trials in this time."""
 _RESULT_DECAY: Final = 0.88
-"""Each of a host's results reduces the weight of the earlier results in a vote by this factor."""
+"""A client's results lose weight by this factor with its next one, and for each client between."""
 _ROUND_RESULTS: Final = 5
-"""A round lasts for at least this many results, and a second. The first gives a host its past."""
+"""The baseline moves once per round, which lasts for at least this many results and a second.
+
+As many good results give a new host its first baseline.
+"""
 _BASELINE_STEP: Final = 0.05
 """How far the baseline moves toward the votes after each round."""
 _MIN_RATE: Final = 0.003
@@ -116,31 +124,26 @@ class Vote:
     Attributes:
         weight: how many results that average stands for.
         seconds: the time that the host took, or None if it has only answered with errors.
-        number: the position of the latest result among all of the host's results.
-        time: when that result arrived.
+        time: when the latest result arrived.
         bad_since: when the client's current run of bad results began, or infinity.
     """
 
-    __slots__ = ("bad_since", "number", "rates", "seconds", "time", "weight")
+    __slots__ = ("bad_since", "rates", "seconds", "time", "weight")
 
     def __init__(self) -> None:
         self.rates = Rates()
         self.weight = 0.0
         self.seconds: float | None = None
-        self.number = 0
         self.time = 0.0
         self.bad_since = math.inf
 
-    def add(self, result: Rates, seconds: float | None, number: int, now: float) -> None:
-        """Include the client's next result."""
-        if self.weight:
-            self.weight *= math.pow(_RESULT_DECAY, min(number - self.number, 100))
-        self.weight += 1
+    def add(self, result: Rates, seconds: float | None, later_voters: int, now: float) -> None:
+        """Include the client's next result. `later_voters` others have voted since its last one."""
+        self.weight = self.weight * math.pow(_RESULT_DECAY, later_voters + 1) + 1
         self.rates.move_toward(result, 1 / self.weight)
         if seconds is not None:
             earlier = seconds if self.seconds is None else self.seconds
             self.seconds = earlier + (seconds - earlier) / self.weight
-        self.number = number
         self.time = now
         self.bad_since = math.inf if result is _GOOD else min(self.bad_since, now)
 
@@ -191,9 +194,10 @@ class Evidence:
             seconds: None if the result says nothing about the host's speed.
             is_in_trouble: keeps the baseline as it is, so that a fault does not become usual.
         """
+        later_voters = self._count_voters_after(client)
         vote = self._remove(client) or Vote()
         self._results += 1
-        vote.add(result, seconds, self._results, now)
+        vote.add(result, seconds, later_voters, now)
         self.votes[client] = vote
         self._sum.add(vote.rates, 1.0)
         self._forget_old_votes(now)
@@ -205,6 +209,11 @@ class Evidence:
             self._round_end_result = self._results + _ROUND_RESULTS
             self._round_end_time = now + 1
             self._end_round(is_in_trouble=is_in_trouble)
+
+    def _count_voters_after(self, client: str) -> int:
+        # Counting results instead would let one busy client wear down everybody else's evidence.
+        votes = self.votes
+        return len(votes) - 1 - list(votes).index(client) if client in votes else 0
 
     def _remove(self, client: str) -> Vote | None:
         vote = self.votes.pop(client, None)
@@ -240,6 +249,10 @@ class Evidence:
     def slow_seconds(self) -> float:
         """The time beyond which a response is slow for this host."""
         return _SLOW_FACTOR * max(self.usual_seconds or 0.0, _MIN_USUAL_SECONDS)
+
+    def is_outdated(self, now: float) -> bool:
+        """Return whether no vote counts any more, as happens once a host has left or is down."""
+        return all(now - vote.time > _MEMORY_SECONDS for vote in self.votes.values())
 
     def trouble_since(self, now: float) -> float:
         """Return since when requests have been going badly. One client cannot backdate it."""
@@ -563,7 +576,8 @@ class HostScore:
 
     def reconsider(self, now: float) -> None:
         """End the avoidance if the evidence no longer holds for clients in general."""
-        if self._better is not None and not self.is_avoided_by(_EVERYBODY):
+        better = self._better
+        if better is not None and (better.is_outdated(now) or not self.is_avoided_by(_EVERYBODY)):
             self._better = None
             self._trials.end(now)
 

@@ -63,6 +63,26 @@ def test_a_client_with_a_broken_url_hides_neither_a_fault_nor_its_repair() -> No
     assert run.warned_about == {0}
 
 
+def test_a_busy_client_does_not_wear_down_the_evidence_of_a_few_others() -> None:
+    crawler = Visitors(30, clients=1, rejects=1)
+    run = Simulation([FAULTS["rejects"], GOOD], Visitors(10, clients=3), crawler)
+    assert run.spoiled(5) < 0.15
+
+
+def test_a_host_is_not_compared_forever_with_one_that_has_left() -> None:
+    host, gone = HostScore(), HostScore()
+    for client in map(str, range(16)):
+        gone.record(None, 0.01, client, 0)
+        host.record(HostFault.REJECTIONS, 0.01, client, 0)
+    host.divert(gone, "0", 0, is_read=True)
+    host.reconsider(60)
+    assert host.is_reported(60)
+    for client in map(str, range(16)):
+        host.record(HostFault.REJECTIONS, 0.01, client, 150)
+    host.reconsider(150)
+    assert not host.is_reported(150)
+
+
 def test_a_host_that_fails_only_writes_is_avoided() -> None:
     assert Simulation([Host(fails_writes=True), GOOD], Visitors(10)).spoiled(5) <= 0.03
 
