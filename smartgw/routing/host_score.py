@@ -275,7 +275,9 @@ class Evidence:
         times = self._sorted_times()
         # A queue delays every request, whereas a slow page leaves the median alone.
         median = times[(len(times) - 1) // 2] if times else 0.0
-        excess = (median - usual) / (limit - usual)
+        # Clients would give up before a queue has made long requests five times as long.
+        allowance = min(limit - usual, max(usual, _HANG_SECONDS))
+        excess = (median - usual) / allowance
         return min(max(excess, 0.0), 1.0) ** 3
 
     def rates_for(self, client: str) -> tuple[Rates, float]:
