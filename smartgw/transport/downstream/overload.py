@@ -173,7 +173,8 @@ class OverloadManager:
     def _look_for_room(self) -> None:
         # By the next periodic check, something else may have filled the process.
         if not self._watch.has_had_room:
-            self._watch.record_room(self._measure(), self.pressure.limit)
+            limit = self.pressure.limit
+            self._watch.record_room(memory.used(limit) + self._used_by_sockets(), limit)
 
     # ---- called for connections ----
 
