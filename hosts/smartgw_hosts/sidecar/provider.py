@@ -16,6 +16,8 @@ from smartgw_hosts.protocol.addresses import Address, has_api_version
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
 from smartgw_hosts.sidecar.options import AppAddress
 
+CHECK_TIMEOUT: Final = 3.0
+"""The default timeout for the health check's response head, in seconds."""
 RELOAD_SECONDS: Final = 1.0
 """Interval at which header files are reread."""
 _MAX_VALUE_BYTES: Final = 8_192
@@ -100,6 +102,7 @@ class Provider:
             its certificate is not verified.
         ca_file: PEM certificates that replace the system's CAs.
         check: path and query of the health check.
+        check_timeout: seconds to wait for its response head. A slower app is unresponsive.
         probe_host_header: warn if the app accepts only local names in the Host header.
         cache_salt: whether the server gets the `cache_salt` field that gateways add to model calls.
 
@@ -116,6 +119,7 @@ class Provider:
         pinned_keys: Iterable[bytes] = (),
         ca_file: Path | None = None,
         check: str | None = None,
+        check_timeout: float = CHECK_TIMEOUT,
         probe_host_header: bool = False,
         cache_salt: bool = True,
     ) -> None:
@@ -126,6 +130,7 @@ class Provider:
         self._probe_host_header = probe_host_header
         self.pinned_keys = frozenset(pinned_keys)
         self.check = check
+        self.check_timeout = check_timeout
         self._private_trust = bool(self.pinned_keys or ca_file)
         self._context: ssl.SSLContext | None = None
         if self.pinned_keys:

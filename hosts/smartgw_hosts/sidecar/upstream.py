@@ -48,8 +48,6 @@ from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
 from smartgw_hosts.tasks import wait_at_most
 from smartgw_hosts.write_guard import SAFE_METHODS
 
-CHECK_TIMEOUT: Final = 3.0
-"""Timeout for the health check's response head. A slower app is considered unresponsive."""
 FOREIGN_HOST: Final = "smartgw-host-check.example"
 HOST_REJECTIONS: Final = (400, 403, 421)
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
@@ -91,7 +89,7 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
     try:
         if not transport.is_closing():
             transport.write(b"\r\n".join(lines) + b"\r\n\r\n")
-        async with asyncio.timeout(CHECK_TIMEOUT):
+        async with asyncio.timeout(provider.check_timeout):
             while match := _STATUS.match(head := await reader.readuntil(b"\r\n\r\n")):
                 if (status := int(match[1])) >= 200:
                     redirect = _LOCAL_REDIRECT.search(head) if 300 <= status < 400 else None
@@ -117,7 +115,7 @@ async def health_failure(dial: Dial, provider: Provider) -> AppFailure | None:
         return None
     if response.timed_out:
         reason = APP_UNRESPONSIVE
-        result = f"no response within {CHECK_TIMEOUT:g} s"
+        result = f"no response within {provider.check_timeout:g} s"
     else:
         reason = APP_UNHEALTHY
         result = f"status {response.status}" if response.status else "no valid response"

@@ -56,11 +56,12 @@ _UNTRUSTED_REASONS = ("not_enrolled", "wrong_cluster", "expired_enrollment", "ke
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of one step. The step failed if `fix` is not empty."""
+    """The result of one step. The step failed if `fix` is not empty. A `warning` is no failure."""
 
     name: str
     text: str
     fix: str = ""
+    warning: str = ""
 
 
 HostFactory = Callable[[], tuple[HostAgent, Sidecar]]

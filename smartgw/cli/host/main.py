@@ -42,7 +42,7 @@ from smartgw_hosts.sidecar.options import (
     read_host_header,
     read_pinned_key,
 )
-from smartgw_hosts.sidecar.provider import HeaderFile, Provider, parse_header_file
+from smartgw_hosts.sidecar.provider import CHECK_TIMEOUT, HeaderFile, Provider, parse_header_file
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, check_shutdown_timeout, spawn
 from smartgw_hosts.tunnel.dial import TunnelRefused
@@ -235,6 +235,7 @@ def _provider(args: argparse.Namespace) -> Provider | None:
             pinned_keys=args.upstream_key or (),
             ca_file=args.upstream_ca,
             check=args.upstream_check,
+            check_timeout=args.upstream_check_timeout or CHECK_TIMEOUT,
             probe_host_header=not (args.raw or args.http2),
             cache_salt=args.cache_salt is not False,
         )
@@ -250,6 +251,8 @@ def _provider(args: argparse.Namespace) -> Provider | None:
 
 def _validate_upstream_options(args: argparse.Namespace) -> None:
     """Exit with a usage error for a combination of options that cannot be honored."""
+    if args.upstream_check_timeout and not args.upstream_check:
+        args.usage_error("--upstream-check-timeout needs --upstream-check")
     if args.raw or args.http2:
         unsupported = {
             "--header-file": args.header_file,
@@ -561,6 +564,13 @@ def _nats_url(text: str) -> str:
     return text
 
 
+def _check_timeout(text: str) -> float:
+    seconds = parse_duration(text)
+    if seconds <= 0:
+        raise ValueError("must be longer than 0s")
+    return seconds
+
+
 def _printable_text(text: str) -> str:
     # Invalid UTF-8 in an argument arrives as lone surrogates, which are not printable.
     if not text.isprintable() or len(text.encode()) > MAX_TEXT_BYTES:
@@ -713,6 +723,12 @@ _APP = (
         "PATH",
         read_check_path,
         "health check path, such as /healthz; an app that fails the check gets no traffic",
+    ),
+    _option(
+        "upstream-check-timeout",
+        "DURATION",
+        _check_timeout,
+        f"time allowed for the app to answer a health check (default: {CHECK_TIMEOUT:g}s)",
     ),
     _option(
         "listen",

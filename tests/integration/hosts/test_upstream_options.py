@@ -52,7 +52,6 @@ def local_only(connection: Connection, request: Request) -> None:
 @pytest.fixture
 def fast_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upstream, "CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(upstream, "CHECK_TIMEOUT", 0.5)
 
 
 @pytest.fixture
