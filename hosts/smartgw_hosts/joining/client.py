@@ -21,7 +21,7 @@ from smartgw_hosts.system import state_directory
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
-from smartgw_hosts.tunnel.pins import PinnedKeys
+from smartgw_hosts.tunnel.pins import KeyNotPinned, PinnedKeys
 from smartgw_hosts.tunnel.race import HEAD_START_SECONDS, STALL_SECONDS
 
 CONNECT_TIMEOUT: Final = 3.0
@@ -117,7 +117,7 @@ class CheckInClient:
             ordered = list(dict.fromkeys((self._session.url, *ordered)))
             if time.monotonic() >= self._session.greeted_at + _REUSE_SECONDS:
                 self.close()
-        errors: dict[str, str] = {}
+        errors: dict[str, Exception] = {}
         refusal = None
         while ordered:
             if self._session is not None:
@@ -138,10 +138,9 @@ class CheckInClient:
                     raise
                 refusal = refused
             except (OSError, ValueError) as error:
-                errors[url] = str(error) or "timed out"
+                errors[url] = error
             self._failed_at[url] = time.monotonic()
-        details = "; ".join(f"{url}: {error}" for url, error in errors.items())
-        raise refusal or OSError(f"no gateway is reachable ({details})")
+        raise refusal or _combined_error(errors)
 
     def prefer_another_gateway(self) -> None:
         """Try the current gateway last from now on."""
@@ -185,7 +184,9 @@ class CheckInClient:
                 self.close()  # the key that authenticated this connection has been retired
         return response
 
-    async def _connect(self, urls: list[str], errors: dict[str, str]) -> GatewayConnection | None:
+    async def _connect(
+        self, urls: list[str], errors: dict[str, Exception]
+    ) -> GatewayConnection | None:
         """Connect to the first URL that answers, or else add the reasons to `errors`."""
         addresses = list(map(parse_address, urls))
         failures: dict[Address, OSError] = {}
@@ -198,7 +199,7 @@ class CheckInClient:
         except OSError as error:
             if isinstance(error, TimeoutError):
                 self._failed_at[urls[0]] = time.monotonic()  # the last URLs may have had no turn
-            errors.update({str(url): str(failures.get(url, "timed out")) for url in addresses})
+            errors.update({str(url): failures.get(url, TimeoutError()) for url in addresses})
             return None
 
     async def _greet(self, connection: GatewayConnection) -> _Session:
@@ -231,8 +232,21 @@ class CheckInClient:
         )
 
 
+def _combined_error(errors: dict[str, Exception]) -> OSError:
+    """Return one error for the failures at these URLs, which gives each cause once."""
+    urls_by_cause: dict[str, list[str]] = {}
+    for url, error in errors.items():
+        urls_by_cause.setdefault(str(error) or "timed out", []).append(url)
+    details = "; ".join(f"{', '.join(urls)}: {cause}" for cause, urls in urls_by_cause.items())
+    if any(isinstance(error, KeyNotPinned) for error in errors.values()):
+        return KeyNotPinned(details)
+    return OSError(f"no gateway is reachable ({details})")
+
+
 def describe_failure(error: OSError | TunnelRefused) -> str:
     """Return why a check-in failed, and how to fix that."""
+    if isinstance(error, KeyNotPinned):
+        return str(error)
     if not isinstance(error, TunnelRefused):
         return f"{error}; check that the gateways are running and that no firewall blocks them"
     if error.reason == HandshakeReason.UPGRADE_REQUIRED:

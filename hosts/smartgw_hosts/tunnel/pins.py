@@ -20,6 +20,10 @@ _MAX_RETIRED: Final = 64
 _log = logging.getLogger(__name__)
 
 
+class KeyNotPinned(OSError):
+    """A server responded without a pinned key. The message names the likely cause and the fix."""
+
+
 class PinnedKeys:
     """The set of keys that a gateway may authenticate with.
 
@@ -107,7 +111,7 @@ class PinnedKeys:
         """Check the key that a server has proven.
 
         Raises:
-            OSError: The key is not pinned. The message names the likely cause and the fix.
+            KeyNotPinned: The key is not pinned. The message names the likely cause and the fix.
         """
         if key in self.keys:
             return
@@ -126,7 +130,7 @@ class PinnedKeys:
                 "with a new join token from `smartgw invite host`, or, if it is already enrolled, "
                 "with that key as --pin"
             )
-        raise OSError(
+        raise KeyNotPinned(
             f"the server did not present the pinned key {_format_keys(self.keys)}: {cause}"
         )
 
