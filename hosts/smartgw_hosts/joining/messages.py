@@ -43,6 +43,8 @@ class CheckInResponse:
         url_message: The same in words, with the next step.
         app_access: Who can reach that app, as in the API's `access.level`, or "" if unknown.
         app_refusal: Why one of the host's apps is not served, or "".
+        has_other_hosts: Whether the gateway knows another healthy host of the first app that this
+            host named. False if this host may not serve that app.
         gateways: The URLs of the cluster's gateways.
         keys: The cluster's public keys.
         remote_keys: The keys of the remote gateways that may call this host.
@@ -56,6 +58,7 @@ class CheckInResponse:
     url_message: str = ""
     app_access: str = ""
     app_refusal: str = ""
+    has_other_hosts: bool = False
     gateways: tuple[str, ...]
     keys: tuple[PublicKey, ...]
     remote_keys: tuple[PublicKey, ...] = ()
@@ -70,6 +73,7 @@ class CheckInResponse:
             "url_message": self.url_message,
             "app_access": self.app_access,
             "app_refusal": self.app_refusal,
+            "has_other_hosts": self.has_other_hosts,
             "gateways": self.gateways,
             "keys": [key.text for key in self.keys],
             "remote_keys": [key.text for key in self.remote_keys],
@@ -99,6 +103,7 @@ class CheckInResponse:
                 url_message=ascii(document.get("url_message", ""))[1:-1],
                 app_access=ascii(document.get("app_access", ""))[1:-1],
                 app_refusal=ascii(document.get("app_refusal", ""))[1:-1],
+                has_other_hosts=document.get("has_other_hosts") is True,
                 gateways=parse_urls(document["gateways"]),
                 keys=parse_keys(document["keys"]),
                 remote_keys=parse_keys(document["remote_keys"], _MAX_REMOTE_KEYS),

@@ -48,6 +48,8 @@ class KnownHosts:
         self.with_served_apps: Callable[[HostRecord], HostRecord] = lambda host: host
         self.unsettled: Set[str] = frozenset()
         self._followers: list[set[str]] = []
+        self._routed_apps: dict[str, tuple[str, ...]] = {}
+        self._routed_by_app: dict[str, set[str]] = {}
         self._state = state
         self._pool = state.pool
         self._dialed = dialed
@@ -92,11 +94,32 @@ class KnownHosts:
     ) -> None:
         for changed in self._followers:
             changed.update((record.host_id for record in records), removed)
+        for host_id in removed:
+            self._index(host_id, ())
+        for update in updates:
+            self._index(update.host_id, update.apps if update.routed else ())
         self._route(records, updates, removed)
         # A local drain ends with its host, whereas a shared one also applies if the host returns.
         self.drained.difference_update(
             entry for entry in removed if entry not in self._shared_drains
         )
+
+    def _index(self, host_id: str, apps: tuple[str, ...]) -> None:
+        """Record the apps for which a host is healthy and not drained."""
+        for app_id in set(self._routed_apps.pop(host_id, ())):
+            self._routed_by_app[app_id].remove(host_id)
+            if not self._routed_by_app[app_id]:
+                del self._routed_by_app[app_id]
+        if apps:
+            self._routed_apps[host_id] = apps
+        for app_id in apps:
+            self._routed_by_app.setdefault(app_id, set()).add(host_id)
+
+    def has_other_hosts(self, app_id: str, host_id: str) -> bool:
+        """Return whether a healthy, undrained host other than `host_id` serves an app."""
+        others = (other for other in self._routed_by_app.get(app_id, ()) if other != host_id)
+        records = filter(None, map(self._record, others))
+        return any(app_id in self.with_served_apps(record).apps for record in records)
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""

@@ -113,6 +113,7 @@ class TunnelAdmission:
     Args:
         on_admitted: called when a tunnel has been added, before the host gets its response.
         has_all_hosts: returns whether the gateway is serving, and waits for no host to reconnect.
+        has_other_hosts: see `KnownHosts.has_other_hosts`.
     """
 
     def __init__(
@@ -127,6 +128,7 @@ class TunnelAdmission:
         addresses: ClusterAddresses,
         on_admitted: Callable[[], None],
         has_all_hosts: Callable[[], bool],
+        has_other_hosts: Callable[[str, str], bool],
     ) -> None:
         self._gateway = gateway
         self._pool = pool
@@ -137,6 +139,7 @@ class TunnelAdmission:
         self._addresses = addresses
         self._on_admitted = on_admitted
         self._has_all_hosts = has_all_hosts
+        self._has_other_hosts = has_other_hosts
         self._anonymous_limit = HandshakeLimiter()
         self.configure()
         self._open_rate_limit = HandshakeLimiter(handshakes=_MAX_OPENS_PER_MINUTE, failures=0)
@@ -296,6 +299,7 @@ class TunnelAdmission:
             url_message=url_message,
             app_access=self._grants.app_access(host_id, admission.apps),
             app_refusal=self._grants.app_refusal(host_id, handshake.description.apps),
+            has_other_hosts=self._shares_first_app(admission),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],
             keys=self._keys.cluster_keys,
             remote_keys=self._gateway.extensions.remote_gateways.keys_for(
@@ -306,6 +310,15 @@ class TunnelAdmission:
             nats=nats,
         )
         return response.encode()
+
+    def _shares_first_app(self, admission: AcceptedTunnel) -> bool:
+        """Return whether a host may serve the first app that it named, and another host does."""
+        host_id = admission.handshake.claims.host_id
+        named = admission.handshake.description.apps
+        if not named or named[0] not in admission.apps:
+            return False
+        is_refused = bool(self._grants.app_refusal(host_id, named[:1]))
+        return not is_refused and self._has_other_hosts(named[0], host_id)
 
     async def _authenticate(
         self, pending: HandshakeRequest, trust: TunnelTrust

@@ -15,7 +15,7 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.joining.client import CheckInClient
+from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.identity import ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.client import NatsClient
@@ -25,7 +25,7 @@ from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.support.cli.host import host
 from tests.support.gateway import identity_of, wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.servers import free_port
+from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.state_stores import until
 from tests.support.upstreams import Upstream, serve
 
@@ -105,6 +105,55 @@ async def test_the_sdk_announces_itself_and_learns_the_owner(
         assert agent.guard.check("sdk")
         pending = machine.api.get("/api/v3/cluster-keys")["pending"]
         assert agent.host_id not in {entry["host_id"] for entry in pending}
+
+
+async def test_a_host_with_an_outdated_pin_is_told_the_cause_once(
+    machine: InstalledMachine, capsys: pytest.CaptureFixture[str]
+) -> None:
+    token = JoinToken.parse(invite(machine, capsys, "outdated"))
+    urls = tuple(f"https://{name}:{machine.ports.https}" for name in ("127.0.0.1", "localhost"))
+    token = replace(token, urls=urls, pins=(identity_of("previous").public_key,))
+    key_file, host_id = ensure_identity(token, "", None)
+    client = CheckInClient(token, host_id=host_id, key_file=key_file)
+    with closing(client), pytest.raises(OSError, match="pinned key") as raised:
+        await client.check_in(("outdated",), None)
+    message = describe_failure(raised.value)
+    assert message.startswith(", ".join(urls))
+    assert message.count("was rotated") == 1
+    assert "firewall" not in message
+
+
+@pytest.mark.parametrize("listens", [False, True])
+async def test_a_check_in_says_whether_the_app_has_another_healthy_host(
+    machine: InstalledMachine,
+    app: Upstream,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    listens: bool,
+) -> None:
+    app_id = "direct-pair" if listens else "tunneled-pair"
+
+    async def has_other_hosts(token: JoinToken, key_name: str) -> bool:
+        key_file, host_id = ensure_identity(token, "", tmp_path / key_name)
+        with closing(CheckInClient(token, host_id=host_id, key_file=key_file)) as client:
+            apps = tuple(dict.fromkeys((app_id, *token.apps)))
+            return (await client.check_in(apps, None)).has_other_hosts
+
+    async def until_answer(expected: bool) -> None:
+        async with asyncio.timeout(WAIT_TIMEOUT):
+            while await has_other_hosts(second, "second") != expected:  # noqa: ASYNC110
+                await asyncio.sleep(0.5)  # check-ins are rate-limited
+
+    first, second, stranger = (
+        JoinToken.parse(invite(machine, capsys, name)) for name in (app_id, app_id, "stranger")
+    )
+    assert not await has_other_hosts(second, "second")
+    options = ("--listen", f"0.0.0.0:{free_port()}") if listens else ()
+    with host(app.address, "--join", first.encode(), "--key", str(tmp_path / "first"), *options):
+        await until_answer(True)
+        assert not await has_other_hosts(first, "first")
+        assert not await has_other_hosts(stranger, "stranger")
+    await until_answer(False)
 
 
 async def test_a_host_trusts_the_remote_gateways_that_serve_all_of_its_apps(

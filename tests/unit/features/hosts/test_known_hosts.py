@@ -1,11 +1,13 @@
 """The hosts that a new gateway process waits for before it takes over."""
 
+from functools import partial
 from unittest.mock import Mock
 
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
-from smartgw.features.hosts.known_hosts import KnownHosts, pool_settings
+from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.settings.gateway import Settings
+from smartgw_hosts.resolver import CachingResolver
 from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost
 from tests.support.hosts.pool import PoolDriver, enrollment
 
@@ -18,7 +20,8 @@ def test_a_verified_host_counts_only_once_the_routing_table_has_it() -> None:
     driver = PoolDriver(enrollment())
     state = DiscoveryState(settings, pool_settings(settings))
     state.pool = driver.pool
-    hosts = KnownHosts(state, TunneledHosts(2, 300), update=Mock(), route=Mock())
+    update = partial(host_update, drained=(), resolver=CachingResolver())
+    hosts = KnownHosts(state, TunneledHosts(2, 300), update=update, route=Mock())
 
     record = driver.add_healthy_host(SimulatedHost())
     assert state.routed() == []

@@ -93,7 +93,13 @@ class Gateway:
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
         self.trust = EnrollmentRegistry(CLUSTER)
         self.tunnels = HostTunnels(
-            cast(Context, self), self.discovery, self.trust, hosts, registrar, self.dialed
+            cast(Context, self),
+            self.discovery,
+            self.trust,
+            hosts,
+            registrar,
+            self.dialed,
+            has_other_hosts=lambda _app, _host: False,
         )
         self.store.on_write.append(self.apply_state)
 
