@@ -170,6 +170,24 @@ class Provider:
         """Return the header lines whose values come from files."""
         return [field.line(now) for field in self._header_files.values()]
 
+    def check_headers(self, host: str, now: float) -> list[bytes]:
+        """Return the header lines that make a check look like an HTTPS request from a gateway.
+
+        Without them, many apps redirect to HTTPS before they run any of their own code.
+        """
+        forwarding = {
+            b"X-Forwarded-For": b"127.0.0.1",
+            b"X-Forwarded-Proto": b"https",
+            b"X-Forwarded-Host": host.encode(),
+            b"Forwarded": b'for=127.0.0.1;host="%b";proto=https' % host.encode(),
+        }
+        lines = [
+            b"%b: %b" % (name, value)
+            for name, value in forwarding.items()
+            if normalize_header_name(name) not in self._header_files
+        ]
+        return [*lines, *self.file_headers(now)]
+
     def rewrite_request(self, head: bytes, now: float) -> bytes:
         """Return the request head to send to the app. Input and output include the empty line."""
         if not self.changes_requests:

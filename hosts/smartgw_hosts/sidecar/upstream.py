@@ -84,7 +84,7 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
         f"Host: {host}".encode(),
         b"User-Agent: smartgw-host-check",
         b"Connection: close",
-        *provider.file_headers(time.monotonic()),
+        *provider.check_headers(host, time.monotonic()),
     ]
     try:
         if not transport.is_closing():
@@ -103,14 +103,27 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
     return _Response(0)
 
 
-async def health_failure(dial: Dial, provider: Provider) -> AppFailure | None:
+async def health_failure(
+    dial: Dial, provider: Provider, warn: Callable[[str], None] = lambda _: None
+) -> AppFailure | None:
     """Run the health check once. Return why it failed, or None if it passed.
+
+    Args:
+        warn: called with a text for the log if the check passes only with a redirect.
 
     Raises:
         OSError: the connection cannot be opened.
     """
     assert provider.check is not None
     response = await _get(dial, provider, provider.check, provider.own_host)
+    # The query may contain a token.
+    path = provider.check.partition("?")[0]
+    if 300 <= response.status < 400:
+        warn(
+            f"redirects its health check at {path} (status {response.status}). A redirect passes "
+            "and is not followed, so the check may miss a broken app: use a path that answers "
+            "with status 200"
+        )
     if 200 <= response.status < 400:
         return None
     if response.timed_out:
@@ -119,8 +132,6 @@ async def health_failure(dial: Dial, provider: Provider) -> AppFailure | None:
     else:
         reason = APP_UNHEALTHY
         result = f"status {response.status}" if response.status else "no valid response"
-    # The query may contain a token.
-    path = provider.check.partition("?")[0]
     return AppFailure(reason, f"fails its health check at {path} ({result})")
 
 
@@ -615,6 +626,7 @@ class AppPool:
         if provider is not None and provider.address.socket and not system.HAS_UNIX_SOCKETS:
             raise ValueError("Unix sockets are not supported on Windows; use the app's port")
         self._address = Address("http", host, port) if provider is None else provider.address
+        self._warned_of_redirect = False
         self._suspected_host = ""
         self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
         self._resolver = CachingResolver(lookup=app_lookup)
@@ -731,7 +743,7 @@ class AppPool:
         while True:
             due = time.monotonic() + CHECK_INTERVAL
             try:
-                failure = await health_failure(self.dial, self.provider)
+                failure = await health_failure(self.dial, self.provider, self._warn_of_redirect)
             except OSError as error:
                 if error.errno in _LOCAL_ERRNOS:
                     await asyncio.sleep(CHECK_INTERVAL)
@@ -762,6 +774,11 @@ class AppPool:
                 await wait_at_most(self._wake, max(0.0, due - time.monotonic()))
             if self._is_restarting():
                 await asyncio.sleep(self._probe_factor * DOWN_PROBE_INTERVAL)
+
+    def _warn_of_redirect(self, text: str) -> None:
+        if not self._warned_of_redirect:
+            self._warned_of_redirect = True
+            _log.warning("app at %s %s", self._address, text)
 
     def _is_restarting(self) -> bool:
         """Return whether the app closed its port a moment ago, so that requests may be waiting."""

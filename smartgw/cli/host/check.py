@@ -32,6 +32,7 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
@@ -78,7 +79,8 @@ async def print_steps(results: AsyncGenerator[CheckResult, None], *, as_json: bo
         async for step in steps:
             if as_json:
                 result = {"step": step.name, "ok": not step.fix, "text": step.text}
-                print(json.dumps(result | {"fix": step.fix or None}), flush=True)
+                advice = {"fix": step.fix or None, "warning": step.warning or None}
+                print(json.dumps(result | advice), flush=True)
             else:
                 print("\n".join(_lines(step)), flush=True)
             if step.fix:
@@ -90,6 +92,8 @@ def _lines(step: CheckResult) -> Iterator[str]:
     """Yield a step's result and fix. Terminal output is wrapped, except for text to copy."""
     label = f"{'failed' if step.fix else 'ok':<7} {step.name:<11} "
     yield from with_label(label, step.text)
+    if step.warning:
+        yield from with_label(f"warning {step.name:<11} ", step.warning)
     if step.fix:
         advice, _, command = step.fix.rstrip().partition("\n\n")
         yield ""
@@ -338,6 +342,7 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
     to = provider.address
     pool = AppPool(to.host, to.port, provider=provider)
     text = f"{to} accepts connections"
+    warnings: list[str] = []
     try:
         reader = asyncio.StreamReader()
         transport, _protocol = await pool.dial(lambda: asyncio.StreamReaderProtocol(reader))
@@ -345,8 +350,12 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
             if http2 and not await speaks_http2(reader, transport):
                 fix = "omit --http2, or enable cleartext HTTP/2 (h2c) in the app"
                 return CheckResult("app", f"{to} does not support HTTP/2", fix)
-        if provider.check is not None and (failure := await health_failure(pool.dial, provider)):
+        if provider.check is not None and (
+            failure := await health_failure(pool.dial, provider, warnings.append)
+        ):
             fix = "fix the app, or correct --upstream-check"
+            if failure.reason == APP_UNRESPONSIVE:
+                fix = "fix the app, or raise --upstream-check-timeout"
             return CheckResult("app", f"{to} {failure.text}", fix)
         # Not a failure, because the app may be configured to allow its public hostname.
         if provider.probes_host_header and (
@@ -371,7 +380,7 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
         return CheckResult("app", f"permission denied for {to}", "give this user access to it")
     except OSError:
         return CheckResult("app", f"cannot connect to {to}", "start the app, or correct its URL")
-    return CheckResult("app", text)
+    return CheckResult("app", text, warning=f"{to} {warnings[0]}" if warnings else "")
 
 
 async def _certificate_fix(to: Address) -> str:

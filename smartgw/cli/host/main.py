@@ -564,13 +564,6 @@ def _nats_url(text: str) -> str:
     return text
 
 
-def _check_timeout(text: str) -> float:
-    seconds = parse_duration(text)
-    if seconds <= 0:
-        raise ValueError("must be longer than 0s")
-    return seconds
-
-
 def _printable_text(text: str) -> str:
     # Invalid UTF-8 in an argument arrives as lone surrogates, which are not printable.
     if not text.isprintable() or len(text.encode()) > MAX_TEXT_BYTES:
@@ -727,7 +720,7 @@ _APP = (
     _option(
         "upstream-check-timeout",
         "DURATION",
-        _check_timeout,
+        parse_duration,
         f"time allowed for the app to answer a health check (default: {CHECK_TIMEOUT:g}s)",
     ),
     _option(

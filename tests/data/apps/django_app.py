@@ -48,7 +48,13 @@ def upload(request):
     return JsonResponse({"sha256": hashlib.sha256(request.read()).hexdigest()})
 
 
+def health(request):
+    is_broken = os.path.exists(os.path.join(os.environ["FILES"], "broken"))
+    return JsonResponse({}, status=500 if is_broken else 200)
+
+
 urlpatterns = [
+    path("healthz", health),
     path("where", where, name="where"),
     path("old", old),
     path("form", form),

@@ -14,7 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.cli.host.check import check_app
 from smartgw_certs.local import new_local_ca
+from smartgw_hosts.sidecar.options import read_app_address
+from smartgw_hosts.sidecar.provider import Provider
 from tests.support.api_keys import register
 from tests.support.federation import Federation
 from tests.support.framework_apps import APPS, CLIENT, FOLDER, AppEndpoint
@@ -120,3 +123,18 @@ async def test_the_app_sees_its_real_client(
         stack.enter_context(Relay(balancer.port, CLIENT))
         url = f"https://{app}.{BROWSER_DOMAIN}:{balancer.port}"
         await APPS[name].visit(AppEndpoint(url, balancer.ca_file, tmp_path, sources))
+
+
+@pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
+async def test_the_health_check_reaches_djangos_view(
+    sources: Path, tmp_path: Path, host: str
+) -> None:
+    with ExitStack() as stack:
+        server = stack.enter_context(app_server("django", sources, tmp_path))
+        stack.callback(server.terminate)
+        address = read_app_address(f"http://{host}:{server.port}")
+        provider = Provider(address, check="/healthz", check_timeout=60)
+        healthy = await check_app(provider, http2=False)
+        assert (healthy.fix, healthy.warning) == ("", "")
+        (tmp_path / "broken").touch()
+        assert "status 500" in (await check_app(provider, http2=False)).text

@@ -163,7 +163,7 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
             connection.reply(b"", "503 Loading")
 
     with closing(Upstream(per_request(respond))) as app:
-        provider = Provider(read_app_address(app.address), check="/healthz")
+        provider = Provider(read_app_address(app.address), check="/healthz", check_timeout=0.5)
         with sidecar(app.port, provider=provider, on_app=reported.append) as running:
             assert get(running, "/early") == 502
             assert set(reported) == {False}
@@ -174,6 +174,57 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
             assert get(running, "/late") == 502
         assert "fails its health check" in run_check(provider).text
         assert {request.raw_target for request in app.requests} == {b"/", b"/healthz"}
+
+
+def test_the_health_check_looks_like_a_forwarded_request() -> None:
+    with closing(Upstream(serve)) as app:
+        provider = Provider(read_app_address(app.address), check="/healthz", host_header="a.lan")
+        result = run_check(provider)
+        assert (result.fix, result.warning) == ("", "")
+        (request,) = app.requests
+    assert request.header("x-forwarded-for") == "127.0.0.1"
+    assert request.header("x-forwarded-proto") == "https"
+    assert request.header("x-forwarded-host") == "a.lan"
+    assert request.header("forwarded") == 'for=127.0.0.1;host="a.lan";proto=https'
+
+
+@pytest.mark.usefixtures("fast_checks")
+def test_a_redirected_health_check_passes_with_one_warning(
+    caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    redirect = per_request(lambda connection, _: connection.reply(b"", "301 Moved"))
+    warning = "redirects its health check at /healthz (status 301)"
+    with closing(Upstream(redirect)) as app:
+        provider = Provider(read_app_address(app.address), check="/healthz?key=secret")
+        with sidecar(app.port, provider=provider, on_app=lambda _: None) as running:
+            wait_until(lambda: len(app.requests) >= 3)
+            assert get(running) == 301
+        assert caplog.text.count(warning) == 1
+        assert "secret" not in caplog.text
+        result = run_check(provider)
+        assert warning in result.warning
+        assert not result.fix
+        options = "--app a --id a --key a.seed --tunnel http://127.0.0.1:1 --check"
+        main.main(["host", app.address, "--upstream-check", "/healthz", *options.split()])
+    assert warning in " ".join(capsys.readouterr().out.split())
+
+
+def test_the_health_check_timeout_is_an_option(capsys: pytest.CaptureFixture[str]) -> None:
+    options = "--app a --id a --key a.seed --tunnel http://127.0.0.1:1 --check"
+    with closing(Upstream(per_request(lambda *_: None))) as app:
+        argv = [
+            "host",
+            app.address,
+            "--upstream-check",
+            "/healthz",
+            *options.split(),
+            "--upstream-check-timeout",
+            "1s",
+        ]
+        assert main.main(argv) == 1
+    output = " ".join(capsys.readouterr().out.split())
+    assert "no response within 1 s" in output
+    assert "raise --upstream-check-timeout" in output
 
 
 @pytest.mark.usefixtures("fast_checks")
@@ -329,6 +380,7 @@ def test_check_tests_every_named_server(capsys: pytest.CaptureFixture[str]) -> N
         ("http://a:1 --host-header a/b", "must be a hostname"),
         ("http://a:1 --host-header a --raw", "--host-header cannot be used with --raw"),
         ("http://a:1/x --http2", "a base path cannot be used with --http2"),
+        ("http://a:1 --upstream-check-timeout 9s", "needs --upstream-check"),
         ("http://a:1 --upstream-check /x --http2", "cannot be used with --http2"),
         ("http://a:1 --upstream-ca ca.pem", "https URL"),
         ("https://a --upstream-key abc", "sha256//"),
