@@ -22,6 +22,7 @@ from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
+from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
@@ -139,6 +140,7 @@ class Sidecar:
         http2: whether the app speaks HTTP/2, which is relayed as in raw mode.
         deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
+        pool: the connections to the app, if they are not to be made from the other arguments.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
     """
 
@@ -155,13 +157,14 @@ class Sidecar:
         on_app: Callable[[bool], None] | None = None,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
+        pool: AppPool | None = None,
         shutdown_timeout: float = SHUTDOWN_TIMEOUT,
     ) -> None:
         self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
         self.responder = responder
         # Writes cannot be identified in unparsed traffic.
         self.guard = None if raw or http2 else guard
-        self.pool = pool_for(to, deployments, provider, http2=http2)
+        self.pool = pool or pool_for(to, deployments, provider, http2=http2)
         self._on_app = on_app
         self.stopping = False
         self._listen = listen

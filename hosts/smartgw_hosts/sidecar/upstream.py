@@ -12,6 +12,7 @@ import re
 import socket
 import ssl
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -190,6 +191,7 @@ RESTART_SECONDS: Final = 30.0
 """For this long after the app closes its port, health checks are frequent and one pass suffices."""
 PROBE_INTERVAL: Final = 60.0
 """Minimum seconds between two tests of whether the app rejects a Host header."""
+RECENT_RESULTS: Final = 10
 MAX_HEADS_PER_ITERATION: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
 BUFFER_BYTES: Final = 65_536
@@ -311,6 +313,11 @@ class AppConnection(asyncio.Protocol):
         if self._is_readable is None:
             self._is_readable = system.readable_check(self._fd)
         return not self._is_readable()
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether a request is in progress."""
+        return self._client is not None
 
     def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
         """Send a request head. The response goes to `client`."""
@@ -465,6 +472,8 @@ class AppConnection(asyncio.Protocol):
         response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
         if response.repaired:
             raw = repair_headers(raw) or raw
+        if response.status == 101 or response.status >= 200:
+            self._pool.results.append(response.status < 500)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
                 raise MessageRefused(502, "the app switched protocols without an upgrade request")
@@ -512,7 +521,12 @@ class AppConnection(asyncio.Protocol):
         self.reusable = False
         self.transport.abort()
         if client is not None:
+            self._record_missing_head()
             client.on_error(error, detail)
+
+    def _record_missing_head(self) -> None:
+        if self._body is None:
+            self._pool.results.append(False)
 
     def eof_received(self) -> None:
         self._closed(None, at_eof=True)
@@ -539,6 +553,7 @@ class AppConnection(asyncio.Protocol):
         if self._until_close and at_eof:
             client.on_end([])
             return
+        self._record_missing_head()
         detail = "the app closed the connection before completing its response"
         client.on_error("app_closed", detail, sent=not self._left_unread(exc))
 
@@ -609,6 +624,7 @@ class AppPool:
         on_change: called with `ready` when `up` or `reason` changes.
         fails_fast: reject requests while connections to the app time out. Requires `watch`.
         first_result: set after the first result of `watch`.
+        results: for each of the latest requests, whether it got a response other than 5xx.
         provider: rewrites requests, or None.
         tls: the TLS context, or None for plaintext.
     """
@@ -635,6 +651,8 @@ class AppPool:
         self.on_change: Callable[[bool], None] = lambda _: None
         self.fails_fast = False
         self.first_result = asyncio.Event()
+        self.results: deque[bool] = deque(maxlen=RECENT_RESULTS)
+        self._connecting = 0
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
         self._prune_timer: asyncio.TimerHandle | None = None
@@ -648,6 +666,11 @@ class AppPool:
     def in_use(self) -> bool:
         """Whether a connection is open."""
         return bool(self._open)
+
+    @property
+    def active_requests(self) -> int:
+        """The number of requests in progress, without upgraded connections."""
+        return self._connecting + sum(connection.is_serving for connection in self._open)
 
     @property
     def ready(self) -> bool:
@@ -676,7 +699,11 @@ class AppPool:
             raise ConnectionRefusedError("the app fails its health check")
         if self.fails_fast and not self.up and self.reason == APP_UNRESPONSIVE:
             raise ConnectionRefusedError("connections to the app time out")
-        _, connection = await self.dial(lambda: AppConnection(self))
+        self._connecting += 1
+        try:
+            _, connection = await self.dial(lambda: AppConnection(self))
+        finally:
+            self._connecting -= 1
         return connection
 
     async def dial(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:

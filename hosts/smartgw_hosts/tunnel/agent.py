@@ -722,6 +722,7 @@ class TunnelAgent(TunnelClient):
         http2: whether the app speaks HTTP/2, which gRPC requires.
         deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
+        pool: the connections to the app, if they are not to be made from the other arguments.
         handle_signals: on SIGTERM or Ctrl-C, call `leave` before the app receives the signal.
         options: see `TunnelOptions`.
 
@@ -740,6 +741,7 @@ class TunnelAgent(TunnelClient):
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
+        pool: AppPool | None = None,
         handle_signals: bool = True,
         **options: Unpack[TunnelOptions],
     ) -> None:
@@ -748,7 +750,7 @@ class TunnelAgent(TunnelClient):
             "", check_app_ids(apps), key, weight, region, version, http2=http2
         )
         super().__init__(description, options)
-        self._app = pool_for(to, deployments, provider, http2=http2)
+        self._app = pool or pool_for(to, deployments, provider, http2=http2)
         self.pool = self._app
         self._handle_signals = handle_signals
         self._leave_on_signal = LeaveOnSignal(self.leave, self._shutdown_timeout)

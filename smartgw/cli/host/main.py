@@ -9,12 +9,12 @@ import logging
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.host import conflicts, containers, neighbors, service, token, tunnel
+from smartgw.cli.host import conflicts, containers, deploy, service, token, tunnel
 from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import check
 from smartgw.client import terminal
@@ -55,6 +55,11 @@ service:
   smartgw host --join TOKEN 3000
   smartgw host --join TOKEN --listen 0.0.0.0:9000 3000
   smartgw host --join TOKEN --install 3000
+
+To deploy, start the new version on another port and repeat --install, which needs no token. It
+switches without losing a request, or fails and changes nothing:
+
+  smartgw host 3001 --app shop --install
 
 After `smartgw login`, or as root on a gateway, no token is needed. Without --app, the app gets a
 random name, which it keeps:
@@ -131,6 +136,11 @@ def _start(args: argparse.Namespace) -> int:
         service.require_systemd(args)
     if args.uninstall:
         return service.uninstall(args.uninstall)
+    if not args.install and (args.skip_checks or "deploy-timeout" in dict(args.given)):
+        args.usage_error("--skip-checks and --deploy-timeout need --install")
+    names_no_installation = not (args.join or args.context or args.rejoin or args.policy)
+    if args.install and names_no_installation:
+        _fill_from_service(args, service.find_installed(args))
     if args.deployment and (args.raw or args.http2):
         args.usage_error(
             "--deployment cannot be used with --raw or --http2, because those modes do not parse "
@@ -142,6 +152,9 @@ def _start(args: argparse.Namespace) -> int:
         _ask_for_address(args)
     args.provider = _provider(args)
     _fill_from_login(args)
+    if args.install and not args.join:
+        _fill_from_service(args, service.find_installed(args, may_guess=True))
+        args.provider = _provider(args)
     if args.install:
         service.fill_options(args)
     elif args.join:
@@ -205,6 +218,37 @@ def _reject_linux_options(args: argparse.Namespace) -> None:
             "--install and --uninstall need Linux with systemd; run the host without them, in a "
             "terminal or from launchd or Task Scheduler"
         )
+
+
+def _fill_from_service(args: argparse.Namespace, installed: service.Service | None) -> None:
+    """Take the token and the missing options from an installed host."""
+    if installed is None:
+        return
+    if args.id is None:
+        # --app has only selected the service, which may have other apps too.
+        args.app = None
+        args.given = tuple(option for option in args.given if option[0] != "app")
+    args.join = service.saved_token(installed)
+    args.id = installed.host_id
+    options = installed.options()
+    for flags, settings in _OPTIONS:
+        name = flags[0].removeprefix("--")
+        texts = [text for option, text in options if option == name]
+        if not texts or name in ("id", "key", "join-file", *dict(args.given)):
+            continue
+        if "parse" in settings:
+            _set_option(args, name, settings, texts)
+        else:
+            vars(args)[name] = True
+
+
+def _set_option(
+    args: argparse.Namespace, name: str, settings: Mapping[str, Any], texts: list[str]
+) -> None:
+    """Set an option as if it had been on the command line. Raises ValueError."""
+    values = [settings["parse"](text) for text in texts]
+    setattr(args, name.replace("-", "_"), values if settings["repeat"] else values[-1])
+    args.given = (*args.given, *((name, text) for text in texts))
 
 
 def _fill_from_login(args: argparse.Namespace) -> None:
@@ -321,7 +365,7 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, args: argparse.Namespace) -
     """
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with sidecar, neighbors.discoverable(args):
+        async with sidecar, deploy.locally_reachable(args, sidecar.pool):
             if agent.renewal is not None:
                 await _first_check_in(agent.renewal)
             async with agent:
@@ -393,6 +437,7 @@ def _create_host(args: argparse.Namespace) -> tuple[HostAgent, Sidecar]:
         on_app=report,
         deployments=dict(args.deployment or ()),
         provider=args.provider,
+        pool=deploy.switchable_pool(args),
         shutdown_timeout=args.shutdown_timeout,
     )
     return agent, sidecar
@@ -494,11 +539,9 @@ def _fill_from_environment(args: argparse.Namespace) -> None:
         separator = None if name == "namespace" else ","  # A grant itself contains commas.
         parts = [part.strip() for part in text.split(separator)] if settings["repeat"] else [text]
         try:
-            values = [settings["parse"](part) for part in parts]
+            _set_option(args, name, settings, parts)
         except ValueError as error:
             args.usage_error(f"{_env_name(name)}: {error}")
-        setattr(args, name.replace("-", "_"), values if settings["repeat"] else values[0])
-        args.given = (*args.given, *((name, part) for part in parts))
 
 
 def _fill_addresses(args: argparse.Namespace) -> None:
@@ -841,8 +884,27 @@ _FORCE = _switch(
     "another address",
 )
 _SERVICE = (
-    _switch("install", "set up and start a systemd service with these options (needs root)"),
+    _switch(
+        "install",
+        "set up a systemd service with these options, or deploy a new address to it (needs root)",
+    ),
     _option("uninstall", "ID", check_host, "revoke this host, and remove its systemd service"),
+)
+
+
+_DEPLOY = (
+    _option(
+        "deploy-timeout",
+        "DURATION",
+        lambda text: parse_duration(text, low="0s"),
+        "with --install: how long to wait for a new version to pass its check (default: "
+        f"{deploy.DEPLOY_TIMEOUT:g}s)",
+        default=deploy.DEPLOY_TIMEOUT,
+    ),
+    _switch(
+        "skip-checks",
+        "with --install: switch to a new address without waiting for its check or trying it first",
+    ),
 )
 
 
@@ -850,7 +912,7 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
     """Return one form of the command. The options of the other forms keep their defaults."""
     defaults = {
         flags[0].removeprefix("--").replace("-", "_"): settings.get("default")
-        for flags, settings in (_URL, *_OPTIONS, *_LOGIN, _FORCE, *_SERVICE)
+        for flags, settings in (_URL, *_OPTIONS, *_LOGIN, _FORCE, *_SERVICE, *_DEPLOY)
     }
     return Command(
         epilog=epilog,
@@ -864,7 +926,7 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
     )
 
 
-COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_LOGIN, _FORCE, *_SERVICE)
+COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_LOGIN, _FORCE, *_SERVICE, *_DEPLOY)
 DOCKER = _command("docker", _AGENT_HELP.format("docker"), *_COMMON, _READY_FILE, *_SERVICE)
 KUBERNETES = _command(
     "kubernetes", _AGENT_HELP.format("kubernetes"), *_COMMON, _READY_FILE, *_KUBERNETES

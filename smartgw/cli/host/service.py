@@ -13,16 +13,16 @@ import ssl
 import stat
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from smartgw.cli.host import access, token
-from smartgw.cli.host.check import check_app
+from smartgw.cli.host import access, deploy, token
 from smartgw.cli.host.neighbors import Neighbor, address_tag
+from smartgw.cli.host.unit import TOKEN_FILE_NAME, read_options, read_setting
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
@@ -35,12 +35,24 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.handshake import HandshakeReason
+from smartgw_hosts.tunnel.pins import KeyNotPinned
 
 SYSTEMD_RUNNING = Path("/run/systemd/system")
 UNITS = Path("/etc/systemd/system")
 STATE = Path("/var/lib/smartgw-host")
 
-_REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy")
+_REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy", "deploy-timeout")
+_CONNECTION_OPTIONS: Final = (
+    "host-header",
+    "upstream-key",
+    "upstream-ca",
+    "header-file",
+    "cache-salt",
+    "deployment",
+    "raw",
+    "http2",
+)
+"""The options for reaching the app that only a restart can change."""
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
 _RUNS_ELSEWHERE: Final = "it is connected from another machine"
 _CONNECT_SECONDS: Final = 15.0
@@ -93,7 +105,7 @@ class Service:
 
     @property
     def token(self) -> Path:
-        return self.directory / "join-token"
+        return self.directory / TOKEN_FILE_NAME
 
     @property
     def environment(self) -> Path:
@@ -102,13 +114,11 @@ class Service:
 
     def setting(self, name: str) -> str:
         """Return a setting of the unit, or "" if it is missing. Raises OSError."""
-        return self.unit.read_text().partition(f"\n{name}=")[2].partition("\n")[0]
+        return read_setting(self.unit.read_text(), name)
 
     def options(self) -> list[tuple[str, str]]:
         """Return the unit's options as names without dashes, and values. Raises OSError."""
-        command = self.setting("ExecStart")
-        words = shlex.split(command.replace("%%", "%").replace("$$", "$"))
-        return [word[2:].partition("=")[::2] for word in words if word.startswith("--")]
+        return read_options(self.unit.read_text())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,6 +221,54 @@ def _describe(host_id: str) -> str:
     return f"{host_id} ({', '.join(role.apps)} at {role.address or 'Docker'})"
 
 
+def find_installed(args: argparse.Namespace, *, may_guess: bool = False) -> Service | None:
+    """Return the service that an `--install` without a token is for, if there is one.
+
+    Args:
+        may_guess: Whether a command that names neither a host nor an app means the only service.
+
+    Raises:
+        CommandError: Several services match.
+    """
+    if not (args.id or args.app or may_guess):
+        return None
+    roles = _installed_roles()
+    matches = [host_id for host_id, role in roles.items() if _is_selected(args, host_id, role)]
+    if len(matches) > 1:
+        raise _choice_required(matches)
+    return Service(matches[0]) if matches else None
+
+
+def _is_selected(args: argparse.Namespace, host_id: str, role: _Role) -> bool:
+    """Return whether an installed host fits all options that tell hosts apart."""
+    if (role.address is None) != bool(args.source):
+        return False
+    if args.id:
+        return host_id in (args.id, role.prefix + args.id)
+    deployments = sorted({deployment for deployment, _ in args.deployment or ()})
+    return (
+        set(args.app or ()) <= set(role.apps)
+        and args.cluster in (None, role.cluster)
+        and dict(args.given).get("app-version", role.version) == role.version
+        and deployments in ([], role.deployments)
+    )
+
+
+def saved_token(service: Service) -> JoinToken:
+    """Return the token of an installed host. Raises CommandError."""
+    role = _installed_roles()[service.host_id]
+    with suppress(OSError, ValueError):
+        saved = JoinToken.parse(service.token.read_text())
+        # The service can change this file, and must not be able to pose as another app's host.
+        claims = (saved.cluster, saved.prefix, list(saved.urls), sorted(saved.apps))
+        if claims == (role.cluster, role.prefix, role.urls, role.allowed_apps):
+            return saved
+    raise CommandError(
+        f"{service.token} is missing or has been changed; add --join with a token from "
+        "`smartgw invite host`"
+    )
+
+
 def fill_options(args: argparse.Namespace) -> None:
     """Like `token.fill_options`, but with the ID and key of the service that this one replaces.
 
@@ -219,9 +277,8 @@ def fill_options(args: argparse.Namespace) -> None:
     """
     if not args.join:
         message = "--install needs --join with a token from `smartgw invite host`, or a login"
-        for service in map(Service, _installed_ids()):
-            message += f"\nTo change {_describe(service.host_id)}, add:"
-            message += f" --id {service.host_id} --join-file {service.token}"
+        for host_id in _installed_ids():
+            message += f"\nTo change {_describe(host_id)}, add: --id {host_id}"
         args.usage_error(message)
     roles = _installed_roles()
     if args.id is None and args.key is None:
@@ -246,19 +303,23 @@ def _choice_required(host_ids: Iterable[str]) -> CommandError:
     )
 
 
-def _report_earlier_hosts(args: argparse.Namespace, earlier: Mapping[str, _Role]) -> None:
+def _report_earlier_hosts(
+    args: argparse.Namespace, earlier: Mapping[str, _Role], *, is_ready: bool
+) -> None:
     """Say which apps and addresses are no longer public, and which still are."""
     role = _Role.of(args)
     for host_id, other in earlier.items():
         address = other.address or "Docker"
         dropped = [app for app in other.apps if app not in role.apps]
-        if host_id == args.id and (dropped or other.address != role.address):
-            former = ", ".join(dropped) or address
+        if host_id == args.id and dropped:
+            former = ", ".join(dropped)
             note = f"no longer serves {former}. To run several hosts, give each its own --id."
-        elif host_id != args.id and role.shares_apps(other):
+        elif host_id == args.id and other.address != role.address:
+            note = f"no longer serves {address}."
+        elif host_id != args.id and role.shares_apps(other) and is_running(host_id):
             # Not --uninstall, which revokes the host, so that a rollback would need a new token.
-            stop = f"systemctl disable --now {Service(host_id).name}"
-            note = f"still serves {address}. To stop it once this host is ready: {stop}"
+            stop = f"To stop it: systemctl disable --now {Service(host_id).name}"
+            note = f"still serves {address}. {stop if is_ready else 'Keep it running.'}"
         else:
             continue
         print(f"Host {host_id} {note}", file=sys.stderr)
@@ -288,10 +349,15 @@ def _program_for_sudo() -> str:
 
 
 def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
-    """Enroll the host, then create or update its service. A rejected host changes nothing.
+    """Enroll the host, then create or update its service.
+
+    Neither a rejected host nor a new address that fails its checks changes anything.
 
     Args:
         docker_host: For a Docker agent, the URL of the engine.
+
+    Returns:
+        The exit status, which is 0 if the host serves. An app's first host need not do so yet.
     """
     service = Service(args.id)
     systemd.check_code_readable(service.user)
@@ -307,44 +373,165 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
             args.key = service.key  # the service knows the cluster's current keys and gateways
         engine_access = [] if docker_host is None else _engine_access(docker_host)
         enrolled = asyncio.run(_enroll(args))
-        changed = _write_files(service, args, engine_access)
+        is_first = _is_first_host(service, args, enrolled, earlier)
+        update = _Update(service, args, _unit_text(service, args, engine_access))
+        update.apply(earlier.get(args.id))
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
-    systemd.run("systemctl", "daemon-reload")
-    systemd.run("systemctl", "enable", service.name)
-    systemd.run("systemctl", "restart" if changed else "start", service.name)
-    _report_earlier_hosts(args, earlier)
-    if enrolled.app_refusal:
-        print_error("smartgw host", f"warning: {enrolled.app_refusal}")
-    warning = None
+    app_problem = service_problem = None
     if args.provider is not None:
-        # Only a warning, because the app may be deployed after its host.
-        app = asyncio.run(check_app(args.provider, http2=args.http2))
-        if app.fix:
-            warning = f"{app.text}; {app.fix}"
-        elif enrolled.app_url and not _wait_until_serving(service):
-            warning = f"the service has not connected yet; see: journalctl -u {service.name}"
-        elif enrolled.app_url:
-            asyncio.run(access.wait_for_url(args))
-    if warning:
-        print_error("smartgw host", f"warning: {warning}")
+        may_wait = not (is_first or args.skip_checks or update.has_checked)
+        app_problem = _check_app(args, args.deploy_timeout if may_wait else 0)
+        if app_problem is None and not _wait_until_serving(service):
+            service_problem = (
+                f"the service has not connected yet; see: journalctl -u {service.name}"
+            )
+    is_ready = not (app_problem or service_problem)
+    if is_ready and enrolled.app_url and args.provider is not None:
+        asyncio.run(access.wait_for_url(args))
+    _report_earlier_hosts(args, earlier, is_ready=is_ready)
+    is_app_excused = is_first or args.skip_checks
+    if app_problem and is_app_excused:
+        print_error("smartgw host", f"warning: {app_problem}")
+    problems = (enrolled.app_refusal, None if is_app_excused else app_problem, service_problem)
+    errors = [problem for problem in problems if problem]
+    _report_installed(service, args, enrolled, is_ready=is_ready, is_new=args.id not in earlier)
+    for problem in errors:
+        print_error("smartgw host", problem)
+    return 1 if errors else 0
+
+
+def _is_first_host(
+    service: Service,
+    args: argparse.Namespace,
+    enrolled: CheckInResponse,
+    earlier: Mapping[str, _Role],
+) -> bool:
+    """Return whether the host replaces nothing, so that it may be installed before its app."""
+    role = _Role.of(args)
+    has_neighbors = any(
+        host_id != args.id and role.shares_apps(other) for host_id, other in earlier.items()
+    )
+    if enrolled.has_other_hosts or has_neighbors:
+        return False
+    return args.id not in earlier or not _has_served(_show(service))
+
+
+def _check_app(args: argparse.Namespace, timeout: float) -> str | None:
+    """Return why the app fails its check after `timeout` seconds, or None if it passes."""
+    result = asyncio.run(deploy.wait_for_app(args.provider, timeout, deploy.say, http2=args.http2))
+    if result.warning:
+        print_error("smartgw host", f"warning: {result.warning}")
+    return f"{result.text}; {result.fix}" if result.fix else None
+
+
+class _Update:
+    """Brings a service in line with the text of a new unit.
+
+    Attributes:
+        has_checked: Whether the app has had to pass its check for that.
+    """
+
+    def __init__(self, service: Service, args: argparse.Namespace, unit: str) -> None:
+        self.has_checked = False
+        self._service = service
+        self._args = args
+        self._unit = unit
+        self._previous = service.unit.read_text() if service.unit.exists() else ""
+        self._have_files_changed = False
+
+    def apply(self, earlier: _Role | None) -> None:
+        """Switch the running service if possible, and restart it if anything else has changed.
+
+        Raises:
+            CommandError: The app's new address fails its checks.
+            OSError: A file cannot be written.
+        """
+        service, args = self._service, self._args
+        changes_app = earlier is not None and self._changes(
+            deploy.LIVE_OPTIONS + _CONNECTION_OPTIONS
+        )
+        self.has_checked = changes_app
+        # Even with the same unit, because the service may still have an address from before.
+        if self._can_switch(earlier) and deploy.switch_running(
+            args, service.directory, service.unit, self._write
+        ):
+            has_unit_changed = _fixed_part(self._previous) != _fixed_part(self._unit)
+        else:
+            if changes_app and not args.skip_checks:
+                self._require_working_app()
+            self._write()
+            has_unit_changed = self._previous != self._unit
+        must_restart = has_unit_changed or self._have_files_changed
+        if must_restart and earlier is not None:
+            deploy.say(f"Restarting {service.name} with the new options.")
+        systemd.run("systemctl", "enable", service.name)
+        systemd.run("systemctl", "restart" if must_restart else "start", service.name)
+
+    def _changes(self, names: Collection[str]) -> bool:
+        before, after = (
+            [option for option in sorted(read_options(unit)) if option[0] in names]
+            for unit in (self._previous, self._unit)
+        )
+        return before != after
+
+    def _can_switch(self, earlier: _Role | None) -> bool:
+        # Otherwise the new address would be published under the earlier apps for a moment.
+        has_same_apps = earlier is not None and earlier.apps == _Role.of(self._args).apps
+        mounts = [line for line in self._unit.splitlines() if line.startswith("BindReadOnlyPaths=")]
+        sees_same_files = set(mounts) <= set(self._previous.splitlines())
+        connects_alike = deploy.can_switch(self._args) and not self._changes(_CONNECTION_OPTIONS)
+        return has_same_apps and sees_same_files and connects_alike
+
+    def _require_working_app(self) -> None:
+        args = self._args
+        timeout = args.deploy_timeout
+        result = asyncio.run(
+            deploy.wait_for_app(args.provider, timeout, deploy.say, http2=args.http2)
+        )
+        if result.fix:
+            raise CommandError(f"{deploy.check_failure(result, timeout)}. Nothing has changed")
+
+    def _write(self) -> None:
+        self._have_files_changed = _write_files(self._service, self._args)
+        _update(self._service.unit, self._unit, mode=0o644)
+        systemd.run("systemctl", "daemon-reload")
+
+
+def _fixed_part(unit: str) -> list[object]:
+    """Return what a running service cannot change of its unit."""
+    lines = [line for line in unit.splitlines() if not line.startswith(("ExecStart=", "X-Role="))]
+    # The apps are compared in the role, because the token may name them instead of an option.
+    ignored = (*deploy.LIVE_OPTIONS, "app")
+    options = [option for option in read_options(unit) if option[0] not in ignored]
+    program = read_setting(unit, "ExecStart").partition(" --")[0]
+    return [lines, program, sorted(options)]
+
+
+def _report_installed(
+    service: Service,
+    args: argparse.Namespace,
+    enrolled: CheckInResponse,
+    *,
+    is_ready: bool,
+    is_new: bool,
+) -> None:
     if args.json:
         result = access.started_json(args, enrolled.app_url, enrolled.app_access)
-        print(json.dumps({**result, "unit": service.name}))
-        return 0
-    print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
-    print(f"  User:    {service.user}", file=sys.stderr)
-    print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
-    print(f"  Remove:  sudo {_program_for_sudo()} host --uninstall {args.id}", file=sys.stderr)
+        print(json.dumps({**result, "unit": service.name, "ready": is_ready}))
+        return
+    if is_new:
+        print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
+        print(f"  User:    {service.user}", file=sys.stderr)
+        print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
+        print(f"  Remove:  sudo {_program_for_sudo()} host --uninstall {args.id}", file=sys.stderr)
     _report_access(args, enrolled)
-    if enrolled.app_url and warning:
-        # A deploy takes the URL on stdout as the signal to stop the previous host.
-        print(f"This host is not ready to serve {enrolled.app_url} yet.", file=sys.stderr)
-    elif enrolled.app_url:
+    if enrolled.app_url and is_ready:
         print(enrolled.app_url)
-    return 0
+    elif enrolled.app_url:
+        print(f"This host is not ready to serve {enrolled.app_url} yet.", file=sys.stderr)
 
 
 def _report_access(args: argparse.Namespace, enrolled: CheckInResponse) -> None:
@@ -363,16 +550,24 @@ def _wait_until_serving(service: Service) -> bool:
     deadline = time.monotonic() + _CONNECT_SECONDS
     with suppress(CommandError):
         while time.monotonic() < deadline:
-            shown = systemd.run(
-                "systemctl", "show", "--property=ActiveState,StatusText", service.name
-            )
-            properties = shown.splitlines()
-            if f"StatusText={access.STARTED_STATUS}" in properties:
+            properties = _show(service)
+            if _has_served(properties):
                 return True
             if "ActiveState=active" not in properties:
                 return False
             time.sleep(_POLL_SECONDS)
     return False
+
+
+def _show(service: Service) -> list[str]:
+    """Return a service's state as `NAME=VALUE` lines. Raises CommandError."""
+    return systemd.run(
+        "systemctl", "show", "--property=ActiveState,StatusText", service.name
+    ).splitlines()
+
+
+def _has_served(properties: list[str]) -> bool:
+    return f"StatusText={access.STARTED_STATUS}" in properties
 
 
 def uninstall(host_id: str) -> int:
@@ -449,7 +644,7 @@ async def _enroll(args: argparse.Namespace) -> CheckInResponse:
         return await client.check_in(tuple(args.app), nats_user)
     except (OSError, TunnelRefused) as error:
         message = describe_failure(error)
-        if "SUDO_USER" in os.environ and not isinstance(error, TunnelRefused):
+        if "SUDO_USER" in os.environ and not isinstance(error, TunnelRefused | KeyNotPinned):
             message += ". Behind a proxy, use: sudo --preserve-env=HTTPS_PROXY,https_proxy"
         raise CommandError(message) from None
     finally:
@@ -478,11 +673,8 @@ def _engine_access(url: str) -> list[str]:
     return [*lines, f"SupplementaryGroups={status.st_gid}"]
 
 
-def _write_files(service: Service, args: argparse.Namespace, engine_access: list[str]) -> bool:
-    """Write the state directory and the unit. Return whether the service needs a restart."""
-    systemd.ensure_user(service.user, home=service.directory)
-    readable = _readable_paths(args, service.user)
-    mounts = systemd.read_only_mounts((*systemd.code_directories(), *readable))
+def _write_files(service: Service, args: argparse.Namespace) -> bool:
+    """Write the state directory and the proxy settings. Return whether that needs a restart."""
     make_directory(STATE, mode=0o755)
     STATE.chmod(0o755)
     make_directory(service.directory)
@@ -496,14 +688,26 @@ def _write_files(service: Service, args: argparse.Namespace, engine_access: list
     owner = service.directory.stat()
     for path in service.directory.iterdir():
         system.copy_owner(owner, path)
-    proxy = "".join(
+    if proxy := _proxy_settings():
+        make_directory(service.environment.parent, mode=0o755)
+        changed |= _update(service.environment, proxy)
+    return changed
+
+
+def _proxy_settings() -> str:
+    return "".join(
         f"{name}={json.dumps(value, ensure_ascii=False)}\n"
         for name, value in sorted(os.environ.items())
         if name.upper() in ("HTTPS_PROXY", "NO_PROXY")
     )
-    if proxy:
-        make_directory(service.environment.parent, mode=0o755)
-        changed |= _update(service.environment, proxy)
+
+
+def _unit_text(service: Service, args: argparse.Namespace, engine_access: list[str]) -> str:
+    """Create the service's user, and return the unit for these options."""
+    systemd.ensure_user(service.user, home=service.directory)
+    readable = _readable_paths(args, service.user)
+    mounts = systemd.read_only_mounts((*systemd.code_directories(), *readable))
+    has_environment = bool(_proxy_settings()) or service.environment.exists()
     privileged_port = args.listen is not None and args.listen.port < 1024
     command = [
         sys.executable,
@@ -523,12 +727,10 @@ def _write_files(service: Service, args: argparse.Namespace, engine_access: list
         role=json.dumps(asdict(_Role.of(args))),
         stop_timeout=int(args.shutdown_timeout) + 10,
         mounts="".join(f"{line}\n" for line in (*engine_access, *mounts)),
-        environment=f"EnvironmentFile={service.environment}\n"
-        if service.environment.exists()
-        else "",
+        environment=f"EnvironmentFile={service.environment}\n" if has_environment else "",
         capabilities="CAP_NET_BIND_SERVICE" if privileged_port else "",
     )
-    unit = systemd.unit_file(
+    return systemd.unit_file(
         comment="Written by `smartgw host --install`. To remove it: "
         f"smartgw host --uninstall {service.host_id}",
         description=f"Smart Gateway host {service.host_id}",
@@ -536,9 +738,6 @@ def _write_files(service: Service, args: argparse.Namespace, engine_access: list
         user=service.user,
         settings=settings,
     )
-    changed |= _update(service.unit, unit)
-    service.unit.chmod(0o644)
-    return changed
 
 
 def _absolute(given: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
@@ -596,9 +795,9 @@ def _may_access(name: str, path: Path, permission: int) -> bool:
     return bool(status.st_mode & permission)
 
 
-def _update(path: Path, text: str) -> bool:
+def _update(path: Path, text: str, *, mode: int = 0o600) -> bool:
     """Write a file unless it has this content. Return whether it was written."""
     if path.exists() and path.read_text() == text:
         return False
-    write_atomic(path, text)
+    write_atomic(path, text, mode=mode)
     return True

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
-from smartgw.cli.host import neighbors, service
+from smartgw.cli.host import deploy, service
 from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import CheckResult, check_app, check_key, print_steps, upstream_servers
 from smartgw.cli.host.token import watch_file
@@ -120,6 +120,7 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
         http2=args.http2,
         deployments=dict(args.deployment or ()),
         provider=args.provider,
+        pool=deploy.switchable_pool(args),
         **tunnel_options(args),
     )
 
@@ -149,7 +150,7 @@ async def _serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> 
         _log.warning("--insecure: tunnel traffic without TLS can be read and modified in transit")
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with agent, neighbors.discoverable(args):
+        async with agent, deploy.locally_reachable(args, agent.pool):
             _log.info("%s: dialing %s", name, ", ".join(args.tunnel))
             try:
                 await _wait(args, agent)

@@ -352,7 +352,7 @@ def test_a_slow_host_is_not_given_up_for_one_that_fails() -> None:
     assert run.spoiled(5, limit=9) <= plain.spoiled(5, limit=9) + 0.02
 
 
-KNOWN_WORSE = {26, 84, 91}
+KNOWN_WORSE = {26}
 """Hosts at their capacity, which docs/features/hosts.md lists under "What avoidance cannot do"."""
 
 

@@ -162,11 +162,12 @@ def test_an_impostor_cannot_speak_for_a_stopped_service(
     assert main(["host", "--join", idle, "--id", "idle-1", "--install", port]) == 0
     argv = ["host", "--join", later, "--install", port]
     systemctl = tmp_path / "bin/systemctl"
+    working_systemctl = systemctl.read_text()
     with impostor(port, "idle-1"):
         systemctl.write_text('#!/bin/sh\ntest "$1" != is-active\n')
         assert main(argv) == 1
         assert 'the app "idle", which may be private' in errors(capsys)
-        systemctl.write_text("#!/bin/sh\n")  # a service that runs answers for itself
+        systemctl.write_text(working_systemctl)  # a service that runs answers for itself
         assert main(argv) == 0
 
 

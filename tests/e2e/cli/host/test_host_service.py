@@ -85,7 +85,7 @@ def test_the_installed_command_serves_the_app(
     (tmp_path / "api.key").chmod(0o644)
     first = install(capsys, *argv)
     monkeypatch.delenv("SMARTGW_HOST_REGION")
-    second = install(capsys, "http://127.0.0.1:1", "--join", token, "--id", "second-unit")
+    second = install(capsys, "1", "--join", token, "--id", "second-unit", "--skip-checks")
     assert first.name != second.name
     assert first.user != second.user
     assert f"chgrp {first.user} " in error
@@ -215,7 +215,7 @@ def test_installing_with_another_port_replaces_the_service(
 ) -> None:
     def run(port: int, *options: str, code: int = 0) -> str:
         argv = ["host", f"http://127.0.0.1:{port}", "--join", token, "--install", *options]
-        assert main(argv) == code
+        assert main([*argv, "--skip-checks"]) == code
         return " ".join(capsys.readouterr().err.split())
 
     def ports() -> list[int]:
@@ -230,8 +230,7 @@ def test_installing_with_another_port_replaces_the_service(
     assert ports() == [3]
 
     assert "add --id" in run(1, "--app-version", "2", code=1)
-    hint = "still serves http://127.0.0.1:3. To stop it .*: systemctl disable --now smartgw-host@"
-    assert re.search(hint, run(4, "--app-version", "2"))
+    assert "still serves http://127.0.0.1:3. Keep it running." in run(4, "--app-version", "2")
     run(5, "--id", "replica")
     assert "replica (moved at http://127.0.0.1:5)" in run(6, code=1)
     run(6, "--id", "replica")
@@ -239,6 +238,37 @@ def test_installing_with_another_port_replaces_the_service(
     token = join_string(tunnel_setup, capsys, "--app", "unrelated")
     assert not re.search("(no longer|still) serves", run(7))
     assert ports() == [3, 4, 6, 7]
+
+
+@pytest.mark.parametrize("output", [(), ("--json",)])
+def test_only_an_apps_first_host_may_be_installed_before_its_app(
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], output: tuple[str, ...]
+) -> None:
+    app = tunnel_setup.cluster.new_app()
+    token = join_string(tunnel_setup, capsys, "--app", app, "--uses", "2")
+    argv = ["host", "1", "--join", token, "--install", "--deploy-timeout", "0s", *output]
+    assert main([*argv, "--id", f"{app}-blue"]) == 0
+    assert "warning: cannot connect" in capsys.readouterr().err
+    assert main([*argv, "--id", f"{app}-green"]) == 1
+    assert "To stop it" not in capsys.readouterr().err
+    assert service.Service(f"{app}-green").unit.exists()
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_only_a_running_host_is_said_to_still_serve(
+    tunnel_setup: TunnelSetup,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    is_running: bool,
+) -> None:
+    app = tunnel_setup.cluster.new_app()
+    token = join_string(tunnel_setup, capsys, "--app", app, "--uses", "2")
+    argv = [tunnel_setup.app.address, "--join", token]
+    blue = install(capsys, *argv, "--id", f"{app}-blue")
+    monkeypatch.setattr(service, "is_running", lambda _: is_running)
+    assert main(["host", *argv, "--id", f"{app}-green", "--install"]) == 0
+    hint = f"To stop it: systemctl disable --now {blue.name}"
+    assert (hint in capsys.readouterr().err) == is_running
 
 
 def test_a_compromised_host_cannot_attract_another_apps_token(
@@ -257,7 +287,8 @@ def test_replacing_a_hosts_app_is_reported(
 ) -> None:
     token = join_string(tunnel_setup, capsys, "--app", "swap-*")
     install(capsys, "http://127.0.0.1:1", "--join", token, "--app", "swap-a")
-    assert main(["host", "http://127.0.0.1:1", "--join", token, "--app=swap-b", "--install"]) == 0
+    argv = ["http://127.0.0.1:1", "--join", token, "--app=swap-b", "--skip-checks"]
+    assert main(["host", *argv, "--install"]) == 0
     assert "no longer serves swap-a." in capsys.readouterr().err
 
 
@@ -363,7 +394,7 @@ def test_install_waits_until_the_service_has_connected(
     remaining = iter(states)
     monkeypatch.setattr(systemd, "run", lambda *words: next(remaining) if "show" in words else "")
     token = join_string(tunnel_setup, capsys, "--app", "awaited")
-    assert main(["host", tunnel_setup.app.address, "--join", token, "--install"]) == 0
+    assert main(["host", tunnel_setup.app.address, "--join", token, "--install"]) == int(warns)
     assert not list(remaining)
     output, errors = capsys.readouterr()
     assert f"awaited.{BASE_DOMAIN}" in (errors if warns else output)
@@ -384,14 +415,14 @@ def test_install_names_a_refused_app_and_still_waits_for_the_service(
     assert re.findall(r'App "(\w+)" serves .* is public', errors) == ["kept", "dropped"]
     smartgw(tunnel_setup, capsys, "apps", "delete", "dropped")
 
-    assert main(argv) == 0
+    assert main(argv) == 1
     output, errors = capsys.readouterr()
-    assert re.search("warning: .*dropped", errors)
+    assert re.search("smartgw host: .*dropped", errors)
     assert re.findall(r'App "(\w+)" serves', errors) == ["kept"]
     assert f"kept.{BASE_DOMAIN}" in output
 
     monkeypatch.setattr(systemd, "run", lambda *_: "ActiveState=failed")
-    assert main(argv) == 0
+    assert main(argv) == 1
     output, errors = capsys.readouterr()
     assert "has not connected yet" in errors
     assert not output
