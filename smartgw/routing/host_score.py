@@ -31,7 +31,7 @@ _VOTERS: Final = 16
 _MEMORY_SECONDS: Final = 120.0
 """How long a vote counts. An avoided host gets several trials in this time."""
 _RESULT_DECAY: Final = 0.88
-"""A client's results lose weight by this factor with its next one, and for each client between."""
+"""A client's results lose weight by this factor with its next one, or more among many clients."""
 _ROUND_RESULTS: Final = 5
 """The baseline moves once per round, which lasts for at least this many results and a second.
 
@@ -139,7 +139,8 @@ class Vote:
 
     def add(self, result: Rates, seconds: float | None, later_voters: int, now: float) -> None:
         """Include the client's next result. `later_voters` others have voted since its last one."""
-        self.weight = self.weight * math.pow(_RESULT_DECAY, later_voters + 1) + 1
+        # Among many clients, a vote is little more than the latest result, so faults show sooner.
+        self.weight = self.weight * math.pow(_RESULT_DECAY, 1 + later_voters**2 / 2) + 1
         self.rates.move_toward(result, 1 / self.weight)
         if seconds is not None:
             earlier = seconds if self.seconds is None else self.seconds

@@ -342,7 +342,7 @@ def test_equal_busy_hosts_are_no_slower(traffic: tuple[Visitors, ...]) -> None:
 )
 def test_a_bad_host_does_no_more_harm_if_it_cannot_be_avoided(bad: Host, rate: float) -> None:
     run, plain = (Simulation([bad, BUSY], Visitors(rate), is_plain=each) for each in (False, True))
-    for limit in (1.0, 9.0):
+    for limit in (1.5, 9.0):  # the good host's queue alone takes about a second with either
         assert run.spoiled(5, limit) <= plain.spoiled(5, limit) + 0.02
 
 
