@@ -138,8 +138,9 @@ def _start(args: argparse.Namespace) -> int:
         return service.uninstall(args.uninstall)
     if not args.install and (args.skip_checks or "deploy-timeout" in dict(args.given)):
         args.usage_error("--skip-checks and --deploy-timeout need --install")
-    names_no_installation = not (args.join or args.context or args.rejoin or args.policy)
-    if args.install and names_no_installation:
+    # A saved token cannot stand in for a login, or --policy would be silently ignored.
+    may_use_service = args.install and not (args.join or args.context or args.rejoin or args.policy)
+    if may_use_service:
         _fill_from_service(args, service.find_installed(args))
     if args.deployment and (args.raw or args.http2):
         args.usage_error(
@@ -152,7 +153,7 @@ def _start(args: argparse.Namespace) -> int:
         _ask_for_address(args)
     args.provider = _provider(args)
     _fill_from_login(args)
-    if args.install and not args.join:
+    if may_use_service and not args.join:
         _fill_from_service(args, service.find_installed(args, may_guess=True))
         args.provider = _provider(args)
     if args.install:
@@ -264,6 +265,8 @@ def _fill_from_login(args: argparse.Namespace) -> None:
         from smartgw.cli.host import login
 
         login.fill_options(args)
+    if args.install and args.policy and not args.join:
+        args.usage_error("--policy needs the app's address and a login; run: smartgw login")
 
 
 def _provider(args: argparse.Namespace) -> Provider | None:

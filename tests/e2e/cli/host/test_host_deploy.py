@@ -287,3 +287,12 @@ def test_a_compromised_host_cannot_change_what_a_deploy_installs(
     site.service.token.write_text(replace(token, apps=("vault",)).encode())
     assert site.deploy(site.version("v2").address) == 1
     assert "has been changed" in errors(capsys)
+
+
+def test_a_policy_is_not_ignored_without_a_login(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        site.deploy(site.version("v2").address, "--policy", "staff", "--skip-checks")
+    assert "smartgw login" in errors(capsys)
+    assert site.visit() == "v1"
