@@ -382,7 +382,7 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
         raise CommandError(str(error)) from None
     app_problem = service_problem = None
     if args.provider is not None:
-        may_wait = not (is_first or args.skip_checks or update.has_checked)
+        may_wait = not (is_first or args.skip_checks)
         app_problem = _check_app(args, args.deploy_timeout if may_wait else 0)
         if app_problem is None and not _wait_until_serving(service):
             service_problem = (
@@ -428,14 +428,9 @@ def _check_app(args: argparse.Namespace, timeout: float) -> str | None:
 
 
 class _Update:
-    """Brings a service in line with the text of a new unit.
-
-    Attributes:
-        has_checked: Whether the app has had to pass its check for that.
-    """
+    """Brings a service in line with the text of a new unit."""
 
     def __init__(self, service: Service, args: argparse.Namespace, unit: str) -> None:
-        self.has_checked = False
         self._service = service
         self._args = args
         self._unit = unit
@@ -453,7 +448,6 @@ class _Update:
         changes_app = earlier is not None and self._changes(
             deploy.LIVE_OPTIONS + _CONNECTION_OPTIONS
         )
-        self.has_checked = changes_app
         # Even with the same unit, because the service may still have an address from before.
         if self._can_switch(earlier) and deploy.switch_running(
             args, service.directory, service.unit, self._write

@@ -296,3 +296,23 @@ def test_a_policy_is_not_ignored_without_a_login(
         site.deploy(site.version("v2").address, "--policy", "staff", "--skip-checks")
     assert "smartgw login" in errors(capsys)
     assert site.visit() == "v1"
+
+
+def test_one_failed_check_after_the_switch_does_not_fail_the_deploy(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A script would react by stopping the new version, which has all the traffic by then."""
+    is_overloaded = threading.Event()
+
+    def check(connection: Connection, _: Request) -> None:
+        connection.reply(b"", "503 Busy" if is_overloaded.is_set() else "200 OK")
+
+    def follow(text: str) -> None:
+        if "The old version has finished" in text:
+            is_overloaded.set()
+        elif "to pass its check" in text:
+            is_overloaded.clear()
+
+    monkeypatch.setattr(deploy, "say", follow)
+    assert site.deploy(site.version("v2", check=check).address) == 0
+    wait_until(lambda: site.visit() == "v2")
