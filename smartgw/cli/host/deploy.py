@@ -245,6 +245,7 @@ class _Deploys:
         self._pool = pool
         self._discoverable = discoverable
         self._is_busy = False
+        self._replaced: AppPool | None = None
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Handle one command's connection."""
@@ -279,7 +280,8 @@ class _Deploys:
         if _live_options(provider) == _live_options(old_provider):
             send("switched", "")
             await reader.readline()
-            send("finished", "")
+            # The command may be repeating one that was interrupted while it waited.
+            await _drain(self._replaced, request.shutdown_timeout, reader, send)
             return
         new = pool.new_version(provider)
         command_continues = asyncio.ensure_future(reader.readline())
@@ -305,8 +307,9 @@ class _Deploys:
         finally:
             await cancel_and_wait(command_continues, verifying)
         pool.stop_checks(old)
+        self._replaced = old
         await self._adopt(provider)
-        await _drain(old, request.shutdown_timeout, send)
+        await _drain(old, request.shutdown_timeout, reader, send)
 
     async def _verify(
         self, new: AppPool, request: Request, send: Callable[[str, str], None]
@@ -352,13 +355,26 @@ def _names(unit: Path, provider: Provider) -> bool:
     return False
 
 
-async def _drain(old: AppPool, timeout: float, send: Callable[[str, str], None]) -> None:
-    """Wait for the old version's requests. Those that take too long are left running."""
+async def _drain(
+    old: AppPool | None,
+    timeout: float,
+    command: asyncio.StreamReader,
+    send: Callable[[str, str], None],
+) -> None:
+    """Wait for the old version's requests. Those that take too long are left running.
+
+    The wait ends with the command, so that it does not keep a rollback from starting.
+    """
+    if old is None:
+        send("finished", "")
+        return
     deadline = time.monotonic() + timeout
     await asyncio.sleep(_DRAIN_POLL_SECONDS)  # a request may have chosen it, and not begun yet
     if old.active_requests:
         send("progress", f"Waiting up to {timeout:g} s for the old version's requests to finish.")
-    while old.active_requests and time.monotonic() < deadline:  # noqa: ASYNC110
+    while old.active_requests and time.monotonic() < deadline:
+        if command.at_eof() or command.exception():
+            return
         await asyncio.sleep(_DRAIN_POLL_SECONDS)
     if left := old.active_requests:
         send(

@@ -316,3 +316,39 @@ def test_one_failed_check_after_the_switch_does_not_fail_the_deploy(
     monkeypatch.setattr(deploy, "say", follow)
     assert site.deploy(site.version("v2", check=check).address) == 0
     wait_until(lambda: site.visit() == "v2")
+
+
+def test_an_interrupted_wait_can_be_resumed_and_does_not_block_a_rollback(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun, released = threading.Event(), threading.Event()
+    waits: list[str] = []
+
+    def hold(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/long":
+            has_begun.set()
+            released.wait(2 * WAIT_TIMEOUT)
+        connection.reply(b"v2")
+
+    def interrupt(text: str) -> None:
+        if "for the old version's requests" in text:
+            waits.append(text)
+            raise KeyboardInterrupt
+
+    def is_interrupted(count: int) -> bool:
+        with suppress(KeyboardInterrupt):
+            assert site.deploy(site.first.address, "--skip-checks") != 0
+        return len(waits) == count
+
+    second = site.version("v2", page=hold)
+    assert site.deploy(second.address, "--skip-checks") == 0
+    monkeypatch.setattr(deploy, "say", interrupt)
+    with ThreadPoolExecutor(1) as pool:
+        long_request = pool.submit(site.visit, "/long")
+        assert has_begun.wait(WAIT_TIMEOUT)
+        assert is_interrupted(1)
+        wait_until(lambda: is_interrupted(2))
+        wait_until(lambda: site.deploy(second.address, "--skip-checks") == 0)
+        assert not long_request.done()
+        released.set()
+        assert long_request.result() == "v2"
