@@ -99,7 +99,7 @@ SYSTEM_PROGRAMS |= {"bash", "nft", "openapi-python-client", "venv/bin/pip"}
 SYSTEM_PROGRAMS |= {"chmod", "chown", "diff", "jq", "mv", "rm"}
 SYSTEM_PROGRAMS |= {"env", "jupyter", "vite", "openssl", "for", "done", "echo"}
 SYSTEM_PROGRAMS |= {"export", "llama-server", "npm", "seq", "client/bin/pip", "client/bin/python"}
-SYSTEM_PROGRAMS |= {"pg_ctlcluster", "runuser"}
+SYSTEM_PROGRAMS |= {"pg_ctlcluster", "runuser", "journalctl", "systemctl", "useradd"}
 INSTALLERS = ("./install", "/opt/smartgw/install")
 
 
