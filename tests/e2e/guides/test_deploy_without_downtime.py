@@ -1,10 +1,14 @@
-"""Follows the guide to deploys and previews, while a visitor keeps writing to the app."""
+"""Follows the guide to deploys and previews, while a visitor keeps writing to the app.
+
+test_deploy_with_systemd.py runs the guide's first part, which needs systemd and Django.
+"""
 
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
+from tests.support.deploys import DeployCommands
 from tests.support.gateway import wait_until
 from tests.support.guides import MARKS, Command, Guide, Operator, follow
 from tests.support.internet import Job
@@ -18,7 +22,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         body = f"port {sys.argv[1]}\\n".encode()
-        self.send_response(200)
+        is_broken = "broken" in sys.argv and self.path != "/healthz"
+        self.send_response(500 if is_broken else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -31,6 +36,7 @@ ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 def test_deploys_and_previews_fail_no_request_and_raise_no_alert(operator: Operator) -> None:
     operator.install()
     with follow("guides/deploy-without-downtime.md") as guide:
+        DeployCommands.take(guide)
         deploy_with_sidecars(operator, guide)
         deploy_with_the_sdk(operator, guide)
         publish_previews(operator, guide)
@@ -67,22 +73,30 @@ def writes_succeed(operator: Operator, app: str, *, ending_with: str) -> Iterato
 
 def deploy_with_sidecars(operator: Operator, guide: Guide) -> None:
     operator.run(guide.next("invite host"))
-    commands = {3000: guide.next("shop-blue"), 3001: guide.next("shop-green")}
+    commands = {3000: guide.next("blog-blue"), 3001: guide.next("blog-green")}
+    show = guide.next("hosts show")
 
     def connect(port: int) -> Job:
         host = start(operator, commands[port], str(port))
-        host.wait_for("https://shop.apps")
+        host.wait_for("https://blog.apps")
         return host
 
-    for port in commands:
-        start_app(operator, "shop-1", port)
-    assert "port 3001" in operator.run(guide.next("--retry"))
+    start_app(operator, "blog-1", 3000)
     running = connect(3000)
-    assert operator.get("shop.apps.example.com") == "port 3000", running.output
+    assert operator.get("blog.apps.example.com") == "port 3000", running.output
+
+    start(operator, Command("python app.py 3001 broken", "blog-1"), "broken")
+    broken_host = connect(3001)
+    operator.type("laptop", "curl -s 'https://blog.apps.example.com/?n=[1-36]'")
+    operator.repeat(show, " avoided")
+    stop(operator, "blog-1", "3001", broken_host)
+    operator["blog-1"].run('kill "$(cat broken.pid)"')
+
+    start_app(operator, "blog-1", 3001)
     for old, new in ((3000, 3001), (3001, 3000)):
-        with writes_succeed(operator, "shop", ending_with=f"port {new}"):
+        with writes_succeed(operator, "blog", ending_with=f"port {new}"):
             previous, running = running, connect(new)
-            stop(operator, "shop-1", str(old), previous)
+            stop(operator, "blog-1", str(old), previous)
 
 
 def deploy_with_the_sdk(operator: Operator, guide: Guide) -> None:

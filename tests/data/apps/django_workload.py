@@ -1,0 +1,53 @@
+"""The routes of tests/support/workload/app.py for Django, except WebSockets, which WSGI lacks.
+
+The setting RELEASE is the response body, and FAULT says how the release is broken.
+"""
+
+import itertools
+import threading
+import time
+
+from django.conf import settings
+from django.http import HttpResponse, StreamingHttpResponse
+from django.urls import path
+from django.views.decorators.csrf import csrf_exempt
+
+
+def route(name, view):
+    @csrf_exempt
+    def faulty_view(request):
+        if settings.FAULT == "hang":
+            threading.Event().wait()
+        if settings.FAULT == "errors" or (settings.FAULT == "page_errors" and name != "healthz"):
+            return HttpResponse(status=500)
+        return view(request)
+
+    return path(name, faulty_view)
+
+
+def reply(request):
+    request.read()
+    time.sleep(float(request.GET.get("seconds", 0)))
+    return HttpResponse(settings.RELEASE)
+
+
+def events(request):
+    def words():
+        while True:
+            yield b"data: word\n\n"
+            time.sleep(0.25)
+
+    return StreamingHttpResponse(words(), content_type="text/event-stream")
+
+
+def download(request):
+    return StreamingHttpResponse(itertools.repeat(bytes(64 * 1024), 1024))
+
+
+urlpatterns = [
+    route("", reply),
+    route("healthz", reply),
+    route("workload/reply", reply),
+    route("workload/events", events),
+    route("workload/download", download),
+]
