@@ -3,7 +3,7 @@
 import gc
 import os
 import pickle
-import sys
+import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -70,15 +70,18 @@ def valid_key() -> str:
     ids=["long key", "random point", "valid key", "valid address"],
 )
 def test_keys_and_addresses_that_nobody_uses_are_not_kept(parse: Callable[[], object]) -> None:
-    def blocks_after(count: int) -> int:
-        for _ in range(count):
+    tracemalloc.start(20)
+    try:
+        for _ in range(1_000):
             with suppress(ValueError):
                 parse()
         gc.collect()
-        return sys.getallocatedblocks()
-
-    before = blocks_after(20)
-    assert blocks_after(1_000) - before < 300
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+    # Threads of other tests' fixtures allocate memory too.
+    from_this_test = tracemalloc.Filter(True, __file__, all_frames=True)
+    assert len(snapshot.filter_traces([from_this_test]).traces) < 300
 
 
 def test_keys_and_addresses_in_use_are_parsed_once() -> None:
