@@ -30,7 +30,7 @@ def mostly_failed(results: Sequence[bool]) -> bool:
 
 
 def is_trial_over(results: Sequence[bool], seconds: float, *, is_answering: bool) -> bool:
-    """Return whether the new version can be judged by its `results` so far.
+    """Return whether the new version's `results` so far are enough for a decision.
 
     Args:
         seconds: how long the trial has lasted.
@@ -114,17 +114,20 @@ class SwitchablePool(AppPool):
         self.reason = self.current.reason
         self.on_change(self.ready)
 
-    async def try_out(self, version: AppPool, timeout: float, on_start: Callable[[], None]) -> None:
+    async def try_out(self, version: AppPool, timeout: float, on_start: Callable[[], None]) -> int:
         """Send a few real requests to a version, unless the current one is failing too.
 
         Args:
             timeout: how many seconds to wait for a first answer.
 
+        Returns:
+            The number of requests that the version was tried with.
+
         Raises:
             BrokenVersion: It has failed them.
         """
         if not self.ready or mostly_failed(self.current.results):
-            return
+            return 0
         on_start()
         self._on_trial = version
         self._trial_requests = 0
@@ -144,3 +147,4 @@ class SwitchablePool(AppPool):
         # Something that both versions depend on may have failed meanwhile.
         if failure is not None and self.ready and not mostly_failed(self.current.results):
             raise BrokenVersion(failure)
+        return self._trial_requests

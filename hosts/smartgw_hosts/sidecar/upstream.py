@@ -623,6 +623,7 @@ class AppPool:
         reason: why the app is not `up`, as a key of `UNREADY_REASONS`.
         on_change: called with `ready` when `up` or `reason` changes.
         fails_fast: reject requests while connections to the app time out. Requires `watch`.
+        logs_state: log when the app goes down or comes back.
         first_result: set after the first result of `watch`.
         results: for each of the latest requests, whether it got a response other than 5xx.
         provider: rewrites requests, or None.
@@ -650,6 +651,7 @@ class AppPool:
         self.reason = APP_UNREACHABLE
         self.on_change: Callable[[bool], None] = lambda _: None
         self.fails_fast = False
+        self.logs_state = True
         self.first_result = asyncio.Event()
         self.results: deque[bool] = deque(maxlen=RECENT_RESULTS)
         self._connecting = 0
@@ -863,6 +865,8 @@ class AppPool:
         self.on_change(self.ready)
 
     def _log_state(self, failure: AppFailure | None) -> None:
+        if not self.logs_state:
+            return
         if failure is None:
             _log.info("app at %s is back", self._address)
         else:

@@ -341,6 +341,7 @@ async def check_app(provider: Provider, *, http2: bool) -> CheckResult:
     """Check that the app accepts connections and passes its health check."""
     to = provider.address
     pool = AppPool(to.host, to.port, provider=provider)
+    pool.logs_state = False  # the caller reports the result
     text = f"{to} accepts connections"
     warnings: list[str] = []
     try:

@@ -302,7 +302,7 @@ class _Deploys:
             pool.stop_checks(new)
             if not isinstance(error, BrokenVersion):
                 raise
-            send("failed", f"{error}. Nothing has changed: {old_provider.address} still serves")
+            send("failed", f"{error}. Requests still go to {old_provider.address}")
             return
         finally:
             await cancel_and_wait(command_continues, verifying)
@@ -331,9 +331,11 @@ class _Deploys:
             return  # only the health check has changed
         text = f"{address} has passed its check. Trying it with the next requests."
         try:
-            await self._pool.try_out(new, timeout, on_start=lambda: send("progress", text))
+            tried = await self._pool.try_out(new, timeout, on_start=lambda: send("progress", text))
         except BrokenVersion as error:
             raise BrokenVersion(f"the new version at {address} {error}") from None
+        if not tried:
+            send("progress", f"No request has tested {address}, so check the app yourself.")
 
     async def _adopt(self, provider: Provider) -> None:
         self._args.to = provider.address

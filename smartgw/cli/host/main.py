@@ -266,7 +266,7 @@ def _fill_from_login(args: argparse.Namespace) -> None:
 
         login.fill_options(args)
     if args.install and args.policy and not args.join:
-        args.usage_error("--policy needs the app's address and a login; run: smartgw login")
+        args.usage_error("--policy needs the app's address and a login; run: smartgw login URL")
 
 
 def _provider(args: argparse.Namespace) -> Provider | None:

@@ -392,6 +392,8 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     if is_ready and enrolled.app_url and args.provider is not None:
         asyncio.run(access.wait_for_url(args))
     _report_earlier_hosts(args, earlier, is_ready=is_ready)
+    if enrolled.has_other_hosts and args.id not in earlier:
+        deploy.say(f"Host {args.id} is new. The app's other hosts keep serving next to it.")
     is_app_excused = is_first or args.skip_checks
     if app_problem and is_app_excused:
         print_error("smartgw host", f"warning: {app_problem}")

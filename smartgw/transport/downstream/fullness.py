@@ -78,7 +78,7 @@ class FullnessWatch:
     def _record_growth(self, now: float) -> None:
         """Forget the room that a starting process had only because hosts had not returned yet.
 
-        Waiting for them would be simpler, but a stranger could fill the process in the meantime.
+        Waiting for them would be simpler, but an attacker could fill the process in the meantime.
         Later growth is ignored, so that it cannot hide a leak. It causes one replacement at most.
         """
         entries = self._table_entries + self._tunnels

@@ -180,10 +180,20 @@ def test_a_broken_version_changes_nothing(site: Site, capsys: pytest.CaptureFixt
             assert site.deploy(address, "--deploy-timeout", "1s") == 1
         message = errors(capsys)
         assert reason in message
-        assert f"Nothing has changed: {site.first.address} still serves" in message
+        assert f"Requests still go to {site.first.address}" in message
         assert results["failed"] <= max_failures
         assert site.visit() == "v1"
         assert site.service.unit.read_text() == unit
+
+
+def test_a_deploy_says_when_no_request_has_tested_the_new_version(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert site.deploy(site.version("v2").address) == 0
+    assert "No request has tested" in errors(capsys)
+    with site.traffic():
+        assert site.deploy(site.first.address) == 0
+    assert "No request has tested" not in errors(capsys)
 
 
 def test_a_version_whose_pages_hang_is_rejected(
