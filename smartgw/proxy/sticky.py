@@ -6,8 +6,10 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
+from weakref import WeakKeyDictionary
 
 from smartgw.base.client_ip import client_ip_key
+from smartgw.base.lifetime import Lifetime
 from smartgw.proxy.load_balancer import pick_by_hash
 from smartgw.routing.app_config import CALLER_COOKIE, STICKY_COOKIE, Sticky, StickyBy
 from smartgw.routing.snapshot import HostEntry, VirtualHost
@@ -30,10 +32,9 @@ _SESSION_TAG = re.compile(rb"[ \t]*sgw\.([A-Za-z0-9_-]{16})\.")
 class _HostCache:
     """The cached lookups for one app's current set of hosts."""
 
-    __slots__ = ("by_caller", "by_token", "vhost")
+    __slots__ = ("by_caller", "by_token")
 
     def __init__(self, vhost: VirtualHost) -> None:
-        self.vhost = vhost
         self.by_caller: Cache[bytes, HostEntry | None] = Cache(128 * KIB)
         self.by_token: dict[bytes, HostEntry] = {
             host_token(vhost.app_id, host.host_id, host.key): host
@@ -45,7 +46,8 @@ class StickySessions:
     """Maps callers to hosts. Its only state is a cache, so each process has its own."""
 
     def __init__(self) -> None:
-        self._apps: dict[tuple[str, object, str], _HostCache] = {}
+        # An entry must not keep a replaced virtual host alive, whose rules can take megabytes.
+        self._apps: WeakKeyDictionary[Lifetime, _HostCache] = WeakKeyDictionary()
 
     def host(self, vhost: VirtualHost, request: RequestHead, client: str) -> HostEntry | None:
         """Return the caller's host, or None if any host will do."""
@@ -97,9 +99,9 @@ class StickySessions:
         return None if caller is None else pick_by_hash(hosts, caller)
 
     def _hosts(self, vhost: VirtualHost) -> _HostCache:
-        key = vhost.app_id, vhost.upstream, vhost.deployment
+        key = vhost.lifetime()
         cached = self._apps.get(key)
-        if cached is None or cached.vhost is not vhost:
+        if cached is None:
             if len(self._apps) >= _MAX_APPS:
                 self._apps.clear()
             cached = self._apps[key] = _HostCache(vhost)

@@ -10,6 +10,7 @@ from itertools import accumulate
 from typing import Final
 
 from smartgw.base.hostnames import hostname_of
+from smartgw.base.lifetime import Lifetime
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig
@@ -106,9 +107,11 @@ class VirtualHost:
     _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(
         init=False, repr=False
     )
+    _lifetime: Lifetime | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
+        object.__setattr__(self, "_lifetime", None)
         object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
         object.__setattr__(self, "selector", BALANCED if self.config.sticky is None else STICKY)
         scores_hosts = self.config.avoid_bad_hosts and len(self.hosts) > 1
@@ -150,6 +153,14 @@ class VirtualHost:
         if dedicated is None or (self.hosts and not dedicated.hosts):
             return self
         return dedicated
+
+    def lifetime(self) -> Lifetime:
+        """Return a weak key for cache entries that must not outlive this virtual host."""
+        lifetime = self._lifetime
+        if lifetime is None:
+            lifetime = Lifetime()
+            object.__setattr__(self, "_lifetime", lifetime)
+        return lifetime
 
     def requires_policy(self) -> bool:
         """Return whether a host accepts only requests that have passed the app's named policy."""

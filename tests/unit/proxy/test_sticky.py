@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 
 import pytest
@@ -161,6 +162,19 @@ def test_cached_assignments_follow_host_changes() -> None:
         assert assigned is not None
         rest = tuple(host for host in HOSTS if host is not assigned)
         assert callers.host(route(sticky, rest), request(line), "192.0.2.1") is not assigned
+
+
+def test_the_cache_keeps_nothing_of_a_replaced_app() -> None:
+    """Otherwise, every version of an app's rules with a new upstream would stay in memory."""
+    callers = StickySessions()
+    config = AppConfig(sticky=read_sticky("address"))
+    host = entry("only")
+    references = sys.getrefcount(config), sys.getrefcount(host)
+    vhost = VirtualHost("shop", (host,), (), config)
+    assert callers.host(vhost, request(), "192.0.2.1") is host
+    del vhost
+    remaining = sys.getrefcount(config), sys.getrefcount(host)
+    assert remaining == references
 
 
 # ---- what the app sees ----
