@@ -98,6 +98,8 @@ class HealthMonitor(BackgroundService):
         context.applier.tick(sum(slot.restarts.count for slot in context.data_plane.slots))
         self._collect_traffic()
         context.heartbeat.update_outages(now)
+        if context.heartbeat.reports.has_late(now):
+            context.nats.check_soon()
         # Concurrently, so that a slow or failing check does not hold up the other features.
         results = await asyncio.gather(*(feature.check(now) for feature in context.features))
         causes = await self._busy_host_causes(now)

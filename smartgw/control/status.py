@@ -79,6 +79,7 @@ class GatewayHealth:
         """Return the status as JSON values, by section."""
         context = self._context
         settings = context.settings
+        await context.nats.refresh()
         counters = context.data_plane.counters()
         status: dict[str, Any] = {
             "gateway": {

@@ -27,6 +27,7 @@ class Federation:
         tls: The clusters that accept peer connections only over TLS.
         settings: Overrides for all gateways, by section. A section named after a cluster ID holds
             overrides for that cluster, which take precedence.
+        nats: A running server to use instead of a new one. It is stopped with the clusters.
     """
 
     def __init__(
@@ -36,10 +37,11 @@ class Federation:
         *,
         tls: Collection[str] = (),
         settings: Config | None = None,
+        nats: Nats | None = None,
     ) -> None:
         self.folder = folder
         self.tls = frozenset(tls)
-        self.nats = Nats(jetstream=True).start()
+        self.nats = nats or Nats(jetstream=True).start()
         self.file = folder / "clusters.json"
         self.clusters = {member_id: Cluster(member_id, self.nats) for member_id in ids}
         self.urls: dict[str, list[str]] = {member_id: [] for member_id in ids}

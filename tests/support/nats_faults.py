@@ -16,9 +16,13 @@ from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
 
 
 class PartitionableNats:
-    """Servers n0, n1 and n2 with JetStream. All routes of n0 pass through relays."""
+    """Servers n0, n1 and n2 with JetStream. All routes of n0 pass through relays.
 
-    def __init__(self) -> None:
+    Args:
+        advertise: Whether clients learn of the other servers. Those of `smartgw init` don't tell.
+    """
+
+    def __init__(self, *, advertise: bool = True) -> None:
         self.servers = [Nats(jetstream=True) for _ in range(3)]
         ports = [free_port() for _ in self.servers]
         self._relays = [FaultyRelay(("127.0.0.1", port)) for port in ports]
@@ -32,7 +36,8 @@ class PartitionableNats:
             server.configure(
                 f"server_name: n{number}\n"
                 f'cluster {{ name: tests, listen: "127.0.0.1:{ports[number]}", routes: [{urls}], '
-                f'advertise: "127.0.0.1:{unused_port}", pool_size: -1 }}'
+                f'advertise: "127.0.0.1:{unused_port}", pool_size: -1, '
+                f"no_advertise: {not advertise} }}"
             )
 
     def start(self) -> Self:

@@ -167,6 +167,11 @@ class NatsClient:
         return "" if self._connection is None else self._connection.server_name
 
     @property
+    def server_id(self) -> str:
+        """The ID of the connected server, or "" without a connection."""
+        return "" if self._connection is None else self._connection.server_id
+
+    @property
     def server_version(self) -> str:
         """The version of the connected server, or "" without a connection."""
         return "" if self._connection is None else self._connection.server_version

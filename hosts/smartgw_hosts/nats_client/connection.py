@@ -204,6 +204,11 @@ class NatsConnection(Client):
         return str(self._server_info.get("server_name", ""))[:100]
 
     @property
+    def server_id(self) -> str:
+        """The server's ID, which changes with each start."""
+        return str(self._server_info.get("server_id", ""))[:100]
+
+    @property
     def server_version(self) -> str:
         return str(self._server_info.get("version", ""))[:40]
 

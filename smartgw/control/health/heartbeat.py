@@ -33,6 +33,11 @@ CONTEXT: Final = b"smartgw/report/v1"
 REPORT_SECONDS: Final = 10.0
 HEARTBEAT_SECONDS: Final = 5.0
 """Seconds between two reports over NATS. Remote gateways report every `REPORT_SECONDS`."""
+LATE_SECONDS: Final = HEARTBEAT_SECONDS + 1.0
+"""Seconds without a report after which the checks that rest while all is well resume.
+
+A forced move waits 3 s for a gateway, which must learn of the move within another 5 s.
+"""
 MISSING_SECONDS: Final = 15.0
 """Seconds without a report after which a gateway on NATS is shown as silent."""
 SILENT_SECONDS: Final = 60.0
@@ -513,6 +518,22 @@ class ReportTable:
     def last(self, now: float) -> Iterator[tuple[GatewayReport, bool]]:
         """Yield the last report of each gateway, and whether it is up to date."""
         return ((entry.report, now - entry.at < SILENT_SECONDS) for entry in self._reports.values())
+
+    def has_late(self, now: float) -> bool:
+        """Return whether a gateway on NATS has missed a report or stopped in the last minute.
+
+        This is the first sign that a machine or its NATS server has been lost.
+        """
+        is_late = (
+            LATE_SECONDS <= now - entry.at < SILENT_SECONDS and not entry.report.tenants
+            for entry in self._reports.values()
+        )
+        has_stopped = (now - at < SILENT_SECONDS for _, at in self._stopped.values())
+        return any(is_late) or any(has_stopped)
+
+    def is_reporting(self, cluster: str, now: float) -> bool:
+        """Return whether a serving gateway of a cluster has reported on time."""
+        return now - self.serving_at(cluster) < LATE_SECONDS
 
     def serving_at(self, cluster: str) -> float:
         """Return when a serving gateway of a cluster last reported, or minus infinity."""

@@ -1,7 +1,7 @@
 """Sends this gateway's report to all other gateways, and receives theirs."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from smartgw.control.health import changes as change_messages
@@ -36,6 +36,8 @@ _MIN_REPLY_SECONDS: Final = 1.0
 """The minimum time between reports sent in reply to new gateways, because many may
 start together.
 """
+_TICK_JITTER_SECONDS: Final = 0.5
+"""A tick that comes slightly before a report is due sends it, or the report would seem late."""
 _MAX_ECHO_GAP_SECONDS: Final = 2 * HEARTBEAT_SECONDS
 """If none of this gateway's own reports comes back for this long, NATS was interrupted."""
 
@@ -186,6 +188,19 @@ class Heartbeat:
             if self.shares_state(report):
                 yield report, current
 
+    def is_in_step(self, clusters: Iterable[str], now: float) -> bool:
+        """Return whether these clusters report on time, and no gateway has a newer state."""
+        if not self.connected or self.reports.has_late(now):
+            return False
+        revision = self._revision()
+        in_step = set()
+        for report, _ in self.reports.last(now):
+            if self.shares_state(report):
+                if (report.revision or 0) > revision:
+                    return False
+                in_step.add(report.cluster)
+        return all(name in in_step and self.reports.is_reporting(name, now) for name in clusters)
+
     def presence(self) -> list[Presence]:
         """Return the other gateways that share this state, and when each last reported."""
         listening = 0.0 if self.nats is None else self.nats.reconnected_at or 0.0
@@ -214,7 +229,7 @@ class Heartbeat:
 
     def tick(self, now: float) -> None:
         """Send a report if one is due. The monitor calls this after each round of checks."""
-        if now >= self._due:
+        if now >= self._due - _TICK_JITTER_SECONDS:
             if self.nats is None:
                 self._due = now + REPORT_SECONDS
             elif self.nats.connected:

@@ -3,14 +3,18 @@
 A client only notices the failure of the server that it is connected to. So the monitor keeps one
 connection to each server of a NATS cluster, and sends test messages between these connections to
 detect partitions. With a single server it opens no connection.
+
+NATS copies each JetStream request, including the sender's credentials, to every server. The
+replicas are therefore checked rarely, unless something suggests that they have changed.
 """
 
 import asyncio
 import logging
+import math
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
@@ -49,9 +53,10 @@ MOVE_ROUNDS: Final = 15
 """Minimum rounds between two attempts to leave a partitioned server."""
 MAX_ADVERTISED: Final = 16
 """Maximum number of monitored addresses that are not in `nats.servers`."""
-REPLICATED_POLL_SECONDS: Final = 2.0
-SINGLE_POLL_SECONDS: Final = 30.0
-"""The bucket polling intervals for replicated and unreplicated buckets, respectively."""
+POLL_SECONDS: Final = 2.0
+"""Time between two checks of the replicas while anything is wrong or a message is late."""
+IDLE_POLL_SECONDS: Final = 60.0
+_REFRESH_TIMEOUT: Final = 1.0
 
 _GENERATED_NAME: Final = re.compile(r"N[A-Z2-7]{55}")
 """The id that a server without `server_name` uses as its name. It changes with each start."""
@@ -100,6 +105,9 @@ class NatsMonitor:
         self._buckets: dict[str, BucketStatus] = {}
         self._server_failures: dict[str, int] = {}
         self._replica_failures: dict[str, int] = {}
+        self._query: Callable[[str], Awaitable[None]] | None = None
+        self._queried_at = -math.inf
+        self._is_suspect = False
         self._tasks: list[asyncio.Task[None]] = []
 
     def connection(
@@ -127,6 +135,20 @@ class NatsMonitor:
         return bool(self._server_failures) or any(
             bucket_status.degraded for bucket_status in self._buckets.values()
         )
+
+    def check_soon(self) -> None:
+        """Check the replicas within `POLL_SECONDS`, because a message through NATS is late."""
+        self._is_suspect = True
+
+    async def refresh(self) -> None:
+        """Bring the replicas in `status` up to date, unless NATS takes too long to respond."""
+        is_outdated = time.monotonic() >= self._queried_at + POLL_SECONDS
+        if is_outdated and self._is_idle():
+            try:
+                async with asyncio.timeout(_REFRESH_TIMEOUT):
+                    await self._query_buckets()
+            except TimeoutError:
+                self.check_soon()
 
     def status(self) -> dict[str, Any]:
         """Return the `nats` section of the status."""
@@ -269,28 +291,34 @@ class NatsMonitor:
     async def _watch_buckets(self, client: NatsClient, store: JetStreamStore) -> None:
         while not store.loaded:  # noqa: ASYNC110
             await asyncio.sleep(ROUND_SECONDS)
+        self._query = partial(self._query_bucket, client, store)
+        connection = client.counters["generations"]
         while True:
-            started = time.monotonic()
-            await asyncio.gather(
-                *(self._query_bucket(client, store, name) for name in self.buckets)
-            )
-            self._replica_failures = {
-                name: self._replica_failures.get(name, 0) + 1
-                for name, _ in replica_findings(self._buckets.values())
-            }
-            buckets = self._buckets.values()
-            settled = buckets and all(
-                bucket_status.configured == 1 and not bucket_status.error
-                for bucket_status in buckets
-            )
-            interval = SINGLE_POLL_SECONDS if settled else REPLICATED_POLL_SECONDS
-            connection = client.counters["generations"]
-            await next_tick(ROUND_SECONDS)
             # After a reconnection, the buckets may be on other servers.
-            while client.counters["generations"] == connection:
-                if started + interval - time.monotonic() < ROUND_SECONDS / 2:
-                    break
-                await next_tick(ROUND_SECONDS)
+            has_reconnected = client.counters["generations"] != connection
+            connection = client.counters["generations"]
+            interval = IDLE_POLL_SECONDS if self._is_idle() else POLL_SECONDS
+            remaining = self._queried_at + interval - time.monotonic()
+            if has_reconnected or remaining < ROUND_SECONDS / 2:
+                await self._query_buckets()
+            await next_tick(ROUND_SECONDS)
+
+    def _is_idle(self) -> bool:
+        """Return whether nothing suggests that the replicas are changing."""
+        if self._is_suspect or self._server_failures or self._replica_failures:
+            return False
+        return bool(self._buckets) and not any(bucket.error for bucket in self._buckets.values())
+
+    async def _query_buckets(self) -> None:
+        if self._query is None:
+            return
+        self._queried_at = time.monotonic()
+        self._is_suspect = False
+        await asyncio.gather(*map(self._query, self.buckets))
+        self._replica_failures = {
+            name: self._replica_failures.get(name, 0) + 1
+            for name, _ in replica_findings(self._buckets.values())
+        }
 
     async def _query_bucket(self, client: NatsClient, store: JetStreamStore, name: str) -> None:
         try:

@@ -259,12 +259,14 @@ class GatewaysFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         """Report the supervisor's errors. They come from a file, because NATS may be the cause."""
-        siblings = [*self.context.heartbeat.reports.gateways(self.context.settings.cluster)]
+        reports = self.context.heartbeat.reports
+        siblings = [*reports.gateways(self.context.settings.cluster)]
         self.context.data_plane.publish(topics.HAS_SIBLINGS, bool(siblings))
         if self._directory is None:
             return ()
         store = self.context.store
-        if store is None or not store.live or self.context.nats.degraded() or self._disk_fault():
+        is_nats_suspect = self.context.nats.degraded() or reports.has_late(now)
+        if store is None or not store.live or is_nats_suspect or self._disk_fault():
             self._wake_supervisor(self._directory)
         self._nats_health = NatsHealth.load(self._directory)
         status = read_status(self._directory)

@@ -166,6 +166,7 @@ class HostsFeature(Feature):
             prober=context.data_plane.local.pools,
             on_update=self.known.apply_announced,
             degraded=context.nats.degraded,
+            on_late_host=context.nats.check_soon,
         )
         self._cached = await self.state.load(context.data_plane.local.pools.dialer.hosts)
 

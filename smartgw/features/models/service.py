@@ -7,6 +7,7 @@ access to the bucket, so it sends its documents to a source, which stores them u
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
 USAGE_RETENTION_DAYS: Final = BucketKind.USAGE.max_age // 86_400
 WRITE_INTERVAL: Final = 10.0
 """Interval between writes, and therefore the most usage that a crash can lose."""
+_IDLE_CHECK_INTERVALS: Final = 6
+"""Without usage to write, the bucket's identity is checked only once in this many intervals,
+because NATS copies that request to every server."""
 _MAX_CONCURRENT_READS: Final = 32
 _log = logging.getLogger(__name__)
 
@@ -213,12 +217,23 @@ class UsageLedger(BackgroundService):
         await self.wait_connected()
         with contextlib.suppress(NatsUnavailable, JetStreamError):
             await self._check_for_loss()
-        while True:
+        for number in itertools.count(1):
             await asyncio.sleep(WRITE_INTERVAL)
-            with contextlib.suppress(NatsUnavailable, JetStreamError):
-                await self._check_for_loss()
+            is_due = bool(self._book.changed) or number % _IDLE_CHECK_INTERVALS == 0
+            if is_due or not await self._is_unchanged():
+                with contextlib.suppress(NatsUnavailable, JetStreamError):
+                    await self._check_for_loss()
             await self._write()
             self._book.forget(today().isoformat())
+
+    async def _is_unchanged(self) -> bool:
+        """Return whether the bucket responds with the same flag. This asks only one server."""
+        if self._kv is None:
+            return True
+        try:
+            return self._lost == (await self._kv.get(LOST_KEY) is not None)
+        except (NatsUnavailable, JetStreamError):
+            return False
 
     async def _check_for_loss(self) -> None:
         """Recreate a lost bucket so that no more usage is lost, and flag it as incomplete.

@@ -258,6 +258,7 @@ class Supervisor:
             record=record,
             services=self._services,
             keep_awake=self._pace.keep_awake,
+            is_idle=not self._pace.is_awake(),
             api=self._services.gateway.endpoint()
             or ApiEndpoint(f"127.0.0.1:{record.ports.internal}"),
         )

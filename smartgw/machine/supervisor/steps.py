@@ -44,6 +44,7 @@ class LocalMachine:
         unstored_removals: The IDs of the machines that `membership` shows as removed, although
             they are still active in the shared state.
         keep_awake: Requests a round every second for the next few seconds.
+        is_idle: Whether this round is only a resync, because nothing has changed or failed lately.
     """
 
     directory: MachineDirectory
@@ -54,6 +55,7 @@ class LocalMachine:
     address_lost: bool = False
     unstored_removals: frozenset[str] = frozenset()
     keep_awake: Callable[[], None] = lambda: None
+    is_idle: bool = False
 
     @property
     def bind_address(self) -> str:

@@ -6,6 +6,7 @@ host.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -17,6 +18,9 @@ from smartgw_hosts.tasks import BackgroundService, wait_at_most
 from smartgw_hosts.ticks import next_tick
 
 PEER_CHECK_INTERVAL: Final = 2.0
+IDLE_CHECK_ROUNDS: Final = 4
+"""A reachable cluster that keeps reporting is checked only in one of this many rounds, because
+each check is a TLS handshake."""
 MAX_CONCURRENT_CHECKS: Final = 16
 
 _log = logging.getLogger(__name__)
@@ -28,6 +32,9 @@ class PeerReachability:
     One gateway per cluster is checked, and all of them if that one fails. The checks keep
     `unreachable` up to date, which maps each cluster without a responding gateway to the errors, by
     gateway URL. `reachable` has the clusters whose last check succeeded.
+
+    Args:
+        is_reporting: Returns whether the reports of a cluster are arriving on time.
     """
 
     def __init__(
@@ -35,23 +42,28 @@ class PeerReachability:
         peer_pools: PeerPools,
         view: Callable[[], ClusterView],
         unreachable: dict[str, Mapping[str, str]],
+        is_reporting: Callable[[str], bool],
     ) -> None:
         self.unreachable = unreachable
         self.reachable: set[str] = set()
         self._peer_pools = peer_pools
         self._view = view
+        self._is_reporting = is_reporting
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
 
     async def run(self) -> None:
         """Check the clusters until this is cancelled."""
-        while True:
+        for round_number in itertools.count():
             await next_tick(PEER_CHECK_INTERVAL)
             peers = self._view().peers
             for removed in self.unreachable.keys() - peers.keys():
                 del self.unreachable[removed]
             self.reachable.intersection_update(peers)
+            due = set(peers)
+            if round_number % IDLE_CHECK_ROUNDS:
+                due -= {name for name in self.reachable if self._is_reporting(name)}
             try:
-                await asyncio.gather(*map(self._check, peers))
+                await asyncio.gather(*map(self._check, due))
             except Exception:  # an internal error must not stop the checks
                 _log.exception("Failed to check whether the other clusters are reachable")
 

@@ -552,16 +552,20 @@ class PeerPool(ExchangePool):
             if all_gateways or not self._gateways
             else [random.choice(self._gateways)]
         )
-        failed: dict[str, str] = {}
-        for gate in gateways:
-            try:
-                connection = await self.connect(gate, prove=True)
-            except ConnectFailed as error:
-                if error.verdict.reason is not Proof.NOT_TRIED:
-                    failed[gate.gateway.url] = error.verdict.reason.value
-            else:
-                connection.close()
-        return failed
+        verdicts = await asyncio.gather(*map(self._check_gateway, gateways))
+        return {
+            gate.gateway.url: verdict.value
+            for gate, verdict in zip(gateways, verdicts, strict=True)
+            if verdict not in (Proof.OK, Proof.NOT_TRIED)
+        }
+
+    async def _check_gateway(self, gate: GatewayEndpoint) -> Proof:
+        try:
+            connection = await self.connect(gate, prove=True)
+        except ConnectFailed as error:
+            return error.verdict.reason
+        connection.close()
+        return Proof.OK
 
     async def missed_moves(self, gateway: GatewayAddress, generation: int) -> MissedMoves | None:
         """Return the moves that a gateway has applied after a generation, or None on failure."""

@@ -24,6 +24,7 @@ def process(role: str) -> Services:
     context.applier, context.changes, context.data_plane = MagicMock(), MagicMock(), MagicMock()
     context.data_plane.call_all = AsyncMock(return_value=[])
     context.recovery = AsyncMock()
+    context.nats = Mock()
     return context
 
 

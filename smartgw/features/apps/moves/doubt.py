@@ -2,11 +2,14 @@
 
 Only a NATS quorum can prove that no move was missed. Without one, the other gateways are the best
 evidence, and they answer as soon as the network returns, long before NATS has reconnected.
+Nobody is asked while the other gateways' reports arrive on time and show no newer change.
 """
 
 import asyncio
 import logging
+import math
 import random
+import time
 from typing import Final
 
 from smartgw.control.context import Context
@@ -32,7 +35,7 @@ are counted instead of seconds, so that a process that was frozen does not give 
 """
 _FIRST_ROUND_DELAY: Final = 0.5
 """A quorum usually answers within this many seconds, which saves the first round."""
-_CONFIRM_SECONDS: Final = 1.0
+_CHECK_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 0.1
 _MAX_QUERIES: Final = 16
 """The gateways queried in a round after the start, because in a NATS outage, all gateways ask."""
@@ -56,7 +59,8 @@ class MoveWatcher:
         self._missed = MissedMoves()
         self._published = MissedMoves()
         self._is_confirmed = False
-        """Whether a quorum has confirmed the state since the last round began."""
+        """Whether a quorum has confirmed the state since the reports last gave cause for doubt."""
+        self._confirmed_at = -math.inf
         self._tasks: list[asyncio.Task[None]] = []
 
     def hold_writes(self) -> None:
@@ -98,6 +102,12 @@ class MoveWatcher:
         view = self._context.view
         return bool(view.peers) or view.mode is Mode.UNKNOWN
 
+    def _needs_confirmation(self, now: float) -> bool:
+        """Return whether a move may have been missed. Only a quorum can end that doubt."""
+        if not self._context.heartbeat.is_in_step(self._context.view.peers, now):
+            self._is_confirmed = False
+        return not self._is_confirmed
+
     def _publish(self) -> None:
         missed = MissedMoves(is_incomplete=True) if self.is_starting else self._missed
         if missed != self._published:
@@ -109,11 +119,12 @@ class MoveWatcher:
     async def _confirm_repeatedly(self) -> None:
         while True:
             try:
-                if self._has_other_clusters() or not self._published.is_empty:
+                is_due = self._has_other_clusters() and self._needs_confirmation(time.monotonic())
+                if is_due or not self._published.is_empty:
                     await self._confirm()
             except Exception:  # an internal error must not hold writes for good
                 _log.exception("failed to confirm the apps' owners")
-            await next_tick(_CONFIRM_SECONDS if self._published.is_empty else _RETRY_SECONDS)
+            await next_tick(_CHECK_SECONDS if self._published.is_empty else _RETRY_SECONDS)
 
     async def _confirm(self) -> None:
         """End the doubts that exist now, if the shared state proves to be current."""
@@ -127,6 +138,7 @@ class MoveWatcher:
             except StateUnavailable:
                 return
         self._is_confirmed = True
+        self._confirmed_at = time.monotonic()
         if not self._published.is_empty:
             await context.data_plane.wait_applied()
             self.is_starting = False
@@ -146,12 +158,12 @@ class MoveWatcher:
         await asyncio.sleep(_FIRST_ROUND_DELAY)
         await self._query_while_starting()
         while True:
-            was_confirmed = self._is_confirmed
-            self._is_confirmed = False
-            if not was_confirmed and (gateways := self._gateways()):
+            now = time.monotonic()
+            is_due = now >= self._confirmed_at + ROUND_SECONDS and self._needs_confirmation(now)
+            if is_due and (gateways := self._gateways()):
                 await self._run_round(random.sample(gateways, min(len(gateways), _MAX_QUERIES)))
             else:
-                await next_tick(ROUND_SECONDS)
+                await next_tick(_CHECK_SECONDS)
 
     async def _query_while_starting(self) -> None:
         """Return once a quorum has confirmed the state, or no quorum is to be expected."""

@@ -1,6 +1,7 @@
 """Connects the clusters feature to the gateway."""
 
 import asyncio
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -58,7 +59,10 @@ class ClustersFeature(Feature):
     def started(self) -> None:
         context = self.context
         reach = PeerReachability(
-            context.data_plane.local.links, self._view_to_probe, context.heartbeat.unreachable
+            context.data_plane.local.links,
+            self._view_to_probe,
+            context.heartbeat.unreachable,
+            lambda cluster: context.heartbeat.reports.is_reporting(cluster, time.monotonic()),
         )
         context.heartbeat.reporters.append(
             lambda: {"reaches": tuple(sorted(reach.reachable)[:MAX_REACHED])}

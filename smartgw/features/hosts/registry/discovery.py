@@ -130,6 +130,8 @@ class Discovery:
     Args:
         on_update: called on the event loop with changed records and the ids of removed hosts.
         degraded: returns whether a NATS server is unreachable or partitioned.
+        on_late_host: called while a host's heartbeat is late, so that `degraded` can be brought up
+            to date before the host's lease runs out.
         clock: returns monotonic seconds.
         trust: the enrollment source.
 
@@ -154,6 +156,7 @@ class Discovery:
         on_update: OnUpdate,
         *,
         degraded: Callable[[], bool] = lambda: False,
+        on_late_host: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         tick: float = TICK_SECONDS,
     ) -> None:
@@ -163,6 +166,7 @@ class Discovery:
         self._prober = prober
         self._on_update = on_update
         self._is_nats_degraded = degraded
+        self._on_late_host = on_late_host
         self._degraded_until = float("-inf")
         self._was_degraded = False
         self._clock = clock
@@ -348,6 +352,8 @@ class Discovery:
 
     def _update_nats_health(self, now: float) -> None:
         """Tell the pool when NATS starts or ceases to count as degraded."""
+        if self._pool.has_late_host(now):
+            self._on_late_host()
         if self._is_nats_degraded():
             # After NATS has recovered, hosts get one more lease to reconnect.
             settings = self._pool.settings

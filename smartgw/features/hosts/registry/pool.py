@@ -124,6 +124,10 @@ class Pool:
         """Return the healthy hosts that have outlived their lease because NATS is degraded."""
         return sorted(self._silent)
 
+    def has_late_host(self, now: float) -> bool:
+        """Return whether a healthy host has been silent for half of its lease."""
+        return self._leases.has_late(now)
+
     def records(self) -> list[HostRecord]:
         """Return all hosts, oldest first."""
         return [host.record for host in self._hosts.values()]

@@ -30,6 +30,8 @@ _TRANSFER_TIMEOUT: Final = 30.0
 _OFFLINE_NANOSECONDS: Final = 10 * 10**9
 _STORAGE_FAILURES: Final = ("write error", "no space left", "meta layer is not running")
 _END_OF_SNAPSHOT: Final = 204
+_STREAM_ADVISORIES: Final = "$JS.EVENT.ADVISORY.STREAM.>"
+"""NATS announces here that a stream was created or changed, or has elected or lost its leader."""
 
 
 class NatsAdmin:
@@ -66,6 +68,8 @@ class NatsAdmin:
         self._inbox = f"_INBOX.snapshot.{secrets.token_hex(8)}"
         self._chunks: asyncio.Queue[Delivery] = asyncio.Queue()  # bounded by NATS's flow control
         self._client.subscribe_raw(self._inbox, self._chunks.put_nowait, _MAX_QUEUED_CHUNKS)
+        if not system:
+            self._client.subscribe(_STREAM_ADVISORIES, lambda *_: machine.keep_awake())
 
     async def start(self) -> None:
         await self._client.start()
@@ -94,8 +98,13 @@ class NatsAdmin:
 
     # ---- the system account ----
 
-    async def _jetstream_report(self, **selector: object) -> dict[str, Any]:
-        return await self._request("$SYS.REQ.SERVER.PING.JSZ", json.dumps(selector).encode())
+    async def _report(self, kind: str, server: str, **options: object) -> dict[str, Any]:
+        """Request a monitoring report, such as JSZ, from the server with this name."""
+        # PING reaches every server. A request to the connected server's ID goes no further.
+        recipient = self._client.server_id if server == self._server else "PING"
+        request = {"server_name": server, "exact_match": True, **options}
+        subject = f"$SYS.REQ.SERVER.{recipient}.{kind}"
+        return await self._request(subject, json.dumps(request).encode())
 
     async def layout(self) -> Layout:
         """Return the layout that the server advertises."""
@@ -103,16 +112,14 @@ class NatsAdmin:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CONNECT_TIMEOUT):
                     await self._client.wait_connected()
-        report = await self._jetstream_report(server_name=self._server, exact_match=True)
+        report = await self._report("JSZ", self._server)
         return Layout(**json.loads(report["server"]["metadata"]["layout"]))
 
     async def storage_failure(self) -> str | None:
         """Return why JetStream needs a restart, if it does. Having no leader is not a reason."""
-        selector = {"server_name": self._server, "exact_match": True}
-        if (await self._jetstream_report(**selector))["data"].get("disabled"):
+        if (await self._report("JSZ", self._server))["data"].get("disabled"):
             return "JetStream has disabled itself"
-        request = json.dumps({**selector, "details": True}).encode()
-        health = await self._request("$SYS.REQ.SERVER.PING.HEALTHZ", request)
+        health = await self._report("HEALTHZ", self._server, details=True)
         for entry in health["data"].get("errors") or ():
             error: str = entry.get("error", "")
             if any(text in error for text in _STORAGE_FAILURES):
@@ -121,12 +128,12 @@ class NatsAdmin:
 
     async def cluster(self) -> tuple[int | None, Group | None]:
         """Return the size of the cluster, and its servers if it has a leader."""
-        report = await self._jetstream_report(server_name=self._server, exact_match=True)
+        report = await self._report("JSZ", self._server)
         cluster = report["data"].get("meta_cluster", {})
         size = cluster.get("cluster_size")
         if (leader := cluster.get("leader")) and leader != self._server:
             try:  # only the leader lists the servers
-                report = await self._jetstream_report(server_name=leader, exact_match=True)
+                report = await self._report("JSZ", leader)
             except NatsUnavailable:
                 return size, None
             cluster = report["data"].get("meta_cluster", {})
@@ -134,9 +141,7 @@ class NatsAdmin:
 
     async def stored_streams(self, server: str) -> dict[str, dict[str, Any]]:
         """Return the `state` of each stream in one server's own store, by the stream's name."""
-        report = await self._jetstream_report(
-            server_name=server, exact_match=True, accounts=True, streams=True
-        )
+        report = await self._report("JSZ", server, accounts=True, streams=True)
         return {
             stream["name"]: stream["state"]
             for account in report["data"].get("account_details") or ()

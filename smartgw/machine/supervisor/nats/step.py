@@ -41,6 +41,10 @@ GROW_RETRY_SECONDS: Final = 30.0
 _MAX_RETRY_SECONDS: Final = 900.0
 MAX_GROW_ATTEMPTS: Final = 2
 """The limit for one join, because each attempt blocks changes."""
+IDLE_OBSERVE_SECONDS: Final = 60.0
+"""Time between two observations of the cluster while the supervisor is idle. Each one involves
+every server. A stream's advisory or a gateway's late report wakes the supervisor sooner.
+"""
 _ROUND_WAIT_SECONDS: Final = 0.5
 _RECONNECT_SECONDS: Final = 6.0
 """How long after a move the gateway may still be waiting to reconnect."""
@@ -106,6 +110,7 @@ class _MembershipFollower:
         self._leaderless_since: float | None = None
         self._stalled_since: float | None = None
         self._moved_at = float("-inf")
+        self._observed_at = float("-inf")
         self._restarts = RestartPolicy()
         self.replicas = ReplicaCheck()
         self._partner = ""
@@ -121,6 +126,9 @@ class _MembershipFollower:
         # A server that is evicted disables JetStream too, and a restart would make it rejoin.
         if layout.committed and any(peer.id == machine.record.id for peer in membership.staying):
             await self._restart_if_failed()
+        if machine.is_idle and time.monotonic() < self._observed_at + IDLE_OBSERVE_SECONDS:
+            return
+        self._observed_at = time.monotonic()
         seen = await self._observe(machine, layout)
         known = NatsHealth.load(machine.directory)
         health = NatsHealth.observed(

@@ -200,3 +200,22 @@ def test_silent_gateway_is_reported() -> None:
     assert finding.facts["gateway"] == "gw-1"
     assert "one gateway left" in str(finding.facts["left"])
     assert [current for _, current in registry.last(SILENT_SECONDS)] == [False]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "leaving", "is_late", "is_reporting"),
+    [
+        (5.5, False, False, True),
+        (6.5, False, True, False),
+        (SILENT_SECONDS, False, False, False),
+        (0.0, True, True, False),
+        (SILENT_SECONDS, True, False, False),
+    ],
+)
+def test_a_late_or_last_report_is_news_for_a_minute(
+    seconds: float, leaving: bool, is_late: bool, is_reporting: bool
+) -> None:
+    table = ReportTable()
+    table.record(report(leaving=leaving), 100.0)
+    assert table.has_late(100.0 + seconds) == is_late
+    assert table.is_reporting("east", 100.0 + seconds) == is_reporting
