@@ -16,10 +16,15 @@ MAX_OVERFLOW_WINDOWS: Final = 16_384
 """Maximum overflow windows per table. A flood of millions of callers puts a few hundred in each,
 which fits within a limit of 600.
 """
+_OVERFLOW_SHARES: Final = 4
 _MAX_EVICTIONS: Final = 5_000
 """Maximum windows freed per `evict_idle` call, which takes about a millisecond."""
 _MAX_TABLES_VISITED: Final = 1_000
 """Maximum tables visited per `TenantTables.evict_idle` call."""
+
+
+def _overflow_quota() -> TableQuota:
+    return TableQuota(_OVERFLOW_SHARES * MAX_OVERFLOW_WINDOWS)
 
 
 class WindowTable:
@@ -57,9 +62,7 @@ class WindowTable:
         self.tenant = tenant
         self.overflows = 0
         self._quota: TableQuota = TableQuota(capacity) if group is None else group.quota
-        self._overflow_quota: TableQuota = (
-            TableQuota(MAX_OVERFLOW_WINDOWS) if group is None else group.overflow_quota
-        )
+        self._overflow_quota = _overflow_quota() if group is None else group.overflow_quota
         self._current: dict[Hashable, Window] = {}
         self._previous: dict[Hashable, Window] = {}
         self._expired: dict[Hashable, Window] = {}
@@ -123,9 +126,9 @@ class WindowTable:
         self.overflows += 1
         self._overflowed_at = now
         if not self._slots:
-            self._slots = max(
-                1, min(MAX_OVERFLOW_WINDOWS, self._overflow_quota.available(self.tenant))
-            )
+            # A table takes only a part of what is left, so that the next table gets a share too.
+            share = self._overflow_quota.available(self.tenant) // _OVERFLOW_SHARES
+            self._slots = max(1, min(MAX_OVERFLOW_WINDOWS, share))
             self._overflow_quota.add(self.tenant, self._slots)
         slot = hash(key) % self._slots
         window = self._shared.get(slot)
@@ -172,7 +175,7 @@ class TenantTables:
     def __init__(self, capacity: int) -> None:
         """`capacity`: maximum number of windows of one tenant."""
         self.quota = TableQuota(capacity)
-        self.overflow_quota = TableQuota(4 * MAX_OVERFLOW_WINDOWS)
+        self.overflow_quota = _overflow_quota()
         self._tables: dict[tuple[str, int], WindowTable] = {}
         self._rotation: deque[WindowTable] = deque()
         self._removed_overflows = 0

@@ -87,8 +87,11 @@ class RateLimitPlugin(Plugin):
         return PluginRefusal(Reason.RATE_LIMITED, detail)
 
 
-_MAX_WINDOWS: Final = 200_000
-"""Maximum windows per tenant, across all window lengths."""
+_MAX_WINDOWS: Final = 50_000
+"""Maximum windows per tenant, across all window lengths.
+
+They take about 16 MiB. One request can create 100 of them, and they last for up to three hours.
+"""
 _CLEANUP_INTERVAL_SECONDS: Final = 1.0
 
 

@@ -192,3 +192,11 @@ def test_new_callers_are_spread_over_the_overflow_windows_of_their_own_tenant() 
     # The quota covers all window lengths of the tenant.
     tables.table("acme", Span.of(1)).find(0, 0)
     assert tables.overflows == 4
+
+
+def test_every_window_length_of_a_full_tenant_spreads_its_callers() -> None:
+    tables = TenantTables(1)
+    for seconds in range(1, 9):
+        table = tables.table("acme", Span.of(seconds))
+        windows = {id(table.find(caller, 0)) for caller in range(2_000)}
+        assert len(windows) == 2_000
