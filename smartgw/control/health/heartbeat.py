@@ -531,6 +531,12 @@ class ReportTable:
         has_stopped = (now - at < SILENT_SECONDS for _, at in self._stopped.values())
         return any(is_late) or any(has_stopped)
 
+    def timely(self, now: float) -> Iterator[GatewayReport]:
+        """Yield the reports that are not late, excluding those of remote gateways."""
+        for entry in self._reports.values():
+            if now - entry.at < LATE_SECONDS and not entry.report.tenants:
+                yield entry.report
+
     def is_reporting(self, cluster: str, now: float) -> bool:
         """Return whether a serving gateway of a cluster has reported on time."""
         return now - self.serving_at(cluster) < LATE_SECONDS

@@ -193,13 +193,10 @@ class Heartbeat:
         if not self.connected or self.reports.has_late(now):
             return False
         revision = self._revision()
-        in_step = set()
-        for report, _ in self.reports.last(now):
-            if self.shares_state(report):
-                if (report.revision or 0) > revision:
-                    return False
-                in_step.add(report.cluster)
-        return all(name in in_step and self.reports.is_reporting(name, now) for name in clusters)
+        reports = [report for report in self.reports.timely(now) if self.shares_state(report)]
+        if any((report.revision or 0) > revision for report in reports):
+            return False
+        return {report.cluster for report in reports}.issuperset(clusters)
 
     def presence(self) -> list[Presence]:
         """Return the other gateways that share this state, and when each last reported."""

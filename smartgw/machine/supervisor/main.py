@@ -204,7 +204,8 @@ class Supervisor:
         while not self._directory.left.exists():
             async with self._round:
                 await self._run_round()
-            if not self._sync.live or self._failures or self._services.errors():
+            must_retry = self._failures.keys() - {"compile"}  # a build is attempted only once
+            if not self._sync.live or must_retry or self._services.errors():
                 self._pace.keep_awake()
             if not self._sync.live and time.monotonic() < started_at + _STARTUP_SECONDS:
                 await asyncio.sleep(_STARTUP_ROUND_SECONDS)

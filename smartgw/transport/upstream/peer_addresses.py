@@ -6,8 +6,8 @@ host.
 
 import asyncio
 import contextlib
-import itertools
 import logging
+import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -18,9 +18,8 @@ from smartgw_hosts.tasks import BackgroundService, wait_at_most
 from smartgw_hosts.ticks import next_tick
 
 PEER_CHECK_INTERVAL: Final = 2.0
-IDLE_CHECK_ROUNDS: Final = 4
-"""A reachable cluster that keeps reporting is checked only in one of this many rounds, because
-each check is a TLS handshake."""
+IDLE_CHECK_INTERVAL: Final = 8.0
+"""The interval for a reachable cluster that keeps reporting. Each check is a TLS handshake."""
 MAX_CONCURRENT_CHECKS: Final = 16
 
 _log = logging.getLogger(__name__)
@@ -53,15 +52,19 @@ class PeerReachability:
 
     async def run(self) -> None:
         """Check the clusters until this is cancelled."""
-        for round_number in itertools.count():
+        all_checked_at = time.monotonic()
+        while True:
             await next_tick(PEER_CHECK_INTERVAL)
             peers = self._view().peers
             for removed in self.unreachable.keys() - peers.keys():
                 del self.unreachable[removed]
             self.reachable.intersection_update(peers)
             due = set(peers)
-            if round_number % IDLE_CHECK_ROUNDS:
+            now = time.monotonic()
+            if now + PEER_CHECK_INTERVAL / 2 < all_checked_at + IDLE_CHECK_INTERVAL:
                 due -= {name for name in self.reachable if self._is_reporting(name)}
+            else:
+                all_checked_at = now
             try:
                 await asyncio.gather(*map(self._check, due))
             except Exception:  # an internal error must not stop the checks

@@ -71,9 +71,10 @@ class Leases:
         # Messages can overtake the reply to the PING that ends the outage.
         return self.nats_down or now < self._recovered_at + seconds
 
-    def has_late(self, now: float) -> bool:
-        """Return whether half of a lease has passed without a message."""
-        return not self.on_hold(now) and self._timers.first(now + self.duration / 2) is not None
+    def has_late(self, silence: float, now: float) -> bool:
+        """Return whether any lease was last renewed at least `silence` seconds ago."""
+        due_by = now - silence + self.duration
+        return not self.on_hold(now) and self._timers.first(due_by) is not None
 
     def needs_ping(self, now: float) -> bool:
         """Return whether a PING is needed because a lease is due or NATS is unavailable."""

@@ -125,8 +125,8 @@ class Pool:
         return sorted(self._silent)
 
     def has_late_host(self, now: float) -> bool:
-        """Return whether a healthy host has been silent for half of its lease."""
-        return self._leases.has_late(now)
+        """Return whether a healthy host has missed a heartbeat."""
+        return self._leases.has_late(1.5 * self.settings.heartbeat, now)
 
     def records(self) -> list[HostRecord]:
         """Return all hosts, oldest first."""

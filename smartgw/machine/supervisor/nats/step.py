@@ -71,7 +71,7 @@ class NatsStep:
         if done:
             self._round = None
             done.pop().result()
-        else:
+        elif not self._follower.is_calm:  # between distant regions, every observation is slow
             machine.keep_awake()
         if self._follower.failure:
             raise MoveFailed(self._follower.failure)
@@ -95,6 +95,7 @@ class _MembershipFollower:
 
     Attributes:
         failure: Why the last move failed, until NATS settles or a move succeeds.
+        is_calm: Whether the last observation found nothing to do or to wait for.
         replicas: The comparison of this machine's replicas with the others.
     """
 
@@ -102,6 +103,7 @@ class _MembershipFollower:
         self.server = NatsServer(machine)
         self.progress = dict(machine.record.progress).get(nats_plan.STEP_NAME)
         self.failure = ""
+        self.is_calm = False
         self._journal = Journal(
             machine.directory.nats_stores,
             nats_plan.server_name(machine.record),
@@ -126,7 +128,8 @@ class _MembershipFollower:
         # A server that is evicted disables JetStream too, and a restart would make it rejoin.
         if layout.committed and any(peer.id == machine.record.id for peer in membership.staying):
             await self._restart_if_failed()
-        if machine.is_idle and time.monotonic() < self._observed_at + IDLE_OBSERVE_SECONDS:
+        is_recent = time.monotonic() < self._observed_at + IDLE_OBSERVE_SECONDS
+        if machine.is_idle and self.is_calm and is_recent:
             return
         self._observed_at = time.monotonic()
         seen = await self._observe(machine, layout)
@@ -142,7 +145,8 @@ class _MembershipFollower:
             self.failure = ""
             await self._compare_replicas(seen)
         action = nats_plan.decide(membership, machine.record, layout, seen)
-        if not settled or action is not None or health.down or health.excluded:
+        self.is_calm = settled and action is None and not (health.down or health.excluded)
+        if not self.is_calm:
             machine.keep_awake()
         if action is not None:
             try:

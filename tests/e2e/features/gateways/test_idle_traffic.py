@@ -12,6 +12,7 @@ import pytest
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.federation import Federation
 from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.generations import drain
 from tests.support.nats_faults import PartitionableNats, Traffic, degraded_servers, nats_status
 from tests.support.state_stores import BUCKET, until
 
@@ -77,6 +78,7 @@ def test_what_an_idle_gateway_sends(nats: PartitionableNats, tmp_path: Path) -> 
     with Federation(tmp_path, ("c1", "c2"), settings=REPLICATED, nats=server) as federation:
         for gateway in federation.gateways.values():
             wait_for_replicas(gateway)
+        assert drain(federation.gateways["c2"])[0] == 0  # a drained gateway still reports
 
         def excess() -> dict[str, int]:
             counts = asyncio.run(count_messages(server.url))
