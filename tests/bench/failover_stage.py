@@ -3,6 +3,8 @@
 import contextlib
 import json
 import os
+import shutil
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +17,7 @@ import dns.query
 from tests.bench.failover_load import RATE, TIMEOUT, AddressCache, Load, in_background
 from tests.chaos.installation import find_token, retry
 from tests.support.gateway import wait_until
-from tests.support.internet import COMMAND_TIMEOUT, Internet, LinuxMachine
+from tests.support.internet import COMMAND_TIMEOUT, Internet, LinuxMachine, can_create_namespaces
 from tests.support.paths import REPO
 from tests.support.workload.app import PREFIX
 from tests.support.workload.traffic import Workload
@@ -28,6 +30,14 @@ _WEST = ("west-1", "west-shop-1")
 _HOSTNAME = f"shop.{DOMAIN}"
 _ROUND_TRIP = 0.1
 _DNS_INTERVAL = 0.2
+
+
+def require_simulated_machines() -> None:
+    """Exit unless this computer can simulate machines."""
+    if missing := [program for program in PROGRAMS if not shutil.which(program)]:
+        sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --all")
+    if not can_create_namespaces():
+        sys.exit("bench: simulating machines requires root")
 
 
 def _region(machine: str) -> str:

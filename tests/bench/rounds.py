@@ -1,4 +1,4 @@
-"""Runs a scenario in rounds, and publishes its section of the performance page."""
+"""Runs a scenario in rounds, and publishes its section of the docs."""
 
 import argparse
 import os
@@ -24,7 +24,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="how often to measure each figure (default: 3)",
     )
-    parser.add_argument("--chart", action="store_true", help=f"compile, and update {publish.PAGE}")
+    parser.add_argument("--chart", action="store_true", help="compile, and update the docs")
 
 
 def prepare(args: argparse.Namespace, detail: str) -> str:
@@ -60,7 +60,7 @@ def repeat(
     return results
 
 
-def write_section(root: Path, name: str, *paragraphs: str) -> None:
-    """Replace a section of the performance page in the repository at `root`."""
-    page = root / publish.PAGE
-    page.write_text(publish.with_section(page.read_text(), name, "\n\n".join(paragraphs)))
+def write_section(root: Path, name: str, *paragraphs: str, page: str = publish.PAGE) -> None:
+    """Replace a section of a page in the repository at `root`."""
+    path = root / page
+    path.write_text(publish.with_section(path.read_text(), name, "\n\n".join(paragraphs)))

@@ -75,7 +75,7 @@ def find_processes(machine: LinuxMachine) -> Iterator[tuple[str, int]]:
                     break
 
 
-def _signal_all(pids: list[int], number: signal.Signals) -> None:
+def signal_all(pids: list[int], number: signal.Signals) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             # Not the process group: a stopped nsenter would stop itself again when it continues.
@@ -293,11 +293,11 @@ class Installation:
         target = self[name].disk / label
         shutil.rmtree(target, ignore_errors=True)
         pids = [pid for _, pid in find_processes(self[name])]
-        _signal_all(pids, signal.SIGSTOP)
+        signal_all(pids, signal.SIGSTOP)
         try:
             subprocess.run(["cp", "--archive", self.directory(name).root, target], check=True)
         finally:
-            _signal_all(pids, signal.SIGCONT)
+            signal_all(pids, signal.SIGCONT)
             self[name].resume_jobs()
 
     def restore_snapshot(self, name: str, label: str) -> None:

@@ -25,10 +25,10 @@ from tests.bench.failover_impact import (
     Observation,
 )
 from tests.bench.failover_load import Load
-from tests.bench.failover_stage import DOMAIN, EAST, GATEWAYS, PROGRAMS, Stage
+from tests.bench.failover_stage import DOMAIN, EAST, GATEWAYS, Stage, require_simulated_machines
 from tests.bench.load import ROOT
 from tests.bench.stats import Spread
-from tests.support.internet import can_create_namespaces, run_internet
+from tests.support.internet import run_internet
 
 _MAX_WAIT_SECONDS = 120.0
 _COLUMNS = ("Event", "Normal after, s", "Failed reads", "Failed writes", "Slowest success, s")
@@ -173,10 +173,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser("./run bench failover", description=__doc__)
     rounds.add_options(parser)
     args = parser.parse_args(argv)
-    if missing := [program for program in PROGRAMS if not shutil.which(program)]:
-        sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --all")
-    if not can_create_namespaces():
-        sys.exit("bench: simulating machines requires root")
+    require_simulated_machines()
     method = rounds.prepare(args, "of each event")
     results = rounds.repeat(args.rounds, _run_round)
     machine = {key: value for key, value in compare.machine().items() if key not in report.OTHERS}

@@ -1,8 +1,9 @@
-"""What idling, one change and a restart cost a gateway with 100 to 10,000 tunneled hosts.
+"""What idling and changes cost with 100 to 10,000 tunneled hosts, or with 1 to 16 machines.
 
-The gateway is made by `smartgw init` and has one worker. CPU time and memory count all processes of
-its machine, including NATS and Valkey, but not the hosts. The installation only grows, so all
-rounds of one size run before the next size.
+Each gateway is made by `smartgw init` or `smartgw join` and has one worker. CPU time and memory
+count all processes of its machine, including NATS and Valkey, but not the hosts. Hosts are only
+added, so all rounds of one size run before the next size. With `--machines`, each round builds a
+new installation.
 """
 
 import argparse
@@ -20,9 +21,8 @@ import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count, islice
@@ -30,14 +30,16 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.base.fair_share import connection_limits
-from tests.bench import compare, installation, proc, report, rounds
+from tests.bench import compare, growth_machines, installation, proc, report, rounds
 from tests.bench.cases import APP, BASE_DOMAIN
 from tests.bench.fleet import Fleet, host_id
+from tests.bench.growth_table import Figure, Results, table
 from tests.bench.load import ROOT
-from tests.bench.stats import Spread
 from tests.support.resources import raise_file_limit
 from tests.support.servers import free_port
 
+_HEADING = "Tunneled hosts, each with its own app"
+_SIZES = (100, 1_000, 10_000)
 _HOSTS_PER_TOKEN = 100
 _CHANGES = 20
 _CHANGE_INTERVAL = 0.4
@@ -46,23 +48,6 @@ _IDLE_SECONDS = 10.0
 _PROBE_INTERVAL = 0.25
 _SAMPLED_APPS = 20
 _TIMEOUT = 600.0
-
-
-@dataclass(frozen=True, slots=True)
-class Figure:
-    """A row of the table."""
-
-    title: str
-    unit: str
-    decimals: int = 0
-
-    def cell(self, values: Sequence[float]) -> str:
-        spread = Spread.of(values)
-        return report.with_range(spread, lambda value: f"{value:,.{self.decimals}f}", self.unit)
-
-
-Results = Mapping[int, Mapping[Figure, Sequence[float]]]
-"""The value of each round, by number of hosts and figure."""
 
 
 class _App(BaseHTTPRequestHandler):
@@ -262,28 +247,29 @@ class _Benchmark:
         self._fleet.stop(number)
 
 
-def _table(results: Results) -> str:
-    columns = list(results.values())
-    lines = [
-        [figure.title, *(figure.cell(column[figure]) for column in columns)]
-        for figure in columns[0]
-    ]
-    titles = ["Tunneled hosts, each with its own app", *(f"{size:,}" for size in results)]
-    return report.table(titles, lines)
-
-
 def write_results(root: Path, results: Results, conditions: str) -> None:
     """Update the page in the repository at `root`."""
-    rounds.write_section(root, "growth", _table(results), conditions)
+    rounds.write_section(root, "growth", table(_HEADING, results), conditions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its figures."""
     parser = argparse.ArgumentParser("./run bench growth", description=__doc__)
-    parser.add_argument("hosts", type=int, nargs="*", default=[100, 1_000, 10_000])
+    parser.add_argument("sizes", type=int, nargs="*", help="the numbers of hosts or machines")
+    parser.add_argument(
+        "--machines", action="store_true", help="add machines instead of hosts (needs root)"
+    )
     rounds.add_options(parser)
     args = parser.parse_args(argv)
-    sizes = sorted(set(args.hosts))
+    sizes = sorted(set(args.sizes))
+    if args.machines:
+        growth_machines.run(args, sizes or growth_machines.SIZES)
+    else:
+        _run_with_hosts(args, sizes or _SIZES)
+    return 0
+
+
+def _run_with_hosts(args: argparse.Namespace, sizes: Sequence[int]) -> None:
     files = raise_file_limit()
     _, max_tunnels = connection_limits(files, configured=files)
     if sizes[-1] + _CHANGES >= max_tunnels - _HOSTS_PER_TOKEN:
@@ -310,7 +296,6 @@ def main(argv: Sequence[str]) -> int:
         for size in sizes:
             benchmark.grow_to(size)
             results[size] = rounds.repeat(args.rounds, benchmark.measure)
-    print(_table(results))
+    print(table(_HEADING, results))
     if args.chart:
         write_results(ROOT, results, report.conditions(machine, method))
-    return 0

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import publish, rounds
+from tests.bench import growth_machines, publish, rounds
 from tests.bench.degraded_stage import FAULTS, App
 from tests.bench.failover_impact import Impact
+from tests.bench.growth_table import Figure, Results
 from tests.bench.load import Result
 from tests.bench.network_stage import Figures
 from tests.bench.scenarios import degraded, failover, growth, network, overload
@@ -70,11 +71,24 @@ def test_degraded_shows_every_row_even_if_another_proxy_wins(root: Path) -> None
 
 
 def test_growth_shows_medians_and_ranges(root: Path) -> None:
-    memory = growth.Figure("Memory (PSS)", " MiB")
-    results: growth.Results = {100: {memory: [150, 140, 190]}, 1_000: {memory: [200, 200.2, 200]}}
+    memory = Figure("Memory (PSS)", " MiB")
+    results: Results = {100: {memory: [150, 140, 190]}, 1_000: {memory: [200, 200.2, 200]}}
     growth.write_results(root, results, "The method.")
     page = (root / publish.PAGE).read_text()
     assert "| Memory (PSS) | 150 MiB (140 to 190) | 200 MiB |\n\nThe method." in page
+
+
+def test_growth_with_machines_updates_the_scaling_page_and_its_chart(root: Path) -> None:
+    shutil.copy(REPO / growth_machines.PAGE, root / growth_machines.PAGE)
+    whole, nats = growth_machines.TRAFFIC, growth_machines.NATS_TRAFFIC
+    results: Results = {1: {whole: [0], nats: [0]}, 3: {whole: [20, 18, 40], nats: [10]}}
+    growth_machines.write_results(root, results, "The method.")
+    page = (root / growth_machines.PAGE).read_text()
+    assert f"| {whole.title} | 0 GB | 20 GB (18 to 40) |" in page
+    chart = ET.parse(root / "docs/assets/scaling.svg").getroot()
+    bars = chart.findall("{http://www.w3.org/2000/svg}rect[@x]")
+    assert [bar.attrib["width"] for bar in bars] == ["0", "0", "290", "145"]
+    assert {"20 GB, in all", "10 GB, NATS alone"} <= set(chart.itertext())
 
 
 def test_network_shows_medians_and_keeps_every_round(root: Path) -> None:
