@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from smartgw.control.api.services import ApiServices
+from smartgw.routing.clusters.view import Mode
 
 if TYPE_CHECKING:
     from smartgw.control.api.application import Api
@@ -24,3 +25,19 @@ class Context(ApiServices):
     api: Api
     extensions: Extensions
     """What the optional features provide."""
+
+    def is_member(self, cluster: str, gateway: str | None = None) -> bool:
+        """Return whether a cluster, or one of its gateways, is part of the installation now.
+
+        Records and reports outlive their authors, and a restore brings old ones back. Code that
+        counts them or waits for their authors must therefore ask this whenever it reads them.
+
+        The list of machines decides for a gateway. The directory decides for a cluster, and for the
+        gateways of a manual setup. Without either, nothing is known to have been removed. Remote
+        gateways are in neither list.
+        """
+        members_of = self.extensions.members_of
+        if gateway is not None and self.settings.gateway in members_of(self.settings.cluster):
+            return gateway in members_of(cluster)
+        view = self.view
+        return view.mode in (Mode.NONE, Mode.UNKNOWN) or view.lists(cluster)

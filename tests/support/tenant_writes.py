@@ -91,7 +91,8 @@ class TenantWrites:
             audit=Audit("off", "gw", "c1"),
             heartbeat=SimpleNamespace(report_now=lambda: None),
         )
-        rollouts: Any = SimpleNamespace(tracker=_SingleGatewayReports(GATEWAY, 0.0), lease=None)
+        tracker = _SingleGatewayReports(GATEWAY, 0.0, lambda _: True)
+        rollouts: Any = SimpleNamespace(tracker=tracker, lease=None)
         api = ApplyApi(
             view,
             Deletions(),

@@ -242,6 +242,7 @@ class CertificatesFeature(Feature):
             uploaded=lambda: server_certificates.from_files,
             serve=self._serve,
             sync_barrier=partial(context.data_plane.delivered, ORDERS),
+            is_member=context.is_member,
         )
 
     def _start_receiver(self) -> None:

@@ -59,6 +59,7 @@ class CertificateService:
         uploaded: Returns the certificates in the operator's files.
         serve: See `OrderScheduler`.
         sync_barrier: See `PropagationTracker`.
+        is_member: See `Context.is_member`.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class CertificateService:
         uploaded: Callable[[], Sequence[Certificate]],
         serve: Callable[[Path, Mapping[str, PendingOrder | None]], None],
         sync_barrier: Callable[[], Callable[[], bool]],
+        is_member: Callable[[str, str], bool],
     ) -> None:
         config = settings()
         self._scratch: ScratchFolder | None = None
@@ -117,6 +119,7 @@ class CertificateService:
             GatewayReport(config.cluster, config.gateway),
             self._sync_barrier,
             preflight.check_http,
+            is_member,
         )
         self._providers = DnsProviders(self._bucket, encryptor)
         proofs = self._proofs = DnsChallengePublisher(

@@ -513,6 +513,7 @@ class Domains(Endpoints, tag="domains"):
         )
 
     def _json(self, state: ConfigState, claim: DomainClaim) -> dict[str, Any]:
+        claim = claim.checked_by_members(self._gateway.is_member)
         watcher = self._watcher()
         zone = _zone_of(claim)
         base = self._gateway.settings.base_domain

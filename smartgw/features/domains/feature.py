@@ -1,6 +1,6 @@
 """Connects the domains feature to the gateway."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from smartgw.features.domains.shared_target import SHARED_TARGET_KIND, shared_to
 from smartgw.features.domains.shared_target_api import SharedTargetApi
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import reserved_names
+from smartgw.telemetry.problem import Finding
 
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher
@@ -41,6 +42,7 @@ class DomainsFeature(Feature):
     def __init__(self, context: Context, dns: DnsFeature) -> None:
         super().__init__(context)
         self._dns = dns
+        self._directory_hash: str | None = None
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
 
@@ -56,6 +58,12 @@ class DomainsFeature(Feature):
         needed = changed.of(DOMAINS) or changed.of(PROBERS) or self.running_watcher is not None
         if needed and (watcher := self.watcher()) is not None:
             watcher.apply(state, changed)
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        before, self._directory_hash = self._directory_hash, self.context.view.directory_hash
+        if self._directory_hash != before and self.running_watcher is not None:
+            self.running_watcher.recheck_undecided()
+        return ()
 
     async def stop(self) -> None:
         if self.running_watcher is not None:
@@ -100,7 +108,7 @@ class DomainsFeature(Feature):
 
             def quorum() -> int:
                 cluster_list = context.view.clusters
-                multi_cluster = cluster_list is not None and len(cluster_list.clusters) > 1
+                multi_cluster = cluster_list is not None and len(cluster_list.voters) > 1
                 return context.settings.section(DomainsConfig).quorum or (2 if multi_cluster else 1)
 
             self.running_watcher = DomainWatcher(
@@ -110,6 +118,7 @@ class DomainsFeature(Feature):
                 settings.gateway,
                 quorum,
                 reaches_gateways=self._reaches_gateways,
+                is_member=context.is_member,
             )
         return self.running_watcher
 

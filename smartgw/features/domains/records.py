@@ -4,8 +4,8 @@ A check result is written only when it differs from the previous result, so each
 claim's current state and the last result change for each cluster.
 """
 
-from collections.abc import Iterator, Set
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterator, Set
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Final
 
 from pydantic import Field
@@ -92,7 +92,8 @@ class DomainClaim:
         requested_at: When a check was last requested. The backoff restarts from this time.
         proof: The last successful proof.
         zone: The domain's DNS zone, if known.
-        checks: Each cluster's latest check result, by cluster ID.
+        checks: Each cluster's latest check result, by cluster ID. It can include removed clusters,
+            so read it through `checked_by_members`.
         taken: Whether another app has proven the domain and taken it over.
     """
 
@@ -128,6 +129,11 @@ class DomainClaim:
         return ClaimLifecycle(
             self.state, self.mapped, self.since, next_check=None, token=self.token, proof=self.proof
         )
+
+    def checked_by_members(self, is_member: Callable[[str], bool]) -> "DomainClaim":
+        """Return the claim without the results of clusters that are not members."""
+        checks = tuple((cluster, check) for cluster, check in self.checks if is_member(cluster))
+        return self if len(checks) == len(self.checks) else replace(self, checks=checks)
 
 
 @dataclass(frozen=True, slots=True)

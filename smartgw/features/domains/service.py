@@ -97,6 +97,7 @@ class DomainWatcher:
 
     `quorum` returns how many clusters must agree. `gateway` is this gateway's ID.
     `reaches_gateways` returns whether requests for a domain arrive at this installation.
+    `is_member` is `Context.is_member`.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class DomainWatcher:
         quorum: Callable[[], int],
         clock: Callable[[], float] = time.time,
         reaches_gateways: Callable[[str], Awaitable[bool]] | None = None,
+        is_member: Callable[..., bool] = lambda *_: True,
     ) -> None:
         self.verdict_counts = dict.fromkeys(ProofVerdict, 0)
         self._store = store
@@ -117,6 +119,7 @@ class DomainWatcher:
         self._quorum = quorum
         self._clock = clock
         self._reaches_gateways = reaches_gateways
+        self._is_member = is_member
         self._watched: dict[str, _ClaimSchedule] = {}
         self._keys_by_app: dict[str, set[str]] = {}
         self._keys_by_domain: dict[str, set[str]] = {}
@@ -164,6 +167,16 @@ class DomainWatcher:
         """Check a new claim immediately, without the usual stagger."""
         if key in self._watched:
             self._schedule(key, IMMEDIATELY)
+
+    def recheck_undecided(self) -> None:
+        """Check the claims that may be waiting for a cluster, because the clusters have changed."""
+        now = self._clock()
+        for key, watched in self._watched.items():
+            claim = watched.record
+            is_disputed = len({check.finding.verdict for _, check in claim.checks}) > 1
+            is_undecided = is_disputed or claim.state is ClaimState.PENDING
+            if is_undecided and claim.state not in lifecycle.ENDED_STATES:
+                self._schedule(key, self._staggered(key, now))
 
     def cooldown(self, key: str) -> float:
         """Return the seconds until a check of this claim may be requested again."""
@@ -262,9 +275,14 @@ class DomainWatcher:
             if not index[name]:
                 del index[name]
 
+    def _verdicts(self, claim: DomainClaim) -> dict[str, ProofVerdict]:
+        """Return the verdicts that count, by cluster."""
+        checks = claim.checked_by_members(self._is_member).checks
+        return {cluster: check.finding.verdict for cluster, check in checks}
+
     def _clusters_disagree(self, claim: DomainClaim) -> bool:
         """Return whether another cluster disagrees with this one, which calls for a recheck."""
-        verdicts = {cluster: check.finding.verdict for cluster, check in claim.checks}
+        verdicts = self._verdicts(claim)
         local_verdict = verdicts.get(self._cluster)
         return local_verdict is not None and any(
             verdict is not local_verdict for verdict in verdicts.values()
@@ -369,7 +387,11 @@ class DomainWatcher:
         if claim.state in (ClaimState.PENDING, ClaimState.FAILING):
             return True
         since = self._clock() - 2 * PRESENCE_SECONDS
-        live_gateways = {gateway for gateway, at in self._probers.items() if at >= since}
+        live_gateways = {
+            gateway
+            for gateway, at in self._probers.items()
+            if at >= since and self._is_member(self._cluster, gateway)
+        }
         return self._gateway == max(live_gateways | {self._gateway}, key=partial(_rank, key))
 
     async def _run_scheduled(self, holder: str, key: str) -> None:
@@ -409,6 +431,8 @@ class DomainWatcher:
             claim.app_id, self._store.state
         ):
             return await self._end_claim(key)
+        if not self._is_member(self._cluster):
+            return self._clock() + lifecycle.HOUR
         started = self._clock()
         result = await self._check_claim(claim)
         self.verdict_counts[result.finding.verdict] += 1
@@ -430,10 +454,7 @@ class DomainWatcher:
                 result = await self._check_claim(claim)
                 continue
             record = self._with_result(before, result, now)
-            verdict = combine_verdicts(
-                (cluster_check.finding.verdict for _, cluster_check in record.checks),
-                self._quorum(),
-            )
+            verdict = combine_verdicts(self._verdicts(record).values(), self._quorum())
             activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
             had_holder = name_holder(self._store.state, claim.domain) is not None
             holder = suspended_holder(self._store.state, before)
@@ -572,6 +593,9 @@ class DomainWatcher:
         checks = dict(claim.checks)
         last = checks.get(self._cluster)
         if last is None or (last.proof, last.finding) != (result.proof, finding):
+            # Other results are dropped only along with a change. Otherwise, clusters whose
+            # directories differ would keep deleting and restoring each other's results.
+            checks = dict(claim.checked_by_members(self._is_member).checks)
             checks[self._cluster] = ClusterCheck(now, result.proof, finding)
         return replace(claim, checks=tuple(sorted(checks.items())), zone=result.zone or claim.zone)
 

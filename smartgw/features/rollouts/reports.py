@@ -3,7 +3,7 @@
 Every gateway tracks all reports, so any of them can become the leader without a handoff.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 from smartgw.control.health.heartbeat import (
@@ -24,9 +24,13 @@ _MAX_MISSED_REPORTS: Final = 3
 
 
 class ReportTracker:
-    """Tracks the latest report from each gateway. Times are monotonic."""
+    """Tracks the latest report from each gateway. Times are monotonic.
 
-    def __init__(self, own_name: str, now: float) -> None:
+    `is_member` returns whether the gateway with this name is still part of the installation.
+    """
+
+    def __init__(self, own_name: str, now: float, is_member: Callable[[str], bool]) -> None:
+        self._is_member = is_member
         self._own_name = own_name
         self._reports: dict[str, tuple[GatewayReport, float]] = {}
         self._listening_since = now
@@ -124,9 +128,8 @@ class ReportTracker:
         new, old = self.traffic(rollout)
         machine.compare(new, old)
         for name in progress.members:
-            if silence[name] >= FORGET_SECONDS or self._has_left(
-                name, rollout, now - stale_seconds
-            ):
+            is_gone = silence[name] >= FORGET_SECONDS or self._was_removed(name, now)
+            if is_gone or self._has_left(name, rollout, now - stale_seconds):
                 machine.leave(name)
         if machine.progress.step != progress.step:
             return  # the reports refer to the previous step
@@ -181,6 +184,12 @@ class ReportTracker:
     def _silence_seconds(self, gateway: str, now: float) -> float:
         _, received_at = self._reports.get(gateway, (None, self._listening_since))
         return now - max(received_at, self._listening_since)
+
+    def _was_removed(self, gateway: str, now: float) -> bool:
+        """Return whether a gateway is neither reporting nor part of the installation."""
+        report, received_at = self._reports.get(gateway, (None, 0.0))
+        is_reporting = report is not None and now - received_at < SILENT_SECONDS
+        return not is_reporting and not self._is_member(gateway)
 
     def _has_left(self, gateway: str, rollout: Rollout, before: float) -> bool:
         """Return whether a gateway has left, allowing time for a handover to a new process."""

@@ -388,7 +388,7 @@ class Rollouts:
         self._gateway = gateway
         self._audit = audit
         self._name = f"{settings.cluster}/{settings.gateway}"
-        self.tracker = ReportTracker(self._name, time.monotonic())
+        self.tracker = ReportTracker(self._name, time.monotonic(), self._is_member)
         self.lease: LeaderLease | None = None
         self._participant = Participant(self._name, gateway.applier, plane, traffic)
         self._rollouts: dict[str, Rollout] = {}
@@ -561,6 +561,11 @@ class Rollouts:
                 note=rollout.note,
             )
             self._gateway.changes.record(change)
+
+    def _is_member(self, name: str) -> bool:
+        cluster, _, gateway = name.partition("/")
+        remote = self._gateway.extensions.remote_gateways.registered()
+        return gateway in remote or self._gateway.is_member(cluster, gateway)
 
     def _feed_events(self, machine: RolloutMachine, rollout: Rollout) -> None:
         self.tracker.feed_events(machine, rollout, time.monotonic())

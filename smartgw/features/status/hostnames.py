@@ -183,7 +183,7 @@ class HostnameStatuses:
         self._backlog.add(self._refresh_serving, self._entries.get(app_id, ()))
 
     def tick(self, now: float) -> None:
-        """Evaluate the names that the end of startup, new settings or a deadline affect."""
+        """Evaluate the names that startup, new settings, new clusters or a deadline affect."""
         settings = self._context.settings
         self._has_started |= self._context.readiness.complete and self._context.reloaded.is_set()
         inputs = (
@@ -191,6 +191,7 @@ class HostnameStatuses:
             settings.base_domains,
             settings.hostnames,
             settings.section(DomainsConfig),
+            self._context.view.directory_hash,
         )
         was_clock_set_back = now < self._last_tick - _RECHECK_SECONDS
         self._last_tick = now
@@ -387,7 +388,7 @@ class HostnameStatuses:
         watcher = self._domains.running_watcher
         holder = name_holder(self._context.state, claim.domain)
         return verdict.check_ownership(
-            claim,
+            claim.checked_by_members(self._context.is_member),
             base=self._context.settings.base_domain,
             quorum=1 if watcher is None else watcher.quorum,
             held_by_other=holder not in (None, claim.app_id),

@@ -218,6 +218,8 @@ class FakeGateway:
     def state(self) -> ConfigState:
         return ConfigState() if self.store is None else self.store.state
 
+    is_member = Context.is_member
+
     def lost_quorum(self) -> None:
         return None
 

@@ -54,7 +54,7 @@ class PropagationTracker:
     """Publishes this gateway's report and tracks the reports of the other gateways.
 
     `sync_barrier` returns a function that says whether all processes of this gateway have applied
-    the changes made before the barrier was created.
+    the changes made before the barrier was created. `is_member` is `Context.is_member`.
     """
 
     def __init__(
@@ -63,10 +63,12 @@ class PropagationTracker:
         report: GatewayReport,
         sync_barrier: Callable[[], Callable[[], bool]],
         check: ChallengeCheck,
+        is_member: Callable[[str, str], bool],
     ) -> None:
         self._bucket = bucket
         self._sync_barrier = sync_barrier
         self._check = check
+        self._is_member = is_member
         self._report = report
         self._key = _key(report.gateway)
         self._others: dict[str, tuple[float, GatewayReport]] = {}
@@ -176,7 +178,8 @@ class PropagationTracker:
     def _live_reports(self) -> Iterator[tuple[str, GatewayReport]]:
         since = time.time() - 2 * HEARTBEAT_SECONDS
         for key, (at, peer) in self._others.items():
-            if at > since and key not in self._unresponsive:
+            is_responsive = at > since and key not in self._unresponsive
+            if is_responsive and self._is_member(peer.cluster, peer.gateway):
                 yield key, peer
 
     async def _wait_for_workers(self) -> None:

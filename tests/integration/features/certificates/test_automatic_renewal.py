@@ -107,6 +107,7 @@ class Gateway:
             uploaded=lambda: self.files,
             serve=self._serve,
             sync_barrier=lambda: lambda: True,
+            is_member=lambda *_: True,
         )
         self.orders = self.service.runner
         self.scheduler = self.service.scheduler

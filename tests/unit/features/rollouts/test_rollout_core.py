@@ -61,7 +61,7 @@ class LedRollout:
         machine = RolloutMachine(strategy, initial_progress("r-1", strategy, NAMES, 1, 0), 1, 0)
         machine.perform("start", "me", "me")
         self.rollout = Rollout(id="r-1", created=0, strategy=strategy, progress=machine.progress)
-        self.reports_heard = ReportTracker("c/a", 0)
+        self.reports_heard = ReportTracker("c/a", 0, lambda _: True)
         assert self.report_at(0, "abc") == "paused"
 
     def report_at(self, now: float, reporters: str, *, leaving: bool = False, **fields: Any) -> str:
