@@ -42,6 +42,7 @@ from smartgw_certs.schedule import (
     Step,
     decide_retry,
 )
+from smartgw_certs.system_trust import SystemTrustAdapter
 
 ORDER_TIMEOUT: Final = timedelta(minutes=10)
 """How long an order may take before it is abandoned."""
@@ -266,6 +267,8 @@ class _Connection:
             user_agent="smart-gateway",
             timeout=_NETWORK_TIMEOUT,
         )
+        if ca_file is None:
+            self._network.session.mount("https://", SystemTrustAdapter())
         self._network.session.hooks["response"].append(self._record_response)
         self._client: client.ClientV2 | None = None
 

@@ -55,6 +55,17 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
     assert published[-1].answer.startswith(f"{published[-1].token}.")
 
 
+def test_the_system_trust_store_applies_without_a_ca_file(
+    pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(pebble.ca_file))
+    with pytest.raises(OrderFailed, match="not trusted"):
+        Account(pebble.directory, new_account_key(), None).ensure_registered()
+    monkeypatch.delenv("REQUESTS_CA_BUNDLE")
+    monkeypatch.setenv("SSL_CERT_FILE", str(pebble.ca_file))
+    assert Account(pebble.directory, new_account_key(), None).ensure_registered().account
+
+
 def test_ca_errors_are_classified(pebble: Pebble) -> None:
     """A rejection counts as a failure for the hostname, but an unreachable CA does not."""
 

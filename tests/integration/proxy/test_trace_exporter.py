@@ -76,7 +76,9 @@ class AcceptingHandler(BaseHTTPRequestHandler):
         self.end_headers()
 
 
+@pytest.mark.parametrize("variable", ["OTEL_EXPORTER_OTLP_CERTIFICATE", "SSL_CERT_FILE"])
 def test_a_collector_with_a_private_ca(
+    variable: str,
     exporter: TraceExporter,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -94,7 +96,7 @@ def test_a_collector_with_a_private_ca(
             url = f"https://localhost:{server.server_port}"
             assert not export(exporter, f"{url}/untrusted")
             assert "the TLS handshake failed" in caplog.text
-            monkeypatch.setenv("OTEL_EXPORTER_OTLP_CERTIFICATE", str(tmp_path / "ca.pem"))
+            monkeypatch.setenv(variable, str(tmp_path / "ca.pem"))
             monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "30")
             assert export(exporter, f"{url}/trusted")
         finally:
