@@ -573,7 +573,10 @@ class Filters:
             exchange.routed = Routed(None, plugins)
             exchange.routed.allow = found.allow
             return found.reason
-        exchange.routed = Routed(found, plugins + found.route.plugins)
+        routed = exchange.routed = Routed(found, plugins + found.route.plugins)
+        routed.is_restricted = rules.is_restricted(
+            found, request.method, exchange.hostname, sni, request.target
+        )
         return None
 
     def shared_plugins(self, exchange: Exchange) -> tuple[PluginEntry, ...]:

@@ -50,7 +50,7 @@ from smartgw.proxy.log_line import build_log_entry
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.plugins.caching import made_private
 from smartgw.proxy.readmission import AdmittedRequest
-from smartgw.proxy.response_headers import ResponseHeaders, is_identified
+from smartgw.proxy.response_headers import ResponseHeaders, is_private
 from smartgw.proxy.selection import Selector
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.trace_environment import collector_url
@@ -781,10 +781,6 @@ class Proxy(ExchangeHandler):
             elif line[:11].lower() == b"set-cookie:":
                 line = self._headers.narrow_cookie(exchange, line)
             lines.append(line)
-        is_gateway_error = response.reason is not None
-        if not is_gateway_error and is_identified(exchange):
-            # The response may be meant for this caller alone, so shared caches must not store it.
-            lines = made_private(lines)
         self._send_local_reply(exchange, response.status, lines, body, response.close)
 
     def _send_local_reply(
@@ -802,6 +798,8 @@ class Proxy(ExchangeHandler):
         A gateway error is converted to a gRPC status if the request is a gRPC call. `grpc` asks for
         that conversion even though the status is the app's own.
         """
+        if exchange.reason is None and is_private(exchange):  # errors are `no-store` already
+            lines = made_private(lines)
         # If the request was never charged, fall back to the local counts.
         limit_headers = exchange.limits or self.limits.headers_for(exchange)
         limit_headers.add_to(lines)

@@ -30,13 +30,20 @@ _MAX_COOKIE_WARNINGS: Final = 100
 _log = logging.getLogger(__name__)
 
 
-def is_identified(exchange: Exchange) -> bool:
-    """Return whether the gateway knows the caller, whose responses a CDN must not share.
+def is_private(exchange: Exchange) -> bool:
+    """Return whether a response is not for everyone, so that a shared cache must not store it.
 
     A `consumer` has presented an API key or a token, and a `user` was authenticated by a plugin.
+    Their responses may be personal even where the public is admitted too.
     """
+    if exchange.consumer is not None:
+        return True
     routed = exchange.routed
-    return exchange.consumer is not None or (routed is not None and routed.user != b"")
+    if routed is not None and (routed.is_restricted or routed.user != b""):
+        return True
+    # A client of the private listener needs no credential for a closed app.
+    access = None if exchange.vhost is None else exchange.vhost.config.access
+    return access is not None and access.closed
 
 
 class ResponseHeaders:
@@ -74,8 +81,7 @@ class ResponseHeaders:
             if exchange.routed is None or not exchange.routed.public_cors:
                 origin = exchange.request.captured.get(headers.ORIGIN)
                 cors.apply_config(vhost.config, origin, lines, head.marked)
-            if is_identified(exchange):
-                # Shared caches must not store a response that may be for this caller alone.
+            if is_private(exchange):
                 lines[:] = made_private(lines)
             lines.append(b"X-Request-Id: " + exchange.request_id)
             return

@@ -85,4 +85,5 @@ def read_plugin(
         reader.refuse("", f"would expose a secret; secrets are allowed only in {allowed_fields}")
     if reader.errors:
         raise RulesRefused(*reader.errors)
+    plugin.is_selective = plugin.admits_only_some()
     return plugin

@@ -57,6 +57,11 @@ class RespondPlugin(Plugin):
             allowed=exempt,
         )
 
+    def admits_only_some(self) -> bool:
+        # A maintenance page does not count as protection, but it hides the app all the same.
+        exempt = self._exempt_networks
+        return bool(exempt.listed(allowed=True)) and not exempt.allows_everyone()
+
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         return None if self._exempt_networks.find(exchange.client) else self._answer
 

@@ -118,6 +118,8 @@ class PluginRunner:
             head = exchange.request
             target = routed.target
             if result is None:
+                if plugin.is_selective and not plugin.is_exempt(head.target):
+                    routed.is_restricted = True
                 outcome = plugin.request(exchange, routed)
                 if outcome is not None and (plugin.prompts or isinstance(outcome, CheckPassword)):
                     outcome = _address_refusal(exchange, routed) or outcome

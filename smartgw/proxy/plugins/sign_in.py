@@ -120,6 +120,8 @@ class SignInPlugin(Plugin):
 
     def is_exempt(self, target: bytes) -> bool:
         """Return whether a target is below an exempt path, however the app decodes it."""
+        if not self._exempt:
+            return False
         path = target.partition(b"?")[0]
         if not (path + b"/").startswith(self._exempt) or len(path) > _MAX_EXEMPT_PATH_BYTES:
             return False
@@ -147,7 +149,7 @@ class SignInPlugin(Plugin):
         )
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
-        if self._exempt and self.is_exempt(exchange.request.target):
+        if self.is_exempt(exchange.request.target):
             return None
         return cast("Visit", routed.visit).authorize(self, exchange, routed)
 

@@ -22,8 +22,8 @@ def check_policy_name(name: object) -> str:
 class Admits:
     """Whom a guard lets through.
 
-    This is the only description of a guard. It decides the access level that an app reports, and
-    whether a change to its rules needs `force` or a warning.
+    This is the only description of a guard. It decides the access level that an app reports,
+    whether a change to its rules needs `force` or a warning, and whether responses are private.
 
     Attributes:
         credential: What gets a request through, such as "a password", or empty if nothing does.
@@ -69,6 +69,7 @@ class PluginEntry:
         prompts: whether the plugin can make a browser prompt for a password.
         rewrites: whether the plugin can change the request path.
         upstream: the only upstream whose requests the plugin applies to, or empty.
+        is_selective: the result of `admits_only_some`, which is too slow to call for each request.
         advice: a warning about a setting that is valid but probably unintended, or empty.
     """
 
@@ -79,6 +80,7 @@ class PluginEntry:
     prompts: bool = False
     rewrites: bool = False
     upstream: str = ""
+    is_selective: bool = False
     advice: str = ""
 
     def __init__(self, name: str, text: str) -> None:
@@ -94,3 +96,8 @@ class PluginEntry:
         if not self.guard:
             return None
         return Admits(anonymous_callers=f"the {self.name} plugin decides who gets in")
+
+    def admits_only_some(self) -> bool:
+        """Return whether the plugin lets chosen visitors through, and keeps the public out."""
+        admits = self.admits()
+        return admits is not None and not admits.anyone and admits != NOBODY

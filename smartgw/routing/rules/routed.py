@@ -186,6 +186,7 @@ class Routed:
         charged_app: for a forwarded request, the app that the client called if known, else "".
         operation: for a forwarded request, the format or price name that the sender supplied.
         user: the user name that `basic_auth` or `sign_in` has verified, or empty.
+        is_restricted: the route or one of the plugins that have run admits only some visitors.
         password_checks: the `CheckPassword` operations that the request has had to pass.
         visit: the `sign_in.Visit` of a request to an app whose visitors sign in, or None.
         is_still_allowed: given the exchange, returns whether the visitor's session is still valid.
@@ -206,6 +207,7 @@ class Routed:
         "guarded_in_response",
         "held",
         "io_result",
+        "is_restricted",
         "is_still_allowed",
         "max_body_bytes",
         "next_plugin",
@@ -248,6 +250,7 @@ class Routed:
         self.charged_app = ""
         self.operation = b""
         self.user = b""
+        self.is_restricted = False
         self.password_checks: tuple[object, ...] = ()
         self.visit: object = None
         self.is_still_allowed: Callable[[Any], bool] | None = None

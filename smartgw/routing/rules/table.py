@@ -219,6 +219,8 @@ class RouteTable:
             or self.statuses is not None
             or not any(map(_matches_everything, matches))  # other methods get 405
         )
+        self._matches_headers = any(match.headers or match.cookies for match in matches)
+        self._closed_routes = {route.name for route in rules.routes if self._is_closed(route)}
         # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
@@ -237,6 +239,12 @@ class RouteTable:
         """
         statuses = self.error_statuses(route)
         return len(statuses) > 0 and all([status in (401, 403) for status in statuses])
+
+    def _is_closed(self, route: Route) -> bool:
+        """Return whether a route keeps the public out."""
+        return bool(self.error_statuses(route)) or any(
+            [plugin.is_selective or plugin.fixed_status >= 400 for plugin in route.plugins]
+        )
 
     def _guards_of(self, route: Route) -> frozenset[str]:
         """Return a route's guards, in a form that can be compared between routes."""
@@ -277,6 +285,23 @@ class RouteTable:
         except MatchBudgetExceededError:
             return RouteMiss(Reason.HEADERS_TOO_LARGE)
         return found
+
+    def is_restricted(
+        self, found: FoundRoute, method: bytes, hostname: bytes, sni: bytes, target: bytes
+    ) -> bool:
+        """Return whether only some visitors reach a route. The arguments are those of `find`.
+
+        A header or a cookie acts as a credential if the same request is turned away without it.
+        """
+        match = found.match
+        if match.clients:
+            return True
+        if not (self._matches_headers and (match.headers or match.cookies or self._closed_routes)):
+            return False
+        public = self.find(method, hostname, sni, target, lines=())
+        if isinstance(public, RouteMiss):
+            return True
+        return public.route is not found.route and public.route.name in self._closed_routes
 
     def safe_rewrite(self, received: bytes, rewritten: bytes) -> bytes:
         """Merge the slashes that a client has moved to the start of a rewritten target.

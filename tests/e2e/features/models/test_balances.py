@@ -36,7 +36,7 @@ def test_reading_is_free_and_needs_no_scope_or_route(metered: BudgetGateway) -> 
     assert status < 300, body
     for remaining in (2, 1, 0, 0):
         response = gateway.request(host.hostname, PATH, "GET", bearer)
-        assert response.header("cache-control") == "no-store"
+        assert response.header("cache-control") == "private, no-store"
         day, group = json.loads(response.body)["budgets"]
         assert (day["name"], day["limit"], day["remaining"]) == ("caller-day", 2, remaining)
         assert (group["name"], group["remaining"]) == ("group-month", 10 + remaining)

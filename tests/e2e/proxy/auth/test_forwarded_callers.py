@@ -152,7 +152,9 @@ def test_private_caller_is_recognized_in_every_cluster(federation: Federation) -
     def status(port: int) -> int:
         with Downstream(("127.0.0.1", port)) as client:
             client.send(request)
-            return client.read_response().status
+            response = client.read_response()
+        assert response.status != 200 or response.header("cache-control") == "private"
+        return response.status
 
     for port in PRIVATE_PORTS.values():
         wait_until(lambda port=port: status(port) == 200)  # type: ignore[misc]
@@ -165,3 +167,20 @@ def test_private_caller_is_recognized_in_every_cluster(federation: Federation) -
                 peer.forward(app, federation.hostname(app), inside=is_private).status
                 == expected_status
             )
+
+
+def test_a_guarded_response_is_private_in_every_cluster(federation: Federation) -> None:
+    app = "app-office"
+    first = federation.gateways["c1"]
+    register(first, app)
+    rules = {"plugins": [{"ip_filter": {"allow": ["127.0.0.0/8"]}}]}
+    assert first.internal(f"/api/v3/apps/{app}/rules?wait=30", "PUT", rules)[0] == 201
+    for cluster_id in CLUSTER_IDS:
+        federation.host(cluster_id, app)
+
+    def is_private(gateway: Gateway) -> bool:
+        response = gateway.request(federation.hostname(app))
+        return (response.status, response.header("cache-control")) == (200, "private")
+
+    for gateway in federation.gateways.values():
+        wait_until(partial(is_private, gateway))
