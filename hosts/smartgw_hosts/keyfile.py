@@ -19,7 +19,17 @@ _MAX_FILE_BYTES = 256
 
 
 class KeyFileError(Exception):
-    """A key file cannot be used. The message gives the path, the reason and the fix."""
+    """A key file cannot be used. The message gives the path, the reason and the fix.
+
+    Attributes:
+        problem: the message without its advice about host keys, for other kinds of keys.
+        advice: the rest of the message, or empty.
+    """
+
+    def __init__(self, problem: str, advice: str = "") -> None:
+        super().__init__(f"{problem}; {advice}" if advice else problem)
+        self.problem = problem
+        self.advice = advice
 
 
 class MalformedKeyFile(KeyFileError):
@@ -39,9 +49,9 @@ def generate(path: str | Path) -> Identity:
             file.write(content_of(seed).encode("ascii"))
     except FileExistsError:
         raise KeyFileError(
-            f"{path}: the file already exists, and a key is never overwritten; run `smartgw "
-            f"debug keypairs show {path}` to print its public key (add --host, --app and --cluster "
-            "for its enrollment command), or choose another name to create a new key"
+            f"{path}: the file already exists, and a key is never overwritten",
+            f"run `smartgw debug keypairs show {path}` to print its public key (add --host, --app "
+            "and --cluster for its enrollment command), or choose another name to create a new key",
         ) from None
     except OSError as error:
         raise KeyFileError(f"{path}: cannot be created ({error.strerror})") from None
@@ -82,8 +92,8 @@ def load(path: str | Path) -> Identity:
             content = file.read(_MAX_FILE_BYTES)
     except OSError as error:
         raise KeyFileError(
-            f"{path}: cannot be read ({error.strerror}); create a key with `smartgw debug keypairs "
-            "create`"
+            f"{path}: cannot be read ({error.strerror})",
+            "create a key with `smartgw debug keypairs create`",
         ) from None
     try:
         return Identity.from_seed(_parse_seed(content.decode("ascii")))
@@ -91,16 +101,16 @@ def load(path: str | Path) -> Identity:
         # Raise outside the handler, because the cause or context could reveal part of the seed.
         pass
     raise MalformedKeyFile(
-        f"{path}: not a key file (expected one line: {_PREFIX} and 43 base64url characters); "
+        f"{path}: not a key file (expected one line: {_PREFIX} and 43 base64url characters)",
         "restore it, or create a new key with `smartgw debug keypairs create` and enroll the new "
-        "key"
+        "key",
     )
 
 
 def _check_mode(path: str | Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
         raise KeyFileError(
-            f"{path}: not a file; specify a file created by `smartgw debug keypairs create`"
+            f"{path}: not a file", "specify a file created by `smartgw debug keypairs create`"
         )
     if system.shared_permissions(mode):
         raise KeyFileError(

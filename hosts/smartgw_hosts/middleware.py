@@ -18,6 +18,7 @@ from smartgw_hosts.protocol.challenge import (
 )
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER, TOKEN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
 
 if TYPE_CHECKING:  # aiohttp is an optional dependency
@@ -33,10 +34,10 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 ASGIApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 _OWNER_UNKNOWN_TEXT = tuple(part.decode() for part in OWNER_UNKNOWN_HEADER)
-_FORBIDDEN_BODY = json.dumps({"error": NOT_A_GATEWAY}).encode()
+_FORBIDDEN_BODY = error_body(403, REQUEST_REFUSED, NOT_A_GATEWAY)
 _CLOSE = (b"connection", b"close")
 _TIMEOUT_RESPONSE = Answer(
-    408, json.dumps({"error": "timed out reading the challenge body"}).encode()
+    408, error_body(408, REQUEST_REFUSED, "timed out reading the challenge body")
 )
 
 

@@ -144,13 +144,19 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
         problems = ApiClient(endpoint).get("/api/v3/problems")["problems"]
         return {"status": status, "hosts": hosts, "problems": problems}
 
-    results = client.query_gateways(
-        [selected],
-        lambda target: {**details(target), "installation": installation.fetch_overview(target)},
-    )
-    if "tenant-scoped" in results[0].get("error", ""):
+    def details_and_overview(endpoint: ApiEndpoint) -> dict[str, Any]:
+        try:
+            report = details(endpoint)
+        except CommandError as error:
+            if error.reason == "not_allowed":
+                installation.fetch_overview(endpoint)  # raises if the token is a tenant's
+            raise
+        return {**report, "installation": installation.fetch_overview(endpoint)}
+
+    results = client.query_gateways([selected], details_and_overview)
+    if results[0].get("reason") == installation.TENANT_TOKEN:
         return _show_for_tenant(selected, args)
-    if "cannot reach" in results[0].get("error", ""):
+    if results[0].get("reason") == client.NO_CONNECTION:
         results[0]["error"] = _supervisor_error(selected, args) or results[0]["error"]
     overview = results[0].pop("installation", {"connected": False, "clusters": [], "gateways": []})
     if overview["gateways"] and (args.gateways or args.hosts or args.json):

@@ -43,6 +43,8 @@ LIST_PAGE_SIZE = 1000
 UPDATE_ATTEMPTS = 10
 MAX_CONCURRENT = 8
 """The maximum number of gateways that a command queries concurrently."""
+NO_CONNECTION = "no_connection"
+"""The reason of the error for a gateway that could not be connected to."""
 MAX_NAMES = 20_000
 """The maximum number of names searched for a suggestion. That many take about half a second."""
 _OPERATOR_ATTEMPT_DELAYS = (0.0, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8)
@@ -82,8 +84,8 @@ class Unreachable(CommandError):
         changed: Whether a write was sent and may have been applied.
     """
 
-    def __init__(self, text: str, *, changed: bool = False) -> None:
-        super().__init__(text)
+    def __init__(self, text: str, *, changed: bool = False, reason: str = "") -> None:
+        super().__init__(text, reason=reason)
         self.changed = changed
 
 
@@ -365,7 +367,7 @@ def _send_once(
         elif _is_this_machine(endpoint):
             fix = "to see why, run: smartgw status"
         raise Unreachable(
-            f"cannot reach a gateway at {endpoint.address} ({reason}); {fix}"
+            f"cannot reach a gateway at {endpoint.address} ({reason}); {fix}", reason=NO_CONNECTION
         ) from None
     finally:
         if connection is not None:
@@ -442,7 +444,7 @@ def response_body(answer: ApiResponse, expected: Sequence[int] = (200,)) -> Any:
         )
     if answer.detail("reason") == "needs_force":
         raise CommandError("nothing was changed; to accept these effects, add --force")
-    raise CommandError(answer.error)
+    raise CommandError(answer.error, reason=answer.detail("reason") or "")
 
 
 def _is_confirmed() -> bool:
@@ -508,7 +510,8 @@ class ApiClient:
             if reason in _LIST_ENDPOINTS:
                 raise CommandError(answer.error + self.name_advice(reason, name))
             # Only a resource's own command reports the other reasons, and it has a `list` action.
-            hint = "; use `list` to see the names" if answer.error.endswith("not found") else ""
+            is_unknown_name = str(reason).startswith("unknown_")
+            hint = "; use `list` to see the names" if is_unknown_name else ""
             raise CommandError(answer.error + hint)
         return response_body(answer, (200, 201, 204))
 
@@ -675,7 +678,8 @@ def query_gateways(
     """Query all gateways concurrently.
 
     Returns:
-        One dict per gateway, with its `endpoint` and either the query result or an `error`.
+        One dict per gateway, with its `endpoint` and either the query result or an `error`,
+        which may come with a `reason`.
     """
     futures = [Future[Mapping[str, Any]]() for _ in gateways]
     slots = threading.Semaphore(MAX_CONCURRENT)
@@ -685,7 +689,8 @@ def query_gateways(
             with slots:
                 future.set_result(query(gateway))
         except CommandError as error:
-            future.set_result({"error": str(error)})
+            reason = {"reason": error.reason} if error.reason else {}
+            future.set_result({"error": str(error), **reason})
         except BaseException as error:
             future.set_exception(error)
 

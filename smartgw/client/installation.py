@@ -12,6 +12,9 @@ CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", 
 GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
 PATH = "/api/v3/gateways"
 
+TENANT_TOKEN = "tenant_token"
+"""The reason of the error that `fetch_overview` raises for a tenant-scoped token."""
+
 Overview = Mapping[str, Any]
 """The body of `GET /api/v3/gateways`."""
 
@@ -20,7 +23,9 @@ def fetch_overview(endpoint: ApiEndpoint) -> Overview:
     """Fetch the clusters, and the gateways that have reported. Raises CommandError on failure."""
     overview: Overview = response_body(send_api_request(endpoint, "GET", PATH))
     if overview["answered_by"] is None:
-        raise CommandError("a tenant-scoped token cannot list the platform's gateways")
+        raise CommandError(
+            "a tenant-scoped token cannot list the platform's gateways", reason=TENANT_TOKEN
+        )
     return {**overview, "gateways": [row for row in overview["gateways"] if row["last_seen"]]}
 
 

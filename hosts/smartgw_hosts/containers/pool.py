@@ -165,8 +165,7 @@ class ContainerPool(AppPool):
             if self._was_up:
                 _log.info("%s at %s is back", self._source, self._address.authority)
         elif self._was_up and not self._closed:
-            text = failure.text.partition(": ")[0]  # the rest is advice for a sidecar's options
-            _log.warning("%s at %s %s", self._source, self._address.authority, text)
+            _log.warning("%s at %s %s", self._source, self._address.authority, failure.problem)
 
     def track_downtime(self) -> None:
         """Record a change of `up` for `problem`."""

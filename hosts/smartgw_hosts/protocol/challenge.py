@@ -17,6 +17,7 @@ from smartgw_hosts.protocol.headers import TOKEN_HEADER
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
 from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.protocol.placement import NOTICE_HEADER
+from smartgw_hosts.protocol.refusals import ChallengeRefusal, error_body
 from smartgw_hosts.protocol.strict_json import parse_object
 
 PATH = b"/.well-known/smartgw/challenge"
@@ -28,8 +29,6 @@ MAX_CHALLENGE_BYTES = 4096
 
 MAX_SKEW_MS = 30_000
 """Maximum clock difference between the gateway and the host."""
-_WRONG_ADDRESS = "this host does not announce that address"
-_STALE = f"issued more than {MAX_SKEW_MS // 1000} s from this host's clock"
 _UNTRUSTED = "the challenge is not signed by a key that this host trusts"
 NOT_A_GATEWAY = "this host serves only its gateways"
 """The message for a request that follows no trusted challenge."""
@@ -67,11 +66,13 @@ class Verdict:
     Attributes:
         detail: one printable ASCII line for operators.
         token_line: a header line that the host requires in each request on the connection.
+        refusal: the host's reason for refusing, or None if it gave none that this version knows.
     """
 
     reason: Proof
     detail: str = ""
     token_line: bytes = field(default=b"", repr=False)
+    refusal: ChallengeRefusal | None = None
 
     @property
     def ok(self) -> bool:
@@ -192,42 +193,38 @@ def verify_response(challenge: Challenge, status: int, body: bytes) -> Verdict:
     return Verdict(Proof.OK, token_line=TOKEN_HEADER + b": " + token.encode() if token else b"")
 
 
-def refused_as_stale(verdict: Verdict) -> bool:
-    """Return whether the host rejected the challenge because of its timestamp."""
-    return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_STALE)
-
-
-def refused_as_untrusted(verdict: Verdict) -> bool:
-    """Return whether the challenge reached the right host, which does not trust its sender."""
-    return verdict.reason is Proof.REFUSED and _UNTRUSTED in verdict.detail
-
-
-def refused_as_wrong_address(verdict: Verdict) -> bool:
-    """Return whether the host refused because it now announces another address."""
-    return verdict.reason is Proof.REFUSED and verdict.detail.endswith(_WRONG_ADDRESS)
-
-
 def _unsigned_verdict(status: int, body: bytes) -> Verdict:
     """Return the verdict for an unsigned response: a host's refusal or an unexpected status."""
     if status in _DECLINE_STATUSES and len(body) <= MAX_CHALLENGE_BYTES:
         try:
-            error = _string(parse_object(body), "error")
+            reason, message = _parse_refusal(body)
         except ValueError:
             pass
         else:
             # The text is untrusted, so truncate and escape it before it reaches logs and the
             # status.
-            return Verdict(Proof.REFUSED, f"status {status}: {ascii(error[:200])[1:-1]}")
+            detail = f"status {status}: {ascii(message[:200])[1:-1]}"
+            refusal = next((known for known in ChallengeRefusal if known == reason), None)
+            return Verdict(Proof.REFUSED, detail, refusal=refusal)
     hint = ": run the SDK's middleware or `smartgw host` there" if status == 404 else ""
     return Verdict(Proof.BAD_STATUS, f"status {status}{hint}")
 
 
-class _Declined(Exception):
-    """The host declines to sign. The status and message become the response."""
+def _parse_refusal(body: bytes) -> tuple[str, str]:
+    """Return the reason and the message of an error body. Raises ValueError."""
+    error = parse_object(body).get("error")
+    if not isinstance(error, dict):
+        raise ValueError("error: must be an object")
+    return _string(error, "reason"), _string(error, "message")
 
-    def __init__(self, status: int, text: str) -> None:
+
+class _Declined(Exception):
+    """The host declines to sign. The status, reason and message become the response."""
+
+    def __init__(self, status: int, reason: ChallengeRefusal, text: str) -> None:
         super().__init__(text)
         self.status = status
+        self.reason = reason
         self.text = text
 
 
@@ -308,7 +305,8 @@ class ChallengeResponder:
         except _Declined as declined:
             if declined.status == 403:
                 self.declined = declined.text
-            return Answer(declined.status, json.dumps({"error": declined.text}).encode())
+            refusal = error_body(declined.status, declined.reason, declined.text)
+            return Answer(declined.status, refusal)
         if notice:
             self.on_notice(notice.decode("latin-1"))
         if signer is not None:
@@ -322,14 +320,20 @@ class ChallengeResponder:
     def _check_recipient(self, challenge: Challenge) -> None:
         """Reject a challenge for another host or address, which an attacker may have relayed."""
         if challenge.host_id != self._host_id:
-            raise _Declined(403, "the challenge is for a different host")
+            raise _Declined(
+                403, ChallengeRefusal.WRONG_HOST, "the challenge is for a different host"
+            )
         if challenge.cluster_id != self._cluster_id:
-            raise _Declined(403, "this host belongs to a different cluster")
+            raise _Declined(
+                403, ChallengeRefusal.WRONG_HOST, "this host belongs to a different cluster"
+            )
         if challenge.key != self._identity.public_key:
-            raise _Declined(403, "this host has a different key")
+            raise _Declined(403, ChallengeRefusal.WRONG_HOST, "this host has a different key")
         announced = {parse_address(address) for address in self._addresses()}
         if parse_address(challenge.address) not in announced:
-            raise _Declined(403, _WRONG_ADDRESS)
+            raise _Declined(
+                403, ChallengeRefusal.WRONG_ADDRESS, "this host does not announce that address"
+            )
 
     def _check_sender(
         self, challenge: Challenge, notice: bytes, document: dict[str, object]
@@ -341,14 +345,18 @@ class ChallengeResponder:
             signer = PublicKey.parse(_string(document, "signer"))
             signature = decode64(_string(document, "signature"))
             if not self.trusts(signer):
-                raise _Declined(403, f"{_UNTRUSTED}, but by {signer.text}")
+                raise _Declined(
+                    403, ChallengeRefusal.UNTRUSTED, f"{_UNTRUSTED}, but by {signer.text}"
+                )
             listed = document.get("cluster_keys")
             keys = [PublicKey.parse(str(key)) for key in listed] if type(listed) is list else []
         except ValueError:
-            raise _Declined(403, f"{_UNTRUSTED}; gateways need identity.seed_file") from None
+            raise _Declined(
+                403, ChallengeRefusal.UNTRUSTED, f"{_UNTRUSTED}; gateways need identity.seed_file"
+            ) from None
         signed = _gateway_signed_bytes(challenge, notice, keys)
         if not signer.verify(GATEWAY_CONTEXT, signed, signature):
-            raise _Declined(403, _UNTRUSTED)
+            raise _Declined(403, ChallengeRefusal.UNTRUSTED, _UNTRUSTED)
         return signer, keys
 
     def _check_fresh(self, challenge: Challenge, now: float, now_ms: int) -> None:
@@ -358,14 +366,15 @@ class ChallengeResponder:
         """
         if abs(challenge.issued_ms - now_ms) > MAX_SKEW_MS:
             self._on_skew(challenge.gateway_id, (challenge.issued_ms - now_ms) / 1000)
-            raise _Declined(403, _STALE)
+            text = f"issued more than {MAX_SKEW_MS // 1000} s from this host's clock"
+            raise _Declined(403, ChallengeRefusal.STALE, text)
         while self._nonces and (
             len(self._nonces) >= MAX_NONCES
             or next(iter(self._nonces.values())) <= now - NONCE_TTL_SECONDS
         ):
             self._nonces.popitem(last=False)
         if challenge.nonce in self._nonces:
-            raise _Declined(409, "this nonce has been used")
+            raise _Declined(409, ChallengeRefusal.REPLAYED, "this nonce has been used")
         self._nonces[challenge.nonce] = now
 
 
@@ -373,15 +382,19 @@ def _check_request(
     method: bytes, raw_target: bytes, headers: Iterable[tuple[bytes, bytes]], body: bytes
 ) -> None:
     if raw_target != PATH:
-        raise _Declined(400, f"the raw target must be exactly {PATH.decode()}")
+        raise _Declined(
+            400, ChallengeRefusal.MALFORMED, f"the raw target must be exactly {PATH.decode()}"
+        )
     if method != b"POST":
-        raise _Declined(405, "the method must be POST")
+        raise _Declined(405, ChallengeRefusal.WRONG_METHOD, "the method must be POST")
     for name, _ in headers:
         # Strip characters that some parsers ignore or treat as equivalent.
         if name.translate(None, b"-_ \t").lower() in (b"via", b"forwarded"):
-            raise _Declined(403, "came through a proxy")
+            raise _Declined(403, ChallengeRefusal.PROXIED, "came through a proxy")
     if len(body) > MAX_CHALLENGE_BYTES:
-        raise _Declined(400, f"the body must not exceed {MAX_CHALLENGE_BYTES} bytes")
+        raise _Declined(
+            400, ChallengeRefusal.MALFORMED, f"the body must not exceed {MAX_CHALLENGE_BYTES} bytes"
+        )
 
 
 def _parse_challenge(body: bytes) -> tuple[Challenge, dict[str, object]]:
@@ -400,9 +413,9 @@ def _parse_challenge(body: bytes) -> tuple[Challenge, dict[str, object]]:
             issued_ms=issued,
         )
     except AddressRefused as error:
-        raise _Declined(400, f"address: {error}") from None
+        raise _Declined(400, ChallengeRefusal.MALFORMED, f"address: {error}") from None
     except ValueError as error:
-        raise _Declined(400, f"challenge: {error}") from None
+        raise _Declined(400, ChallengeRefusal.MALFORMED, f"challenge: {error}") from None
     return challenge, document
 
 

@@ -35,9 +35,9 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
 from smartgw_hosts.sidecar.replies import (
     answer_challenge,
-    error_body,
     error_headers,
     iter_headers,
     local_reply,
@@ -563,7 +563,7 @@ class HttpConnection(SidecarConnection):
             self.transport.abort()
             return
         if self._writing is not Writing.DONE or self._request is None:
-            body = error_body(status, "request_refused", reason)
+            body = error_body(status, REQUEST_REFUSED, reason)
             self.transport.write(local_reply(status, body, b"Connection: close"))
         self._linger()
 

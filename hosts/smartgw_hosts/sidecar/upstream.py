@@ -70,10 +70,18 @@ class _Response(NamedTuple):
 
 
 class AppFailure(NamedTuple):
-    """Why an app gets no requests: a `reason` for the gateways, and a `text` for the log."""
+    """Why an app gets no requests: a `reason` for the gateways, and a `text` for the log.
+
+    The text consists of the `problem`, and of a `fix` that refers to a sidecar's options.
+    """
 
     reason: str
-    text: str
+    problem: str
+    fix: str = ""
+
+    @property
+    def text(self) -> str:
+        return f"{self.problem}: {self.fix}" if self.fix else self.problem
 
 
 async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Response:
@@ -593,25 +601,25 @@ class KeyMismatch(OSError):
     """The app's public key is not one of the pinned keys."""
 
 
-def _describe_connect_error(error: OSError) -> str:
+def _describe_connect_error(error: OSError) -> tuple[str, str]:
     """Describe why connecting to the app failed, and how to fix it."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"has no valid certificate ({error.verify_message}): {UNTRUSTED_CERTIFICATE_FIX}"
+        return f"has no valid certificate ({error.verify_message})", UNTRUSTED_CERTIFICATE_FIX
     if isinstance(error, KeyMismatch):
-        return f"{error}: if the key was replaced on purpose, update --upstream-key"
+        return str(error), "if the key was replaced on purpose, update --upstream-key"
     if isinstance(error, socket.gaierror):
-        return f"has a hostname that does not resolve ({error.strerror}): correct its URL or DNS"
+        return f"has a hostname that does not resolve ({error.strerror})", "correct its URL or DNS"
     if isinstance(error, PermissionError):
-        return "cannot be reached (permission denied): give this user access to it"
+        return "cannot be reached (permission denied)", "give this user access to it"
     refused = isinstance(error, ConnectionRefusedError)
     problem = "refuses connections" if refused else "cannot be reached"
-    return f"{problem}: waiting for it; start it, or correct its URL"
+    return problem, "waiting for it; start it, or correct its URL"
 
 
 def _connect_failure(error: OSError) -> AppFailure:
     # A connection to a frozen app times out once the app's listen queue is full.
     reason = APP_UNRESPONSIVE if isinstance(error, TimeoutError) else APP_UNREACHABLE
-    return AppFailure(reason, _describe_connect_error(error))
+    return AppFailure(reason, *_describe_connect_error(error))
 
 
 class AppPool:
@@ -842,7 +850,7 @@ class AppPool:
         with contextlib.closing(transport):
             speaks = await speaks_http2(reader, transport)
         fix = "remove --http2, or configure the app for HTTP/2 without TLS"
-        failure = AppFailure(APP_UNREACHABLE, f"does not respond to HTTP/2: {fix}")
+        failure = AppFailure(APP_UNREACHABLE, "does not respond to HTTP/2", fix)
         self._set_state(None if speaks else failure)
 
     def _changes_state(self, failure: AppFailure | None) -> bool:

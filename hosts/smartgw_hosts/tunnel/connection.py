@@ -26,7 +26,8 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.sidecar.replies import error_body, error_headers
+from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
+from smartgw_hosts.sidecar.replies import error_headers
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
     SIDECAR_HEADERS,
@@ -441,7 +442,7 @@ class TunneledRequest:
             request, head = _REQUESTS.convert(headers, done, self._key)
         except MessageRefused as refused:
             self._send_local_reply(
-                refused.status, error_body(refused.status, "request_refused", refused.reason)
+                refused.status, error_body(refused.status, REQUEST_REFUSED, refused.reason)
             )
             return
         self._request = request
@@ -654,9 +655,7 @@ class TunneledRequest:
             self._drop_app(clean=False)
             self._send_local_reply(
                 400,
-                error_body(
-                    400, "request_refused", "the app does not accept WebSockets at this path"
-                ),
+                error_body(400, REQUEST_REFUSED, "the app does not accept WebSockets at this path"),
             )
             return
         status = b"%d" % response.status

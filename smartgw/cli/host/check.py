@@ -33,6 +33,7 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
+from smartgw_hosts.protocol.refusals import ChallengeRefusal
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import format_pinned_key, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
@@ -243,7 +244,7 @@ class _Check:
             verdict = challenge.verify_response(
                 probe, response.status, response.read(challenge.MAX_CHALLENGE_BYTES)
             )
-            return verdict.ok or challenge.refused_as_untrusted(verdict)
+            return verdict.ok or verdict.refusal is ChallengeRefusal.UNTRUSTED
         except (OSError, http.client.HTTPException):
             return False
         finally:

@@ -112,74 +112,77 @@ def with_routing(
     return [replace(record, required=True) for record in required] + alternatives
 
 
-def hint(finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecord]) -> str:
-    """Return advice for a failed check, or "" if the domain is proven."""
+def hint(
+    finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecord]
+) -> tuple[str, str]:
+    """Return why a check failed and how to fix it. Both are "" if the domain is proven."""
     if finding.reason is None or not records:
-        return ""
+        return "", ""
     expected_record = next((record for record in records if record.proof is proof), records[0])
     seen = finding.seen
     instruction = _instruction(expected_record)
     match finding.reason:
         case ProofFailure.NOT_FOUND:
-            return f"no record was found yet: {_instruction(records[0])}"
+            return "no record was found yet", _instruction(records[0])
         case ProofFailure.OTHER_VALUE:
-            return f"{expected_record.name} has the wrong value {seen}: {instruction}"
+            return f"{expected_record.name} has the wrong value {seen}", instruction
         case ProofFailure.ALTERED:
-            return f"the value was altered to {seen}: {instruction}, without quotes"
+            return f"the value was altered to {seen}", f"{instruction}, without quotes"
         case ProofFailure.WRONG_NAME:
-            return f"the record has the wrong name {seen}: delete it, and {instruction}"
+            return f"the record has the wrong name {seen}", f"delete it, and {instruction}"
         case ProofFailure.SHARED_TARGET:
-            return f"{seen} is not this domain's verification target: {instruction}"
+            return f"{seen} is not this domain's verification target", instruction
         case ProofFailure.NO_CNAME:
             if not records[0].routes:
-                return f"no record was found yet: {_txt_instruction(records)}"
+                return "no record was found yet", _txt_instruction(records)
             return (
-                "the name has address records but no CNAME: delete them and "
-                f"{_instruction(records[0])} To keep a CDN or the current server instead, "
-                f"{_txt_instruction(records)}"
+                "the name has address records but no CNAME",
+                f"delete them and {_instruction(records[0])} To keep a CDN or the current server "
+                f"instead, {_txt_instruction(records)}",
             )
         case ProofFailure.LOOP:
-            return f"the CNAME chain of {expected_record.name} loops or is too long: {instruction}"
+            return f"the CNAME chain of {expected_record.name} loops or is too long", instruction
         case ProofFailure.NOT_PROPAGATED:
             return (
-                f"the record is missing on some name servers ({seen}): wait, or contact your DNS "
-                "provider"
+                f"the record is missing on some name servers ({seen})",
+                "wait, or contact your DNS provider",
             )
         case ProofFailure.STALE_CACHE:
             return (
-                "all name servers have the record, but resolvers still cache the old answer: "
-                "wait for its TTL to expire"
+                "all name servers have the record, but resolvers still cache the old answer",
+                "wait for its TTL to expire",
             )
         case ProofFailure.GATEWAY_RESOLVER:
             return (
-                "the gateway's own DNS resolver does not answer: leave the domain's records as "
-                "they are; the operator must repair /etc/resolv.conf or domains.resolvers"
+                "the gateway's own DNS resolver does not answer",
+                "leave the domain's records as they are; the operator must repair "
+                "/etc/resolv.conf or domains.resolvers",
             )
         case ProofFailure.NO_ANSWER:
             return (
-                f"the domain's name servers do not answer ({seen or 'timeout'}): check that the "
-                "domain is registered and that they are running; if their addresses are private, "
-                "the operator must allow them in domains.private_networks"
+                f"the domain's name servers do not answer ({seen or 'timeout'})",
+                "check that the domain is registered and that they are running; if their "
+                "addresses are private, the operator must allow them in domains.private_networks",
             )
         case ProofFailure.DNSSEC_BOGUS:
             return (
-                "the domain's DNSSEC signatures are invalid: sign the zone again, or remove its "
-                "DS record"
+                "the domain's DNSSEC signatures are invalid",
+                "sign the zone again, or remove its DS record",
             )
         case ProofFailure.HTTP_ANSWER:
             return (
-                f"{expected_record.name} returned {seen}: make it return 200 with the expected "
-                "file content"
+                f"{expected_record.name} returned {seen}",
+                "make it return 200 with the expected file content",
             )
         case ProofFailure.HTTP_UNREACHABLE:
             return (
-                f"no web server answers for {expected_record.name} ({seen}): start it, or "
-                f"{_txt_instruction(records)}"
+                f"no web server answers for {expected_record.name} ({seen})",
+                f"start it, or {_txt_instruction(records)}",
             )
         case ProofFailure.ADDRESS_REFUSED:
             return (
-                f"the domain resolves to {seen}, which is not a public address: "
-                f"{_txt_instruction(records)}"
+                f"the domain resolves to {seen}, which is not a public address",
+                _txt_instruction(records),
             )
 
 

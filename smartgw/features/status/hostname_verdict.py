@@ -118,7 +118,7 @@ def _missing_proof(
     records = hints.expected_records(
         claim.domain, claim.app_id, claim.token, base, zone, shared_token
     )
-    why, _, fix = hints.hint(check.finding, check.proof, records).rpartition(": ")
+    why, fix = hints.hint(check.finding, check.proof, records)
     if verified:
         # After a DNS fix, one cluster sees the change before the others.
         why = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(failed)}: {why}"

@@ -132,10 +132,14 @@ def machine_arguments(
 
 def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
     """Raise CommandError if a repeated command asks for something other than the first did."""
-    changes = [
-        f"a different {flag}" if current is None or "\n" in str(current) else f"{flag} {current}"
+    changed = {
+        flag: current
         for flag, (given, current) in arguments.items()
         if given not in (None, current)
+    }
+    changes = [
+        f"a different {flag}" if current is None or "\n" in str(current) else f"{flag} {current}"
+        for flag, current in changed.items()
     ]
     # The options of `gateways set-address`, each with the text that precedes its value.
     settable = {flag: f"{flag} " for flag in ("--address", "--public-address", "--public-ipv6")}
@@ -153,7 +157,7 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
         )
     if changes:
         advice = f"to change a setting, use `smartgw config set` or edit {directory.config}"
-        if any(change.startswith("--port ") for change in changes):
+        if any(flag.startswith("--port ") for flag in changed):
             advice = f"only these ports can be changed: {', '.join(CHANGEABLE_PORTS)}"
         raise CommandError(
             f"this machine is already set up with {' and '.join(changes)}, so nothing was changed; "

@@ -48,12 +48,11 @@ from smartgw_hosts.protocol.challenge import (
     Challenge,
     Proof,
     Verdict,
-    refused_as_stale,
-    refused_as_wrong_address,
     request,
     verify_response,
 )
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.protocol.refusals import ChallengeRefusal
 from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
 from smartgw_hosts.segments import connect_with_small_segments
 
@@ -206,7 +205,7 @@ class Dialer:
         try:
             return await self._dial_once(host_id, address, key)
         except ConnectFailed as failed:
-            stale = refused_as_stale(failed.verdict)
+            stale = failed.verdict.refusal is ChallengeRefusal.STALE
             if not stale or not clock.try_other_offset(issued, time.monotonic(), time.time()):
                 raise
         return await self._dial_once(host_id, address, key)
@@ -410,7 +409,10 @@ class Dialer:
                         ip, connect, self._connect_timeout / len(untried)
                     )
                 except ConnectFailed as failed:
-                    if refused_as_stale(failed.verdict) or refused_as_wrong_address(failed.verdict):
+                    if failed.verdict.refusal in (
+                        ChallengeRefusal.STALE,
+                        ChallengeRefusal.WRONG_ADDRESS,
+                    ):
                         raise  # the host itself responded, so other addresses will not help
                     if failed.verdict.reason is Proof.NOT_TRIED:
                         raise

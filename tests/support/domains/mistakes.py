@@ -66,7 +66,7 @@ class Tenant:
 
     def follow_hint(self, observation: CheckResult) -> None:
         """Follow the hint literally."""
-        hint = hints.hint(observation.finding, observation.proof, self.all_expected)
+        hint = ": ".join(hints.hint(observation.finding, observation.proof, self.all_expected))
         if wrong_name := re.search(r"the record has the wrong name (\S+): delete it", hint):
             self.records = {k: v for k, v in self.records.items() if k[0] != wrong_name[1]}
         instruction = re.search(r"set (TXT|CNAME) (\S+) to ([^\s,]+)", hint)

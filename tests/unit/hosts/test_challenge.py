@@ -3,6 +3,7 @@
 import json
 from collections.abc import Collection, Iterable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,15 +19,13 @@ from smartgw_hosts.protocol.challenge import (
     ChallengeResponder,
     Proof,
     Verdict,
-    refused_as_stale,
-    refused_as_untrusted,
-    refused_as_wrong_address,
     request,
     signed_bytes,
     verify_response,
 )
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.placement import NOTICE_HEADER
+from smartgw_hosts.protocol.refusals import ChallengeRefusal, error_body
 
 _ALICE = Identity.from_seed(b"a" * 32)
 _BOB = Identity.from_seed(b"b" * 32)
@@ -150,7 +149,7 @@ def test_a_relayed_challenge_is_not_signed(responder: ChallengeResponder, messag
     """A host signs only for its own ID, cluster, key and current addresses."""
     status, body = send_challenge(responder)
     assert status == 403
-    assert message in json.loads(body)["error"]
+    assert message in json.loads(body)["error"]["message"]
     assert verify_response(_CHALLENGE, status, body).reason is Proof.REFUSED
 
 
@@ -184,7 +183,7 @@ def test_a_request_through_a_proxy_is_not_signed(name: bytes) -> None:
     """Requests with `Via` or `ForwardingCheck`, in any spelling, are rejected."""
     status, body = send_challenge(_responder(), headers=[(b"Host", b"h"), (name, b"")])
     assert status == 403
-    assert "proxy" in json.loads(body)["error"]
+    assert "proxy" in json.loads(body)["error"]["message"]
 
 
 @pytest.mark.parametrize("name", [b"Via-X", b"X-Via", b"Forwarded-For", b"", b"\xff", b"Trivia"])
@@ -268,7 +267,7 @@ def test_a_malformed_challenge_is_not_signed(body: bytes) -> None:
     """A malformed or ambiguous challenge is rejected."""
     status, answer = send_challenge(_responder(), body)
     assert status == 400
-    assert json.loads(answer)["error"].isprintable()
+    assert json.loads(answer)["error"]["message"].isprintable()
 
 
 def test_a_body_of_the_largest_size_is_read() -> None:
@@ -323,12 +322,12 @@ def test_the_memory_for_nonces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     ("status", "body", "reason"),
     [
-        (403, b'{"error": "the challenge is for a different host"}', Proof.REFUSED),
-        (409, b'{"error": "this nonce has been used"}', Proof.REFUSED),
+        (403, error_body(403, "wrong_host", "not me"), Proof.REFUSED),
+        (409, error_body(409, "replayed", "seen before"), Proof.REFUSED),
         (403, b"<html>forbidden", Proof.BAD_STATUS),
         (403, b'{"error": {"code": 1}}', Proof.BAD_STATUS),
-        (404, b'{"error": "not found"}', Proof.BAD_STATUS),
-        (500, b'{"error": "oops"}', Proof.BAD_STATUS),
+        (404, error_body(404, "stale", "not found"), Proof.BAD_STATUS),
+        (500, error_body(500, "stale", "oops"), Proof.BAD_STATUS),
         (302, b"", Proof.BAD_STATUS),
         (201, b"", Proof.BAD_STATUS),
         (200, b"", Proof.BAD_ANSWER),
@@ -381,7 +380,7 @@ def test_signature_from_another_context_is_rejected() -> None:
 
 def test_host_error_text_is_sanitized() -> None:
     """The text is truncated and escaped before it reaches logs or status."""
-    body = json.dumps({"error": "x\n\x1b[2J\u202e" + "y" * 3000}).encode()
+    body = error_body(403, "stale", "x\n\x1b[2J\u202e" + "y" * 3000)
     detail = verify_response(_CHALLENGE, 403, body).detail
     assert detail.isprintable()
     assert detail.isascii()
@@ -455,8 +454,11 @@ def test_a_host_refuses_a_sender_that_it_does_not_trust(body: bytes) -> None:
     responder = _guarded_responder()
     status, answer = send_challenge(responder, body)
     assert status == 403
-    assert refused_as_untrusted(verify_response(_CHALLENGE, status, answer))
-    assert (responder.signed_at, responder.declined) == (None, json.loads(answer)["error"])
+    assert verify_response(_CHALLENGE, status, answer).refusal is ChallengeRefusal.UNTRUSTED
+    assert (responder.signed_at, responder.declined) == (
+        None,
+        json.loads(answer)["error"]["message"],
+    )
     assert send_challenge(responder, _signed_body(_GATEWAY), now=7.0)[0] == 200
     assert (responder.signed_at, responder.declined) == (7.0, "")
 
@@ -469,14 +471,30 @@ def test_a_notice_is_sent_only_if_there_is_one_and_is_signed() -> None:
 
 
 def test_a_gateway_tells_refusals_apart() -> None:
-    def kinds(verdict: Verdict) -> list[bool]:
-        checks = (refused_as_stale, refused_as_untrusted, refused_as_wrong_address)
-        return [check(verdict) for check in checks]
+    used = _responder()
+    assert send_challenge(used)[0] == 200
+    answers = {
+        "malformed": send_challenge(_responder(), b"{}"),
+        "proxied": send_challenge(_responder(), headers=[(b"via", b"1.1 proxy")]),
+        "wrong_host": send_challenge(_responder(host_id="h2")),
+        "wrong_address": send_challenge(_responder(addresses=[])),
+        "stale": send_challenge(_responder(), now_ms=0),
+        "replayed": send_challenge(used),
+    }
+    for reason, answer in answers.items():
+        assert verify_response(_CHALLENGE, *answer).refusal == reason
 
-    stale = verify_response(_CHALLENGE, *send_challenge(_responder(), now_ms=0))
-    assert kinds(stale) == [True, False, False]
-    moved = verify_response(_CHALLENGE, *send_challenge(_responder(addresses=[])))
-    assert kinds(moved) == [False, False, True]
+
+def test_only_the_reason_of_a_refusal_counts() -> None:
+    translated = verify_response(_CHALLENGE, 403, error_body(403, "stale", "Uhr geht falsch"))
+    assert translated.refusal is ChallengeRefusal.STALE
+    unknown = verify_response(_CHALLENGE, 403, error_body(403, "newer", "stale"))
+    assert (unknown.reason, unknown.refusal) == (Proof.REFUSED, None)
+
+
+def test_the_protocol_page_lists_every_reason() -> None:
+    page = (Path(__file__).parents[3] / "docs/internals/host-protocol.md").read_text()
+    assert [reason for reason in ChallengeRefusal if f"| `{reason}` |" not in page] == []
 
 
 def test_a_host_reports_how_far_its_clock_is_from_the_gateways() -> None:
@@ -492,5 +510,5 @@ def test_a_host_reports_how_far_its_clock_is_from_the_gateways() -> None:
 def test_a_response_of_the_largest_size_is_read() -> None:
     status, body = send_challenge(_responder())
     assert verify_response(_CHALLENGE, status, body.ljust(4096)).ok
-    refusal = verify_response(_CHALLENGE, 403, b'{"error": "no"}'.ljust(4096))
+    refusal = verify_response(_CHALLENGE, 403, error_body(403, "other", "no").ljust(4096))
     assert refusal == Verdict(Proof.REFUSED, "status 403: no")

@@ -62,7 +62,8 @@ async def probe_address(ticket: ProbeTicket, address: str) -> ProbeObservation:
                 writer.transport.abort()
     except OSError as error:
         if not data:
-            return replace(observation, fault=_describe_error(error))
+            tls_failed = isinstance(error, ssl.SSLError)
+            return replace(observation, fault=_describe_error(error), tls_failed=tls_failed)
     return _parse_response(observation, data, ticket.nonce)
 
 

@@ -112,7 +112,7 @@ def evaluate_probe(
         for item in observations:
             if item.fault and item.address not in own_addresses:
                 # Visitors may find a server there, even if this gateway has no route to it.
-                failure = "wrong_address" if item.fault.startswith("TLS") else "stray_address"
+                failure = "wrong_address" if item.tls_failed else "stray_address"
                 return replace(routing, failure=failure, detail=f"{item.address}: {item.fault}")
     return routing
 
@@ -125,7 +125,7 @@ def _is_conclusive(
         return False
     if observation.fault == PRIVATE_ADDRESS:
         return bool(own_addresses) and all(ip_address(own).is_global for own in own_addresses)
-    if observation.fault.startswith("TLS") and ticket.certificate is None:
+    if observation.tls_failed and ticket.certificate is None:
         return False  # the gateways themselves refuse the handshake
     if not ticket.https and observation.status // 100 == 3:
         return False  # a load balancer that terminates TLS redirects the probe to HTTPS

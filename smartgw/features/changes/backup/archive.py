@@ -156,7 +156,7 @@ def load_backup_key(path: Path) -> BackupKey:
     try:
         return BackupKey(path)
     except KeyFileError as error:
-        raise BackupError(f"--backup-key: {str(error).partition('; create a key')[0]}") from None
+        raise BackupError(f"--backup-key: {error.problem}") from None
 
 
 def read_backup(path: Path, key: envelope.ReadKey) -> Backup:

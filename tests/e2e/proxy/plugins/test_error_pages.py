@@ -5,7 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw_hosts.sidecar.replies import APP_ERRORS, error_body, error_headers, local_reply
+from smartgw_hosts.protocol.refusals import error_body
+from smartgw_hosts.sidecar.replies import APP_ERRORS, error_headers, local_reply
 from tests.support.plugin_gateway import PluginGateway
 from tests.support.rollout_gateways import call
 from tests.support.upstreams import respond_raw

@@ -59,7 +59,11 @@ def rendered(problems: HostnameProblems) -> list[Problem]:
         ([replace(ANSWER, address=OTHER), ProbeObservation(OWN, "timed out")], True, "live None"),
         ([ANSWER, NO_IPV6], True, "degraded stray_address"),
         ([THROUGH_CDN, NO_IPV6], True, "live None"),
-        ([ANSWER, ProbeObservation(OTHER, "TLS handshake failed")], True, "down wrong_address"),
+        (
+            [ANSWER, ProbeObservation(OTHER, "TLS handshake failed", tls_failed=True)],
+            True,
+            "down wrong_address",
+        ),
         ([ANSWER, ProbeObservation(OTHER, status=404)], True, "down wrong_address"),
         ([replace(THROUGH_CDN, needs_https=True)], False, "down cdn_redirect_loop"),
         ([replace(THROUGH_CDN, served=False, needs_sni=True)], False, "down cdn_sni"),

@@ -1,7 +1,6 @@
 """Tests challenge timestamps when the gateway's wall clock jumps."""
 
 from smartgw.transport.upstream.issue_clock import IssueClock
-from smartgw_hosts.protocol.challenge import Proof, Verdict, refused_as_stale
 
 
 def test_clock_step_does_not_invalidate_challenges() -> None:
@@ -40,13 +39,3 @@ def test_a_host_that_lies() -> None:
     for _ in range(2):
         assert clock.try_other_offset(wrong, 111.0, 8611.0), "an honest host refuses that"
         assert clock.now_ms(111.0, 8611.0) == 5_011_000
-
-
-def test_only_timestamp_rejections_implicate_the_clock() -> None:
-    """Only timestamp rejections implicate the clock."""
-    stale = Verdict(Proof.REFUSED, "status 403: issued more than 30 s from this host's clock")
-    assert refused_as_stale(stale)
-    assert not refused_as_stale(
-        Verdict(Proof.REFUSED, "status 403: the challenge is for a different host")
-    )
-    assert not refused_as_stale(Verdict(Proof.BAD_ANSWER, stale.detail))

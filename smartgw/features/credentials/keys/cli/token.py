@@ -38,7 +38,7 @@ def run(args: argparse.Namespace) -> int:
     try:
         identity = keyfile.generate(args.path) if args.action == "init" else keyfile.load(args.path)
     except keyfile.KeyFileError as error:
-        raise CommandError(_issuer_error(str(error), args.path)) from None
+        raise CommandError(_issuer_error(error, args.action, args.path)) from None
     if args.action == "init":
         return _write_key_set(args, identity.public_key, issuer, audience)
     now = time.time()
@@ -85,14 +85,13 @@ def _write_key_set(args: argparse.Namespace, key: PublicKey, issuer: str, audien
     return print_result(args, result, "\n".join(lines))
 
 
-def _issuer_error(text: str, path: Path) -> str:
-    """Reword a key file error so that it refers to an issuer key instead of a host key."""
-    index = text.find(", and a key is never overwritten")
-    if index >= 0:
-        return f"{text[:index]}, and a key is never overwritten; choose another name"
-    return text.replace(
-        "`smartgw debug keypairs create`", f"`smartgw debug dev-tokens init {path}`"
-    ).replace(" and enroll the new key", "")
+def _issuer_error(error: keyfile.KeyFileError, action: str, path: Path) -> str:
+    """Describe a key file error with advice for an issuer key instead of a host key."""
+    if not error.advice:
+        return error.problem
+    if action == "init":
+        return f"{error.problem}; choose another name"
+    return f"{error.problem}; create a key with `smartgw debug dev-tokens init {path}`"
 
 
 def _name(text: str) -> str:
