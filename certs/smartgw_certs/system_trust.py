@@ -9,7 +9,7 @@ class SystemTrustAdapter(HTTPAdapter):
     """Verifies servers with the system's trust store instead of the list bundled with certifi."""
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
-        super().cert_verify(conn, url, True, cert)  # type: ignore[no-untyped-call]
+        super().cert_verify(conn, url, True, cert)
         # Without either location, urllib3 loads OpenSSL's default CAs.
         conn.ca_certs = None
         conn.ca_cert_dir = None
