@@ -12,6 +12,8 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TextIO
 
+from smartgw.base.redaction import hide_secrets
+
 WIDTH = 80
 """The width of help texts, and of a terminal that does not report its size."""
 _COLUMN_GAP = "  "
@@ -84,8 +86,8 @@ def print_secret(args: argparse.Namespace, value: object, secret: str, notes: It
 
 
 def print_error(program: str, text: str) -> None:
-    """Print an error message to stderr."""
-    report(f"{program}: {text}".splitlines(), sys.stderr)
+    """Print an error message to stderr, without the secrets that it may quote."""
+    report(f"{program}: {hide_secrets(text)}".splitlines(), sys.stderr)
 
 
 def report(lines: Iterable[str], file: TextIO) -> None:

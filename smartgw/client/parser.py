@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from smartgw.client.output import WIDTH, print_error
@@ -287,7 +287,9 @@ class Parser(argparse.ArgumentParser):
             name = unknown[0].partition("=")[0]
             advice = did_you_mean(name, options) if name.startswith("-") else ""
             advice = advice or f"; see {self.prog} --help"
-            self.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
+            # The value of an unknown option may be a password.
+            surplus = name if name.startswith("-") else " ".join(takewhile(_is_value, unknown))
+            self.error(f"unrecognized arguments: {surplus}{advice}")
         return parsed, unknown
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
@@ -300,6 +302,10 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         print_error(self.prog, f"error: {message}")
         raise SystemExit(2)
+
+
+def _is_value(word: str) -> bool:
+    return not word.startswith("-")
 
 
 def _option_sort_key(action: argparse.Action) -> int:

@@ -20,6 +20,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails, PydanticCustomError
 
+from smartgw.base.redaction import hide_secrets
 from smartgw.base.secrets import Reveal
 from smartgw.settings.gateway import Settings
 from smartgw.settings.scope import flatten, nest, setting_scopes
@@ -58,6 +59,11 @@ class ConfigProblem:
     line: int | None
     fault: str
     fix: str
+
+    def __post_init__(self) -> None:
+        # Here instead of in `__str__`, because the fields are also reported as JSON.
+        for name in ("key", "fault", "fix"):
+            object.__setattr__(self, name, hide_secrets(getattr(self, name)))
 
     def __str__(self) -> str:
         """Return `file:line: key: fault; fix` on one line."""

@@ -110,9 +110,9 @@ def test_examples_can_be_copied() -> None:
         ("zones exprot x", "; did you mean export?"),
         (
             "hosts list --state healthy --endpont x",
-            "arguments: --endpont x; did you mean --endpoint?",
+            "arguments: --endpont; did you mean --endpoint?",
         ),
-        ("invite gateway --cluster west", "--cluster west; see smartgw invite gateway --help"),
+        ("invite gateway --cluster west", "--cluster; see smartgw invite gateway --help"),
         ("apps set shop --orgins x", "; did you mean --origins?"),
         ("hosts list --state unhelthy", "invalid value unhelthy; did you mean unhealthy?"),
         (
