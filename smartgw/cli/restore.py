@@ -54,6 +54,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
+from smartgw_hosts.files import remove_file
 
 _SWITCH_TIMEOUT: Final = 15.0
 _POLL_INTERVAL: Final = 0.05
@@ -90,6 +91,14 @@ def run(args: argparse.Namespace) -> int:
     result = with_nats(
         settings, config_path(args), lambda client: _restore(client, settings, backup, args)
     )
+    has_restored_state = backup is not None and (
+        not args.only or BucketKind.STATE.label in args.only
+    )
+    if has_restored_state and not args.dry_run and (config := config_path(args)):
+        # This completes an `init --restore`, even one that was interrupted.
+        marker = MachineDirectory(config.parent).restore_pending
+        if marker.exists():
+            remove_file(marker)
     return print_result(args, result, ())
 
 

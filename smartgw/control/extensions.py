@@ -116,5 +116,7 @@ class Extensions:
     """Explains a lost quorum in terms of machines, which a manual setup does not have."""
     is_expected_problem: Callable[[str], bool] = lambda problem_id: False
     """Returns whether a problem is a normal step of this machine's setup, join or departure."""
+    is_restoring: Callable[[], bool] = lambda: False
+    """Returns whether `init --restore` has yet to fill the shared state."""
     runtime: Runtime = field(default_factory=Runtime)
     """What runs the gateway, which decides the commands in advice."""

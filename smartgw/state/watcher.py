@@ -90,6 +90,10 @@ class BucketLost(WatchInterrupted):
     """The bucket has lost its data, and an operator must restore it."""
 
 
+class RestoreUnfinished(BucketLost):
+    """A restore is writing to the bucket, or was interrupted."""
+
+
 def bucket_lost(bucket: str, reason: str, effect: str) -> Finding:
     """Return the finding for a bucket that must be restored."""
     subject = Subject(SubjectKind.NATS, bucket)
@@ -606,7 +610,10 @@ class BucketFollower(BackgroundService):
             self.lost_at = time.monotonic()
         self.fault = fault
         self.needs_restore = isinstance(error, BucketLost)
-        self._log(logging.WARNING, fault, f"state: cannot watch the bucket: {fault}; retrying")
+        if isinstance(error, RestoreUnfinished):  # if it never finishes, `bucket_lost` says so
+            self._log(logging.INFO, fault, f"state: waiting for the restore of {self._name}")
+        else:
+            self._log(logging.WARNING, fault, f"state: cannot watch the bucket: {fault}; retrying")
 
     # ---- consumers ----
 
@@ -649,7 +656,7 @@ class BucketFollower(BackgroundService):
             if entry is not None and entry.key == RESTORE_KEY and entry.value and not self._raw:
                 # The message is not counted, so the consumer also rejects all that follow it.
                 self._must_reload = True  # apply the restore at once, not write by write
-                raise BucketLost(
+                raise RestoreUnfinished(
                     f"the bucket {self._name} is being restored; if `smartgw backup restore` was "
                     "interrupted, run it again"
                 )

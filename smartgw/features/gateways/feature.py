@@ -49,16 +49,16 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
 from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.state.problems import DISK_FULL, NATS_DOWN
+from smartgw.state.problems import BUCKET_LOST, DISK_FULL, NATS_DOWN
 from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, Subject
 
 _TRANSITION_PROBLEMS = frozenset((NATS_DOWN.id, DIRECTORY_ERROR.id))
+"""While a machine joins or leaves, its NATS server is locked, and its cluster may be unlisted."""
 _RESTORE_SECONDS = 120.0
 """After this long, `init --restore` may have been interrupted, and no longer excuses a problem."""
-"""While a machine joins or leaves, its NATS server is locked, and its cluster may be unlisted."""
 
 
 class GatewaysFeature(Feature):
@@ -102,6 +102,7 @@ class GatewaysFeature(Feature):
         extensions.removal_command = self._removal_command
         extensions.lost_quorum = self._lost_quorum
         extensions.is_expected_problem = self._is_expected_problem
+        extensions.is_restoring = self._is_restoring
         extensions.is_disk_full = lambda: bool(self._disk_fault())
         if self._directory is not None:
             extensions.runtime = detect_runtime(str(self._directory.root))
@@ -198,12 +199,17 @@ class GatewaysFeature(Feature):
             return ""
         return redundancy.remove_command(membership, machines, self._targets().get(cluster))
 
+    def _is_restoring(self) -> bool:
+        return self._directory is not None and _is_restoring(self._directory, time.time())
+
     def _is_expected_problem(self, problem_id: str) -> bool:
         if self._directory is None:
             return False
         if problem_id == SETTING_MISSING.id:
             # The first settings arrive with the membership, or afterward from a backup.
-            return self._membership() is None or _is_restoring(self._directory, time.time())
+            return self._membership() is None or self._is_restoring()
+        if problem_id == BUCKET_LOST.id:
+            return self._is_restoring()
         if problem_id not in _TRANSITION_PROBLEMS:
             return False
         # The supervisor's copy exists before the gateway has reached NATS for the first time.

@@ -20,7 +20,7 @@ from smartgw.features.gateways.records import INSTALLATIONS, MACHINES, Installat
 from smartgw.features.gateways.service import with_current_domain
 from smartgw.features.hosts.kinds import TOKEN_KIND
 from smartgw.state.settings import SETTINGS_KIND, SharedSettings
-from smartgw_hosts.files import remove_file, write_atomic
+from smartgw_hosts.files import write_atomic
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +152,6 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
         )
     if result.returncode:
         raise CommandError(result.stderr.strip())
-    remove_file(directory.restore_pending)
     count = sum(change["add"] for change in json.loads(result.stdout)["changes"].values())
     print(f"Restored {count:,} records from {source.path}.", file=sys.stderr)
     for line in describe_revived(source.credentials):

@@ -100,6 +100,8 @@ def initialize(args: argparse.Namespace) -> int:
     recovery.check_repeat(directory, installation, source)
     with reporting_write_errors(directory):
         restore_config(directory, membership, machine, args.workers)
+        if directory.restore_pending.exists():
+            directory.restore_pending.touch()  # the gateway waits only for a recent restore
     # A container repeats its first command forever, so later changes must not count as conflicts.
     initial = read_initial_settings(directory)
     if initial and args.join_file:

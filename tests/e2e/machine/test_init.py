@@ -170,7 +170,10 @@ def test_no_setting_is_missing_during_a_restore(tmp_path: Path) -> None:
         _back_up(old, backup)
     with InstalledMachine(tmp_path, "new") as new:
         new.set_up("init", "--restore", str(backup), "--backup-key", str(old.directory.backup_key))
-        assert "setting_missing" not in (new.directory.root / "logs/gateway.log").read_text()
+        log = (new.directory.root / "logs/gateway.log").read_text()
+        for false_alarm in ("setting_missing", "bucket_lost", "run it again"):
+            assert false_alarm not in log
+        assert not new.directory.restore_pending.exists()
 
         assert new.run("config", "unset", "acme.directories")[0] == 0
         wait_until(lambda: "setting_missing" in str(new.api.get("/api/v3/problems")))
@@ -185,6 +188,24 @@ def test_an_interrupted_restore_does_not_hide_a_missing_setting(tmp_path: Path) 
 
         assert machine.run("config", "unset", "acme.directories")[0] == 0
         wait_until(lambda: "setting_missing" in str(machine.api.get("/api/v3/problems")))
+
+
+@pytest.mark.slow
+def test_hosts_wait_until_backup_restore_completes_an_interrupted_restore(tmp_path: Path) -> None:
+    backup = tmp_path / "monday.backup"
+    with InstalledMachine(tmp_path) as machine:
+        machine.init()
+        marker = machine.directory.restore_pending
+        marker.touch()
+        with tunnel_host(machine, tmp_path / "host.seed"):
+            log = machine.directory.root / "logs/gateway.log"
+            wait_until(lambda: "enrollments have not been loaded yet" in log.read_text())
+            _back_up(machine, backup)
+            _succeeds(machine.run("backup", "restore", "--dry-run", str(backup)))
+            assert marker.exists()
+            _succeeds(machine.run("backup", "restore", "--force", str(backup)))
+            assert not marker.exists()
+            wait_until(lambda: serves_shop(machine))
 
 
 def _issued(machine: InstalledMachine) -> bool:

@@ -373,10 +373,11 @@ class TunnelAdmission:
         names = gateway.view.gateway_names.union(
             settings.hostnames, settings.section(TunnelsConfig).server_names
         )
+        has_state = gateway.shared.known and not gateway.extensions.is_restoring()
         return TunnelTrust(
             cluster=settings.cluster,
             names=names | _LOCAL_NAMES if pending.local else names,
-            enrollments=self._pool.enrollments if gateway.shared.known else None,
+            enrollments=self._pool.enrollments if has_state else None,
             tokens=self._tokens.by_id,
             can_store=gateway.store is not None,
             verifier=self._grants.verifier.is_configured,
