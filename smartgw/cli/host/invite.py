@@ -258,10 +258,9 @@ def _upgrade(args: argparse.Namespace) -> int:
         )
     role = "gateway" if args.for_gateway else "host"
     # During an upgrade, the API hostname also leads to gateways that have the old version.
-    form = args.form or ("checksum_installer" if args.for_gateway else "installer")
-    command = f"{result[form]} --role {role}"
+    command = f"{result[args.form or 'checksum_installer']} --role {role}"
     note = f"Run this on each {role} in turn, with sudo if the {role} is a systemd service."
-    return _print_line(args, result, command, [note + _dns_hint(result, command)])
+    return _print_line(args, result, command, [f"{note} It installs version {result['version']}."])
 
 
 def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
@@ -397,7 +396,6 @@ COMMAND = Command(
                 dest="for_gateway",
                 help="print the command for another gateway instead",
             ),
-            _CHECKSUM_OPTION,
             _WINDOWS_OPTION,
             run=_upgrade,
         ),

@@ -28,6 +28,7 @@ from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.settings.values import split_host_port
+from smartgw_hosts.version import own_release
 
 MAX_MIB_PER_MINUTE: Final = 100
 """What one client address may download from one gateway."""
@@ -67,6 +68,12 @@ class InstallerCommand(Model):
         return self.installer != self.checksum_installer
 
 
+class Installer(InstallerCommand):
+    """The installation command, and what it installs."""
+
+    version: str = Field(examples=["0.1.0"], description="The version that this gateway runs.")
+
+
 class DistributionApi(Endpoints, tag="enrollments"):
     """Distributes the bundle from which this gateway was installed."""
 
@@ -84,16 +91,14 @@ class DistributionApi(Endpoints, tag="enrollments"):
     def _trust(self) -> asyncio.Future[ssl.SSLContext]:
         return asyncio.get_running_loop().run_in_executor(None, ssl.create_default_context)
 
-    @endpoint(
-        "GET", "/api/v3/installer", InstallerCommand, scope=OperationScope.TENANTS, for_apps=True
-    )
+    @endpoint("GET", "/api/v3/installer", Installer, scope=OperationScope.TENANTS, for_apps=True)
     async def read_installer(self, call: ApiRequest) -> Reply:
         """Get the installation command.
 
         The command contains no secret. On a host that has already joined, it upgrades the host.
         """
         call.require_permission()
-        return Reply((await self.command()).model_dump())
+        return Reply({**(await self.command()).model_dump(), "version": own_release()})
 
     async def command(self, urls: Sequence[str] = (), *, by_name: bool = True) -> InstallerCommand:
         """Return the forms of the installation command.

@@ -93,7 +93,7 @@ def test_three_gateways_and_two_restricted_hosts(operator: Operator, packages: P
     for name in GATEWAYS * 5:
         assert {hostname: operator.get(hostname, name) for hostname in PAGES} == PAGES
 
-    assert "Installed" in shop.run(invite(second, "upgrade --checksum"))
+    assert "Installed" in shop.run(invite(second, "upgrade"))
 
 
 @pytest.mark.timeout(1800)
@@ -126,7 +126,7 @@ def test_a_private_and_a_public_app_share_a_machine(operator: Operator, packages
         assert job.process.wait(INSTALL_TIMEOUT) != 0, job.output
         return job.output
 
-    operator.repeat(Command("smartgw invite upgrade", "gw-1"), "/install)")
+    operator.repeat(Command("smartgw invite gateway", "gw-1"), "/install)")
     invitation = "smartgw invite host --app shop --policy user:anna 2> /dev/null"
     shop = gateway.start(invitation, "sesame\n").finish().strip()
     assert shop.startswith('sh -c "{ $(curl -fsS https://api.apps.example.com/install) }" - host ')

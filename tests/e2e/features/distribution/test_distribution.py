@@ -25,6 +25,7 @@ from smartgw.client.client import segment
 from smartgw.features.distribution.api import MAX_MIB_PER_MINUTE
 from smartgw.features.distribution.commands import checksum_command, install_script, short_command
 from smartgw.features.distribution.downloads import load_downloads
+from smartgw_hosts.version import own_release
 from tests.support.installation import InstalledMachine
 from tests.support.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
 from tests.support.servers import WAIT_TIMEOUT, free_port
@@ -111,6 +112,7 @@ def test_an_upgrade_line_comes_with_instructions(
     _, output, notes = machine.run("invite", "upgrade", *options)
     assert output.count("\n") == 1
     assert f"Run this on each {role} in turn, with sudo" in notes
+    assert f"It installs version {own_release()}." in notes
 
 
 def test_an_app_id_cannot_inject_shell_text(machine: InstalledMachine) -> None:

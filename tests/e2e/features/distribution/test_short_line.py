@@ -62,7 +62,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             f"--key={key}",
         )
         assert code == 0, errors
-        wait_until(lambda: site.invite("upgrade").startswith('sh -c "{ $(curl -fsS https://'))
+        wait_until(lambda: "/install)" in machine.api.get("/api/v3/installer")["installer"])
         yield site
 
 
@@ -72,7 +72,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         ("gateway", "join smartgw-gateway:"),
         ("host --app shop", "host --join smartgw-join:"),
         ("host --app shop --docker", "host docker --join smartgw-join:"),
-        ("upgrade", "--role host"),
     ],
 )
 def test_the_line_is_short_and_runs(site: Site, invitation: str, arguments: str) -> None:
@@ -94,7 +93,9 @@ def test_another_server_is_refused(site: Site) -> None:
     assert "certificate" in result.stderr
 
 
-@pytest.mark.parametrize("invitation", ["host --app shop --checksum", "upgrade --gateway"])
+@pytest.mark.parametrize(
+    "invitation", ["host --app shop --checksum", "upgrade", "upgrade --gateway"]
+)
 def test_the_checksum_form_is_still_available(site: Site, invitation: str) -> None:
     line = site.invite(invitation)
     assert f'urls="https://{site.machine.address}' in line
