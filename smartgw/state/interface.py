@@ -214,6 +214,10 @@ class Conflict(Exception):
         self.revision = revision
 
 
+class NewerRecord(Conflict):
+    """A newer version has written the record, so this version must not replace or delete it."""
+
+
 class NameTaken(Exception):
     """A label or hostname is not available to an app.
 

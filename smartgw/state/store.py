@@ -33,6 +33,7 @@ from smartgw.state.interface import (
     Committed,
     Conflict,
     NameTaken,
+    NewerRecord,
     PastWrite,
     Preparation,
     PreparationStep,
@@ -654,7 +655,9 @@ class JetStreamStore:
         self._require_synced()
         existing = self._view.entry_at(key)
         revision = 0 if existing is None else existing.revision
-        if is_newer(existing) or (expect is not None and expect != revision):
+        if is_newer(existing):
+            raise NewerRecord(revision)
+        if expect is not None and expect != revision:
             raise Conflict(revision)
         return existing
 

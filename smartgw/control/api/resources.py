@@ -32,6 +32,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,
+    newer_version,
     parameter,
     rfc3339,
     state_conflict,
@@ -548,12 +549,6 @@ def require_encryptor(settings: Settings) -> Encryptor:
             "--encryption FILE`, and set encryption.key_file to that file on all gateways",
         )
     return encryptor
-
-
-def newer_version(subject: str) -> ApiError:
-    """Return the error for a record that a newer version of the gateway wrote."""
-    message = f"{subject} was written by a newer gateway version; upgrade this gateway"
-    return ApiError(409, "newer_version", message)
 
 
 def conflict_error() -> ApiError:

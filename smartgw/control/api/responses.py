@@ -18,7 +18,7 @@ from smartgw.base.allowance import PLATFORM_ACCOUNT
 from smartgw.base.permissions import DEFAULT_TENANT, Permission, Permissions
 from smartgw.control.api.models import MAX_BODY_ERRORS
 from smartgw.proxy.auth.jwt import Caller
-from smartgw.state.interface import ChangeRefused, StateUnavailable
+from smartgw.state.interface import ChangeRefused, NewerRecord, StateUnavailable
 from smartgw.telemetry.app_refusal import AppRefusal, encode_refusal
 from smartgw.transport.headers import is_request_id
 
@@ -158,6 +158,12 @@ class BadBody(ApiError):
         self.faults = faults
 
 
+def newer_version(subject: str) -> ApiError:
+    """Return the error for a record that a newer version of the gateway wrote."""
+    message = f"{subject} was written by a newer gateway version; upgrade this gateway"
+    return ApiError(409, "newer_version", message)
+
+
 def refusal(error: ChangeRefused) -> ApiError:
     """Return the error for a change that the store refused."""
     return ApiError(error.status, error.reason, str(error), extra_fields=error.extra_fields)
@@ -234,6 +240,8 @@ async def catch_errors(
         return not_stored(error).response(request_id)
     except ChangeRefused as refused:
         return refusal(refused).response(request_id)
+    except NewerRecord:
+        return newer_version("a record of the change").response(request_id)
     except web.HTTPMethodNotAllowed as error:
         allowed = error.headers["Allow"]
         message = f"method not allowed; {path} supports {allowed}"

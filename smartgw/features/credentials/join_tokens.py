@@ -33,6 +33,7 @@ from smartgw.control.api.responses import (
     ApiError,
     BadBody,
     bad_parameter,
+    newer_version,
     require_permission,
     rfc3339,
     state_conflict,
@@ -74,7 +75,7 @@ from smartgw.features.hosts.tokens import (
     token_text,
 )
 from smartgw.features.hosts.tunnels.service import HostTunnels
-from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw_hosts.joining.token import MAX_URLS, JoinToken, parse_urls
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -548,7 +549,10 @@ def _is_visible(call: ApiRequest, state: ConfigState, token: EnrollmentToken) ->
 
 def _find(call: ApiRequest, state: ConfigState) -> EnrollmentToken:
     """Return the token in the path, if the caller may change it."""
-    token = state.get(token_key(call.path["token_id"]), EnrollmentToken)
+    key = token_key(call.path["token_id"])
+    if is_newer(state.records.get(key)) and call.can_access(None):
+        raise newer_version("the join token")
+    token = state.get(key, EnrollmentToken)
     if token is None or not _is_visible(call, state, token):
         raise unknown("join_token", call.path["token_id"][:64])
     _require_role(call, token.role)

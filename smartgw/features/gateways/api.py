@@ -7,8 +7,8 @@ from pydantic import AfterValidator, Field
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
-from smartgw.control.api.resources import newer_version, store_of
-from smartgw.control.api.responses import ApiError, BadBody, unavailable
+from smartgw.control.api.resources import store_of
+from smartgw.control.api.responses import ApiError, BadBody, newer_version, unavailable
 from smartgw.control.context import Context
 from smartgw.features.gateways import service
 from smartgw.features.gateways.addresses import check_address, check_ipv6

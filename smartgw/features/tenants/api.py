@@ -34,11 +34,17 @@ from smartgw.control.api.resources import (
     DELETED,
     Records,
     loaded_store,
-    newer_version,
     require_encryptor,
     store_of,
 )
-from smartgw.control.api.responses import ApiError, BadBody, bad_parameter, parameter, unknown
+from smartgw.control.api.responses import (
+    ApiError,
+    BadBody,
+    bad_parameter,
+    newer_version,
+    parameter,
+    unknown,
+)
 from smartgw.control.api.revocation import commit_in_batches, revoked_effect
 from smartgw.control.context import Context
 from smartgw.control.tenants.quotas import QUOTAS, Quota

@@ -27,8 +27,8 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records, newer_version, store_of
-from smartgw.control.api.responses import ApiError, BadBody, not_stored, unavailable
+from smartgw.control.api.resources import Records, store_of
+from smartgw.control.api.responses import ApiError, BadBody, newer_version, not_stored, unavailable
 from smartgw.control.context import Context
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import get_app, get_rules

@@ -22,10 +22,11 @@ from smartgw.control.api.operations import (
     endpoint,
     validated,
 )
-from smartgw.control.api.resources import etag_of, name_taken, newer_version, store_of
+from smartgw.control.api.resources import etag_of, name_taken, store_of
 from smartgw.control.api.responses import (
     ApiError,
     BadBody,
+    newer_version,
     not_stored,
     refusal,
     require_permission,

@@ -9,8 +9,7 @@ from smartgw.base.permissions import Permission
 from smartgw.base.secrets import SECRETS
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
-from smartgw.control.api.resources import newer_version
-from smartgw.control.api.responses import BadBody, unavailable
+from smartgw.control.api.responses import BadBody, newer_version, unavailable
 from smartgw.control.context import Context
 from smartgw.control.settings import InvalidSettings, SettingsResolver, updated_settings
 from smartgw.features.apps.queries import name_holder, secret_keys_of

@@ -21,8 +21,14 @@ from weakref import WeakValueDictionary
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.operations import ApiRequest, Reply
-from smartgw.control.api.resources import etag_of, newer_version, no_state
-from smartgw.control.api.responses import ApiError, not_stored, state_conflict, unavailable
+from smartgw.control.api.resources import etag_of, no_state
+from smartgw.control.api.responses import (
+    ApiError,
+    newer_version,
+    not_stored,
+    state_conflict,
+    unavailable,
+)
 from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import ZoneHead, head_key, part_key

@@ -20,7 +20,8 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.relay import ReadCall
-from smartgw.control.api.resources import name_taken, newer_version, store_of
+from smartgw.control.api.resources import name_taken, store_of
+from smartgw.control.api.responses import newer_version
 from smartgw.control.context import Context
 from smartgw.features.apps.deleted import get_marker, was_deleted
 from smartgw.features.apps.placement import changing_owner, check_known

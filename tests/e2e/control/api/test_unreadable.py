@@ -6,10 +6,16 @@ from dataclasses import dataclass
 
 import pytest
 
+from smartgw.base.secrets import secret_key
 from smartgw.features.apps.deleted import DeletedApp
-from smartgw.features.apps.records import app_key
+from smartgw.features.apps.records import app_key, policy_key
+from smartgw.features.credentials.keys.budget_groups import group_key
+from smartgw.features.credentials.keys.records import api_key_record_key
+from smartgw.features.credentials.tokens.records import gateway_key, token_key
 from smartgw.features.dns.records import head_key
 from smartgw.features.hosts.records import enrollment_key
+from smartgw.features.hosts.records import token_key as join_token_key
+from smartgw.features.webhooks.records import webhook_key
 from smartgw.state.kinds import MAX_BYTES, encode
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
@@ -62,6 +68,7 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def gateways(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> list[Gateway]:
     settings = issuing.settings(tmp_path_factory.mktemp("issuer"))
+    settings["auth"]["issuer"][0]["permissions"] = ["read", "write", "gateways", "admin"]
     return [cluster.gateway(settings), cluster.gateway(settings)]
 
 
@@ -139,6 +146,31 @@ def test_record_from_newer_version_is_preserved(
     write_raw_record(cluster, kind.key(record_name), b"{}")
     wait_until(lambda: put(service, kind, record_name).status == 201, description="written over")
     assert service.call("DELETE", resource_path).status in (200, 204)
+
+
+@pytest.mark.parametrize(
+    ("path", "key"),
+    [
+        ("tokens/later", token_key("later")),
+        ("join-tokens/join-0123456789abcdef", join_token_key("join-0123456789abcdef")),
+        ("keys/abcdefghijkl", api_key_record_key("abcdefghijkl")),
+        ("budget-groups/later", group_key("default", "later")),
+        ("policies/later", policy_key("default", "later")),
+        ("secrets/later", secret_key("default", "later")),
+        ("webhooks/later", webhook_key("later")),
+        ("gateways/later", gateway_key("later")),
+    ],
+)
+def test_deleting_a_newer_record_asks_for_an_upgrade(
+    cluster: Cluster, service: Service, path: str, key: str
+) -> None:
+    write_raw_record(cluster, key, b'{"v":99}')
+    wait_until(lambda: skipped(service.gateway) == 1)
+    answer = service.call("DELETE", f"/api/v3/{path}")
+    assert skipped(service.gateway) == 1
+    cluster.publisher.publish(f"$KV.smartgw.{key}", b"", b"NATS/1.0\r\nKV-Operation: DEL\r\n\r\n")
+    cluster.publisher.flush()
+    assert (answer.status, reason(answer)) == (409, "newer_version")
 
 
 def test_a_new_app_does_not_inherit_a_newer_enrollment(cluster: Cluster, service: Service) -> None:
