@@ -133,6 +133,8 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
     unique = secrets.token_hex(3) if args.rejoin else short_digest(api.gateway.address)[:6]
     prefix = None if is_tenant or args.id else f"{unique}-"
     apps = args.app or [app for app in (previous.apps if previous else ()) if _exists(api, app)]
+    if args.install and not path.exists():
+        _refuse_mistyped_deploy(api, apps)
     if apps:
         # Only the platform's invitations register their apps.
         if is_tenant and not _exists(api, apps[0]):
@@ -149,6 +151,23 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         with suppress(CommandError):  # otherwise, each attempt would leave another app behind
             api.delete(_app_path(app))
         raise
+
+
+def _refuse_mistyped_deploy(api: ApiClient, apps: list[str]) -> None:
+    """Raise CommandError if `--install` would create an app next to an installed host.
+
+    A deploy names a new port, so with a typo in `--app` or `--id` it looks just like a new app.
+    """
+    installed = service.describe_deployable()
+    missing = [app for app in apps if installed and not _exists(api, app)]
+    if installed and (missing or not apps):
+        name = shlex.quote(missing[0]) if missing else "NAME"
+        cause = f"there is no app {name}" if missing else "this command names no installed host"
+        raise CommandError(
+            f"{cause}, so nothing was published. To deploy, use --app or --id with one of this "
+            f"machine's hosts: {', '.join(installed)}\n"
+            f"To publish another app, run `smartgw apps create {name}`, and then use --app {name}"
+        )
 
 
 def _create_app(

@@ -221,6 +221,11 @@ def _describe(host_id: str) -> str:
     return f"{host_id} ({', '.join(role.apps)} at {role.address or 'Docker'})"
 
 
+def describe_deployable() -> list[str]:
+    """Describe the installed hosts to which a new address can be deployed."""
+    return [_describe(host_id) for host_id, role in _installed_roles().items() if role.address]
+
+
 def find_installed(args: argparse.Namespace, *, may_guess: bool = False) -> Service | None:
     """Return the service that an `--install` without a token is for, if there is one.
 
@@ -359,6 +364,18 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     Returns:
         The exit status, which is 0 if the host serves. An app's first host need not do so yet.
     """
+    try:
+        return _install(args, docker_host)
+    except KeyboardInterrupt:
+        if args.id not in _installed_ids():
+            raise CommandError("interrupted before the host was installed") from None
+        raise CommandError(
+            f"interrupted; the installed host is {_describe(args.id)}. Run this command again "
+            "to finish, and stop no version of the app until then"
+        ) from None
+
+
+def _install(args: argparse.Namespace, docker_host: str | None) -> int:
     service = Service(args.id)
     systemd.check_code_readable(service.user)
     _check_socket_directories(args)
@@ -392,8 +409,9 @@ def install(args: argparse.Namespace, docker_host: str | None = None) -> int:
     if is_ready and enrolled.app_url and args.provider is not None:
         asyncio.run(access.wait_for_url(args))
     _report_earlier_hosts(args, earlier, is_ready=is_ready)
-    if enrolled.has_other_hosts and args.id not in earlier:
-        deploy.say(f"Host {args.id} is new. The app's other hosts keep serving next to it.")
+    # The other hosts that are installed here have just been named.
+    if enrolled.has_other_hosts and args.id not in earlier and not _has_neighbors(args, earlier):
+        deploy.say(f"Added the host {args.id}. It replaces none of the app's other hosts.")
     is_app_excused = is_first or args.skip_checks
     if app_problem and is_app_excused:
         print_error("smartgw host", f"warning: {app_problem}")
@@ -412,13 +430,15 @@ def _is_first_host(
     earlier: Mapping[str, _Role],
 ) -> bool:
     """Return whether the host replaces nothing, so that it may be installed before its app."""
-    role = _Role.of(args)
-    has_neighbors = any(
-        host_id != args.id and role.shares_apps(other) for host_id, other in earlier.items()
-    )
-    if enrolled.has_other_hosts or has_neighbors:
+    if enrolled.has_other_hosts or _has_neighbors(args, earlier):
         return False
     return args.id not in earlier or not _has_served(_show(service))
+
+
+def _has_neighbors(args: argparse.Namespace, earlier: Mapping[str, _Role]) -> bool:
+    """Return whether another service on this machine has one of the host's apps."""
+    role = _Role.of(args)
+    return any(host_id != args.id and role.shares_apps(other) for host_id, other in earlier.items())
 
 
 def _check_app(args: argparse.Namespace, timeout: float) -> str | None:

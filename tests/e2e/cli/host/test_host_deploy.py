@@ -240,23 +240,44 @@ def test_the_command_returns_once_the_old_versions_requests_have_finished(
 
 @pytest.mark.parametrize("step", ["Trying it", "Switched to", "The old version has"])
 def test_an_interrupted_deploy_leaves_the_version_that_the_unit_names(
-    site: Site, monkeypatch: pytest.MonkeyPatch, step: str
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], step: str
 ) -> None:
     def interrupt(text: str) -> None:
         if step in text:
             raise KeyboardInterrupt
 
     second = site.version("v2")
-    with monkeypatch.context() as patch, site.traffic() as results, suppress(KeyboardInterrupt):
+    with monkeypatch.context() as patch, site.traffic() as results:
         patch.setattr(deploy, "say", interrupt)
         assert site.deploy(second.address) != 0
     assert "failed" not in results
     is_committed = step == "The old version has"
     assert dict(site.service.options())["to"] == (second if is_committed else site.first).address
+    address = dict(site.service.options())["to"]
+    message = f"interrupted; the installed host is {site.service.host_id} ({site.app} at {address})"
+    assert message in capsys.readouterr().err
     expected = "v2" if is_committed else "v1"
     wait_until(lambda: {site.visit() for _ in range(15)} == {expected})
     site.manager.run("systemctl", "restart", site.service.name)
     wait_until(lambda: site.visit() == expected)
+
+
+@pytest.mark.parametrize("is_installed_here", [True, False])
+def test_a_second_host_gets_one_note_about_the_first(
+    site: Site,
+    tunnel_setup: TunnelSetup,
+    capsys: pytest.CaptureFixture[str],
+    is_installed_here: bool,
+) -> None:
+    if not is_installed_here:
+        site.service.unit.unlink()
+    capsys.readouterr()
+    token = join_string(tunnel_setup, capsys, "--app", site.app)
+    argv = [site.version("v2").address, "--join", token, "--id", f"{site.app}-second"]
+    assert main(["host", *argv, "--install"]) == 0
+    notes = capsys.readouterr().err
+    assert ("still serves" in notes) == is_installed_here
+    assert ("It replaces none of the app's other hosts." in notes) != is_installed_here
 
 
 def test_a_version_that_fails_like_the_old_one_is_accepted(site: Site) -> None:
@@ -346,8 +367,7 @@ def test_an_interrupted_wait_can_be_resumed_and_does_not_block_a_rollback(
             raise KeyboardInterrupt
 
     def is_interrupted(count: int) -> bool:
-        with suppress(KeyboardInterrupt):
-            assert site.deploy(site.first.address, "--skip-checks") != 0
+        assert site.deploy(site.first.address, "--skip-checks") != 0
         return len(waits) == count
 
     second = site.version("v2", page=hold)

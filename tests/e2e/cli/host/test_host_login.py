@@ -202,6 +202,28 @@ def test_rejoining_replaces_the_service_and_its_key(
     assert len(set(keys)) == 3
 
 
+@pytest.mark.parametrize(
+    "options", [("--app", "sohp"), ("--id", "shop-l"), ()], ids=["app", "id", "neither"]
+)
+def test_a_mistyped_deploy_publishes_nothing(
+    platform: Platform, port: str, options: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
+    name = f"typo{''.join(options[:1])[1:]}"
+    bearer = log_in(platform, tenants=[name])
+    assert main(["host", "1", "--app", name, "--install", "--skip-checks"]) == 0
+    capsys.readouterr()
+    assert main(["host", port, *options, "--install"]) == 1
+    errors = capsys.readouterr().err
+    assert "nothing was published" in errors
+    assert f"({name} at http://" in errors
+    assert apps_of(platform, bearer) == [name]
+    assert len(list(service.UNITS.glob("*.service"))) == 1
+
+    assert main(["apps", "create", f"{name}-blog"]) == 0
+    assert main(["host", port, "--app", f"{name}-blog", "--install"]) == 0
+    assert len(list(service.UNITS.glob("*.service"))) == 2
+
+
 def test_the_requests_of_a_mistyped_app_are_an_error(
     platform: Platform, capsys: pytest.CaptureFixture[str]
 ) -> None:
