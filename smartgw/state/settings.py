@@ -47,6 +47,12 @@ def stored_settings(state: ConfigState) -> SharedSettings:
     return state.get(SETTINGS_KEY, SharedSettings) or SharedSettings()
 
 
+def stored_base_domains(state: ConfigState) -> list[str]:
+    """Return the setting `base_domains` in a state, or an empty list if it is not a list."""
+    domains = stored_settings(state).values.get("base_domains")
+    return domains if isinstance(domains, list) else []
+
+
 def _read(fields: Mapping[str, Any]) -> SharedSettings:
     if fields.keys() - {"v", "values"}:
         raise NewerVersion("unknown field next to values")
@@ -57,9 +63,9 @@ def _read(fields: Mapping[str, Any]) -> SharedSettings:
 
 
 def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
-    old, new = (stored_settings(state).values.get("base_domains") for state in (before, after))
-    for domain in old if isinstance(old, list) else ():
-        if not isinstance(new, list) or domain not in new:
+    remaining = stored_base_domains(after)
+    for domain in stored_base_domains(before):
+        if domain not in remaining:
             yield Effect(key, "removed", f"apps lose their hostnames under {domain}")
 
 

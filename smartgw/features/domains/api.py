@@ -145,6 +145,12 @@ class DomainRecord(Model):
             "an alternative to the required records that have the same purpose."
         )
     )
+    verified: bool = Field(
+        description=(
+            "Whether this record proved ownership in the latest check. Always false for a record "
+            "that only routes traffic, because the gateways check where a name leads, and not how."
+        )
+    )
     proof: DomainProof | None = Field(
         description="The method by which the record proves ownership, or null if it does not."
     )
@@ -169,7 +175,10 @@ class DomainCheck(Model):
     verdict: ProofVerdict
     reason: ProofFailure | None
     observed: str = Field(
-        description="The unexpected value, name, server or address that the check found."
+        description=(
+            "The unexpected value, name, server or address that the check found, or the target of "
+            "the CNAME record that proves ownership."
+        )
     )
 
 
@@ -540,7 +549,11 @@ class Domains(Endpoints, tag="domains"):
             "state": claim.state.value,
             "mapped": claim.mapped,
             "zone": zone,
-            "records": [asdict(record) for record in records if claim.token],
+            "records": [
+                asdict(record) | {"verified": claim.is_proven_by(record.proof, record.value)}
+                for record in records
+                if claim.token
+            ],
             "target": target if claim.token else "",
             "checks": {
                 cluster: {

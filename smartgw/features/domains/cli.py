@@ -224,9 +224,8 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
         required = [record for record in claim["records"] if record["required"]]
         if not required:
             continue
-        phrase = "this record" if len(required) == 1 else "all of these records"
-        advice = "no changes are needed. It works with" if _is_live(claim) else "set"
-        yield f"{claim['domain']}: {advice} {phrase} in the zone {claim['zone']}"
+        advice = _advice(required, is_live=_is_live(claim))
+        yield f"{claim['domain']}: {advice} in the zone {claim['zone']}"
         yield ""
         yield from _record_lines(required)
         if show_all:
@@ -239,6 +238,21 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
                 f"{claim['domain']}"
             )
             yield ""
+
+
+def _advice(required: Sequence[Item], *, is_live: bool) -> str:
+    """Introduce the required records. A domain can be live through records other than these."""
+    records = "this record" if len(required) == 1 else "all of these records"
+    if not is_live:
+        return f"set {records}"
+    if all(record["verified"] for record in required):
+        return f"no changes are needed. It works with {records}"
+    if any(record["verified"] for record in required):
+        return f"ownership is verified. Unless it is behind a CDN, make sure that it has {records}"
+    return (
+        "it is live, but the record that proves ownership was not found. Unless a CDN hides that "
+        f"record, set {records}"
+    )
 
 
 def _record_lines(records: Sequence[Item]) -> Iterator[str]:

@@ -11,6 +11,7 @@ from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api import Domains
+from smartgw.features.domains.base_change import warn_about_removed_bases
 from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.records import KINDS, PROBERS, get_claim
 from smartgw.features.domains.settings import DomainsConfig
@@ -45,6 +46,8 @@ class DomainsFeature(Feature):
         self._directory_hash: str | None = None
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
+        if context.store is not None:
+            context.store.checks.append(warn_about_removed_bases)
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*self.api.routes(), *SharedTargetApi(self.context).routes())

@@ -5,7 +5,7 @@ The HTTP proof is fetched only from allowed addresses.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 import aiohttp
@@ -161,13 +161,14 @@ class ProofProber:
                 for proof in sorted(possible, key=lambda proof: proof is not first):
                     findings[proof] = _TIMED_OUT
                     findings[proof] = await self._check_proof(proof, claim, zones)
-                    if findings[proof] == PROVEN:
+                    if findings[proof].verdict is ProofVerdict.PROVEN:
                         break
         except TimeoutError:
             pass
         proof, finding = proofs.decisive_finding(findings, claim.proof)
         is_unanswered = any(each.reason is ProofFailure.NO_ANSWER for each in findings.values())
-        if finding != PROVEN and is_unanswered and not await self._resolver.has_working_resolver():
+        is_proven = finding.verdict is ProofVerdict.PROVEN
+        if not is_proven and is_unanswered and not await self._resolver.has_working_resolver():
             finding = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.GATEWAY_RESOLVER)
         alias = findings.get(DomainProof.SHARED) or findings.get(DomainProof.CNAME)
         is_reassigned = (
@@ -231,7 +232,8 @@ class ProofProber:
             finding = alias_check.feed(answers)
         if finding == PROVEN:
             # Query the CNAME, because the resolver may still cache the name's old addresses.
-            return alias_check.confirm(await self._resolver.resolve(name, "CNAME"))
+            finding = alias_check.confirm(await self._resolver.resolve(name, "CNAME"))
+            return replace(finding, seen=alias_check.target) if finding == PROVEN else finding
         if finding.reason is ProofFailure.NOT_FOUND and name == claim.domain:
             _, answers = await self._query(name, "AAAA")
             if any(answer.addresses for answer in answers.values()):

@@ -73,7 +73,11 @@ class ProofFailure(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProofFinding:
-    """The result of checking one proof. `seen` is the unexpected value, name, server or address."""
+    """The result of checking one proof.
+
+    `seen` is the unexpected value, name, server or address. For a CNAME record that proves a claim,
+    it is the target, because there is one under each base domain.
+    """
 
     verdict: ProofVerdict
     reason: ProofFailure | None = None
@@ -233,12 +237,13 @@ class AliasCheck:
     """Follows a name's CNAME chain to a claim's target.
 
     Query the name servers of `name` for its CNAME and pass the answers to `feed`. Repeat while
-    `feed` returns None.
+    `feed` returns None. `target` is the one of `targets` to which the chain has led.
     """
 
     def __init__(self, name: str, targets: Iterable[str], reserved: Reserved) -> None:
         self.name = name
         self.first: str | None = None
+        self.target = ""
         self._start = name
         self._targets = frozenset(targets)
         self._reserved = reserved
@@ -261,6 +266,7 @@ class AliasCheck:
             return _gone(ProofFailure.NOT_FOUND)
         self.first = self.first or target
         if target in self._targets:
+            self.target = target
             return PROVEN
         if self._reserved.has_hostname(target):
             proof_suffixes = tuple(f".{PROOF_LABEL}{zone}" for zone in self._reserved.zones)

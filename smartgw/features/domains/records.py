@@ -123,6 +123,15 @@ class DomainClaim:
         """The names that this record holds exclusively."""
         return (self.domain,) if self.served else ()
 
+    def is_proven_by(self, proof: DomainProof | None, value: str) -> bool:
+        """Return whether a cluster's latest check found the record with this method and value."""
+        return any(
+            check.proof is proof
+            and check.finding.verdict is ProofVerdict.PROVEN
+            and check.finding.seen in ("", value)  # only a CNAME record can have several values
+            for _, check in self.checks
+        )
+
     @property
     def life(self) -> ClaimLifecycle:
         """The claim's lifecycle state, without the time of its next check."""

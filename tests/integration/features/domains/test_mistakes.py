@@ -31,7 +31,7 @@ async def test_the_hint_fixes_the_mistake(name: str, resolver: Resolver) -> None
     observation = await tenant.check()
     assert (observation.finding.verdict, observation.finding.reason) == (ProofVerdict.GONE, reason)
     tenant.follow_hint(observation)
-    assert (await tenant.check()).finding == PROVEN
+    assert (await tenant.check()).finding.verdict is ProofVerdict.PROVEN
 
 
 async def test_the_resolver_is_not_queried_too_early(
@@ -52,7 +52,7 @@ async def test_the_resolver_is_not_queried_too_early(
     assert (await tenant.check()).finding.reason is ProofFailure.NOT_FOUND
     assert queried == []
     tenant.records[tenant.claim.domain, "CNAME"] = f"{tenant.expected(DomainProof.CNAME).value}."
-    assert (await tenant.check()).finding == PROVEN
+    assert (await tenant.check()).finding.verdict is ProofVerdict.PROVEN
     assert queried == ["shop.example.com CNAME"]
 
 
@@ -64,7 +64,7 @@ async def test_a_name_that_cannot_have_a_cname(domain: str, resolver: Resolver) 
     observation = await tenant.check()
     assert observation.finding.reason is ProofFailure.NOT_FOUND
     tenant.follow_hint(observation)
-    assert (await tenant.check()).finding == PROVEN
+    assert (await tenant.check()).finding.verdict is ProofVerdict.PROVEN
 
 
 async def test_a_long_name_is_offered_only_records_that_fit(resolver: Resolver) -> None:
@@ -74,7 +74,7 @@ async def test_a_long_name_is_offered_only_records_that_fit(resolver: Resolver) 
     assert [record.proof for record in tenant.all_expected] == [DomainProof.CNAME, DomainProof.FILE]
     assert (await tenant.check()).finding.verdict is not ProofVerdict.PROVEN
     tenant.records[tenant.claim.domain, "CNAME"] = f"{tenant.expected(DomainProof.CNAME).value}."
-    assert (await tenant.check()).finding == PROVEN
+    assert (await tenant.check()).finding.verdict is ProofVerdict.PROVEN
 
 
 async def test_a_check_times_out(resolver: Resolver, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -117,7 +117,11 @@ function checkControls(claim) {
 
 /** @param {any} claim */
 function recordsCard(claim) {
-  const subtitle = `The zone ${claim.zone} needs every record shown, for as long as you use the domain.`;
+  const isVerified = claim.records.some((/** @type {any} */ record) => record.verified);
+  const subtitle =
+    claim.status.live && !isVerified
+      ? `The domain is live, but the record that proves ownership was not found. Unless a CDN hides that record, set every record shown in the zone ${claim.zone}.`
+      : `The zone ${claim.zone} needs every record shown, for as long as you use the domain.`;
   return card({ title: "DNS records", subtitle }, [dnsRecords(claim), checkControls(claim)]);
 }
 
