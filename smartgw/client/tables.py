@@ -10,6 +10,7 @@ AVOIDED = "avoided"
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
 """The number of problems that are shown in full. Further ones show only what is wrong."""
+_REVOKED = "revoked"
 _INDENT = " " * 10
 
 
@@ -59,7 +60,9 @@ def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     names = defaultdict[str, list[str]](list)
     for problem in effects:
         is_shared = problem["subject"]["kind"] == "apps"
-        names[problem["id"]].append("other apps" if is_shared else problem["subject"]["name"])
+        # Next to a list of read-only apps, the ID alone would read as a contradiction.
+        kind = "down or read-only apps" if problem["id"] == "app_down" else problem["id"]
+        names[kind].append("other apps" if is_shared else problem["subject"]["name"])
     if names:
         parts = (f"{kind} ({abbreviate(each, MAX_PROBLEMS)})" for kind, each in names.items())
         yield from with_label(_INDENT, f"Includes: {', '.join(parts)}")
@@ -94,7 +97,9 @@ def hosts_table(
 
 
 def shown_state(host: Mapping[str, Any]) -> str:
-    """Return a host's state, or `avoided` for a healthy host that requests avoid."""
+    """Return a host's state, or the more specific `avoided` or `revoked`."""
+    if (host["state"], host.get("reason")) == ("unhealthy", "not_enrolled"):
+        return _REVOKED
     return AVOIDED if host.get("avoided") else str(host["state"])
 
 
@@ -103,9 +108,10 @@ def _is_container(host: Mapping[str, Any]) -> bool:
 
 
 def _attention_order(host: Mapping[str, Any]) -> tuple[bool, bool, str]:
-    """Sort unhealthy hosts first, and stopped containers, which are routine, last."""
+    """Sort unhealthy hosts first, and stopped containers and revoked hosts last."""
     is_stopped = _is_container(host) and host["reason"] == "left"
-    return is_stopped, shown_state(host) == "healthy", host["host_id"]
+    state = shown_state(host)
+    return is_stopped or state == _REVOKED, state == "healthy", host["host_id"]
 
 
 def _reason(host: Mapping[str, Any]) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 from smartgw.base.build import native
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.control.health.capacity import exhaustion_findings
-from smartgw.control.health.compiled import compilation_findings
+from smartgw.control.health.compiled import compilation_findings, is_build_running
 from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.control.health.redis_health import RedisHealth
 from smartgw.control.readiness import ReadinessTracker
@@ -64,6 +64,7 @@ class GatewayHealth:
         yield from compilation_findings(
             context.settings.listen,
             compiled=native.active(),
+            building=not native.active() and is_build_running(),
             disabled=os.environ.get(native.VARIABLE) == "off",
             checkout=self._is_checkout,
             has_memory=self._has_memory_to_compile,

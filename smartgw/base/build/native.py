@@ -146,6 +146,8 @@ LIBRARY = "smartgw_native"
 """The name of the shared library into which mypyc links all compiled modules."""
 CODE_FILE = f"{LIBRARY}__mypyc{EXTENSION_SUFFIXES[0]}"
 
+BUILD_LOCK = "compile.lock"
+"""A file in the directory `VARIABLE` that is locked while a background build is under way."""
 VARIABLE = "SMARTGW_NATIVE"
 """Set to `off` to ignore compiled modules, or to an absolute path to build them there."""
 

@@ -33,6 +33,7 @@ from smartgw.features.gateways.local.status import read_status
 from smartgw.machine.cli.waiting import fetch_membership
 from smartgw.machine.supervisor.processes import Process
 from smartgw.machine.supervisor.services import smartgw_command
+from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.ownership.clusters import owner
 
@@ -215,6 +216,8 @@ class Demo:
             self.publish()
             outcome = program.process.describe_exit(program.log)
             fix = f"to restart it, run: kill -USR1 {os.getpid()}"
+            if program.process.code == LEFT_EXIT_CODE:
+                fix = f"to start over, stop the demo and delete {self._layout.folder.resolve()}"
             print(f"{program.name} {outcome}; {fix}", file=sys.stderr, flush=True)
 
     async def _wait(self, step: str, attempt: Callable[[], bool | None]) -> None:

@@ -1,18 +1,42 @@
 """Reports a production gateway that runs without compiled code."""
 
+import os
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
 from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
 
+from smartgw.base.build import native
+from smartgw.base.os import locks
 from smartgw.control.health.problems import NOT_COMPILED
 from smartgw.settings.sections.listen import ListenConfig
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding
+
+_COMPILING: Final = replace(
+    NOT_COMPILED,
+    message="{gateway} is compiling its data path in the background.",
+    effect="Until the build has finished, each request takes much more CPU time.",
+    next="Wait a few minutes. The gateway switches to the compiled code without downtime.",
+)
+
+
+def is_build_running() -> bool:
+    """Return whether this gateway's supervisor is compiling the data path."""
+    if sys.platform == "linux" and (location := os.environ.get(native.VARIABLE)):
+        with suppress(OSError):
+            return locks.is_locked(Path(location, native.BUILD_LOCK))
+    return False
 
 
 def compilation_findings(
     listen: ListenConfig,
     *,
     compiled: bool,
+    building: bool,
     disabled: bool,
     checkout: bool,
     has_memory: bool,
@@ -24,6 +48,7 @@ def compilation_findings(
 
     Args:
         compiled: Whether the gateway uses compiled modules.
+        building: Whether a background build is under way.
         disabled: Whether the environment turns compiled modules off.
         checkout: Whether the gateway runs from a source checkout.
         has_memory: Whether the machine has enough memory for the build.
@@ -34,13 +59,13 @@ def compilation_findings(
     addresses = (*listen.http, *listen.https, *listen.edge, *listen.private)
     if checkout and all(map(_is_loopback, addresses)):
         return
+    if building:
+        yield Finding(_COMPILING)
+        return
     if disabled:
         fix = "Remove SMARTGW_NATIVE=off from the gateway's environment"
     else:
-        fix = (
-            "If no background build is running, install gcc and python3-dev (in a manual setup, "
-            "also run `smartgw compile`)"
-        )
+        fix = "Install gcc and python3-dev (in a manual setup, also run `smartgw compile`)"
     yield Finding(NOT_COMPILED, {"fix": fix})
 
 

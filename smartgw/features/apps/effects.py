@@ -62,9 +62,10 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
         access = direct_access(after, new.app_id)
         if marker.policy and not new.policy and access.is_open:
             message = f"app {new.app_id} had policy {marker.policy} when it was deleted"
-            yield Effect(key, "exposed", f"{message}, and now has none", needs_force=True)
+            message += ", and this change gives it none"
+            yield Effect(key, "exposed", message, needs_force=True)
         elif access.level is AccessLevel.PUBLIC:
-            message = f"app {new.app_id} was deleted earlier, and is now open to anyone"
+            message = f"app {new.app_id} was deleted earlier, and this change opens it to anyone"
             yield Effect(key, "exposed", message)
         return
     for text in _exposures(before, after, old, new):

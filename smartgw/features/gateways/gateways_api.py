@@ -101,7 +101,7 @@ class GatewayFigures(ReportModel):
     missing: list[str] = Field(
         examples=[[]], description="The reasons why the gateway is not ready."
     )
-    hosts: Count = Field(examples=[3])
+    hosts: Count = Field(examples=[3], description="The number of hosts that are not revoked.")
     healthy_hosts: Count = Field(examples=[3])
     apps: Count = Field(examples=[2], description="The number of apps that its hosts announce.")
     requests: Count = Field(examples=[1200], description="Requests since the gateway started.")
@@ -460,7 +460,7 @@ def _figures(status: Mapping[str, Any]) -> GatewayFigures:
         )
     return GatewayFigures(
         missing=list(status["readiness"]["missing"]),
-        hosts=status["hosts"]["total"],
+        hosts=status["hosts"]["total"] - status["hosts"].get("revoked", 0),
         healthy_hosts=status["hosts"]["by_state"].get("healthy", 0),
         apps=status["apps"]["total"],
         requests=traffic.get("requests", 0),

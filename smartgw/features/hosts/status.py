@@ -13,6 +13,7 @@ from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
+from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.release import is_outdated
 
 MAX_APPS_IN_STATUS: Final = 1000
@@ -24,15 +25,17 @@ async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
     """Return the sections `hosts` and `apps`, which count hosts by state."""
     states: Counter[str] = Counter()
     apps: dict[str, Counter[str]] = {}
+    revoked = 0
     for number, host in enumerate(hosts):
         states[str(host.state)] += 1
+        revoked += (host.state, host.reason) == (HostState.UNHEALTHY, RejectionReason.NOT_ENROLLED)
         for app_id in host.apps:
             apps.setdefault(app_id, Counter())[str(host.state)] += 1
         if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:
             await asyncio.sleep(0)
     listed_apps = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
     return {
-        "hosts": {"total": len(hosts), "by_state": dict(states)},
+        "hosts": {"total": len(hosts), "by_state": dict(states), "revoked": revoked},
         "apps": {
             "total": len(apps),
             "items": [{"app_id": app, "hosts": dict(apps[app])} for app in listed_apps],

@@ -408,12 +408,13 @@ def _summary(membership: Membership, machine: Machine) -> Iterator[str]:
     if count == 2:
         yield "While either machine is down, changes are rejected. A third machine fixes that."
     yield ""
-    records = setup.dns_records(membership.installation.domain, machine)
-    what = "this DNS record" if len(records) == 1 else "these DNS records"
-    yield f"To send clients to this machine, add {what} next to the existing ones:"
-    yield from (f"  {name}.  {kind}  {value}" for name, kind, value in records)
-    yield from setup.nat_lines(machine)
-    yield ""
+    others = [other for other in membership.active if other.id != machine.id]
+    if records := setup.exclusive_dns_records(membership.installation.domain, machine, others):
+        what = "this DNS record" if len(records) == 1 else "these DNS records"
+        yield f"To send clients to this machine, add {what} next to the existing ones:"
+        yield from (f"  {name}.  {kind}  {value}" for name, kind, value in records)
+        yield from setup.nat_lines(machine)
+        yield ""
     yield from setup.firewall_lines(machine)
 
 

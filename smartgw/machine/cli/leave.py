@@ -62,7 +62,8 @@ def run(args: argparse.Namespace) -> int:
         local_only = args.force or args.delete_installation is not None
         if machine is not None and not local_only and not _is_gone(directory, membership, machine):
             _leave(directory, membership, machine, args.placement)
-        _delete_files(directory)
+        is_last = args.delete_installation is not None
+        _delete_files(directory, Departure.DELETED if is_last else Departure.REMOVED)
     except OSError as error:
         raise CommandError(
             f"{error.filename or directory.root}: {error.strerror}; run this command as root, or "
@@ -79,10 +80,10 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, {"left": machine_id}, lines)
 
 
-def _delete_files(directory: MachineDirectory) -> None:
+def _delete_files(directory: MachineDirectory, reason: Departure = Departure.REMOVED) -> None:
     for path in (directory.former_config, directory.rejoin_options):
         path.unlink(missing_ok=True)
-    uninstall(directory)
+    uninstall(directory, reason)
 
 
 def _check_deletion(
@@ -194,7 +195,7 @@ def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) 
         if any(other.id != machine_id for other in membership.machines):
             yield f"If the other machines list it, run there: smartgw gateways remove {machine_id}"
     if machine is not None:
-        yield from dns_removal_lines(membership.installation.domain, machine)
+        yield from dns_removal_lines(membership, [machine])
 
 
 COMMAND: Final = Command(

@@ -61,7 +61,7 @@ def run(args: argparse.Namespace) -> int:
     for machine in removed:
         wait_for_machine(api, machine.id, "absent")
         lines.append(f'"{machine.id}" was removed, and its keys are no longer accepted.')
-        lines += dns_removal_lines(membership.installation.domain, machine)
+    lines += dns_removal_lines(membership, removed)
     if removal.rejoining:
         wait_until("the cluster's new key", lambda: _has_final_key(fetch_membership(api)))
     lines += [*REMOVAL_NOTICE, *_COMPROMISE_NOTICE] if removed else ["Nothing was changed."]

@@ -24,7 +24,7 @@ from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine
 from smartgw.machine.cli.options import DIR, directory_from, parse_port
-from smartgw.machine.cli.setup import dns_records
+from smartgw.machine.cli.setup import exclusive_dns_records
 from smartgw.machine.cli.waiting import wait_until
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.machine.supervisor.config import listen_addresses
@@ -229,6 +229,25 @@ def _is_applied(directory: MachineDirectory, new: Machine) -> bool:
     return False
 
 
+def dns_steps(domain: str, old: Machine, new: Machine) -> Iterator[str]:
+    """Yield the instructions for the DNS records whose addresses have changed."""
+    added = exclusive_dns_records(domain, new, [old])
+    former = " and ".join(value for _, _, value in exclusive_dns_records(domain, old, [new]))
+    if not (added or former):
+        return
+    if former and added:
+        yield f"\nReplace {former} in your DNS records, including custom domains:"
+    elif former:
+        yield f"\nDelete {former} from your DNS records, including custom domains."
+    else:
+        yield "\nAdd the new address to your DNS records, including custom domains:"
+    yield from (f"  {name}.  {kind}  {value}" for name, kind, value in added)
+    yield (
+        f"If the gateways host the zone, ns.{domain} does not follow. "
+        "Change it with `smartgw zones set`, and change its glue record at your DNS provider."
+    )
+
+
 def _next_steps(
     directory: MachineDirectory,
     membership: Membership,
@@ -237,15 +256,7 @@ def _next_steps(
     *,
     applied: bool,
 ) -> Iterator[str]:
-    if new.public_addresses != old.public_addresses:
-        former = " and ".join(old.public_addresses)
-        yield f"\nReplace {former} in your DNS records, including custom domains:"
-        for name, kind, value in dns_records(membership.installation.domain, new):
-            yield f"  {name}.  {kind}  {value}"
-        yield (
-            f"If the gateways host the zone, ns.{membership.installation.domain} does not follow. "
-            "Change it with `smartgw zones set`, and change its glue record at your DNS provider."
-        )
+    yield from dns_steps(membership.installation.domain, old, new)
     if new.ports.dns != old.ports.dns:
         yield (
             f"\nThe DNS port is {new.ports.dns}. Allow it in your firewall for both UDP and TCP."

@@ -2,17 +2,20 @@
 
 import argparse
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from importlib.metadata import version
 from ipaddress import ip_address, ip_network
+from itertools import chain
 
+from smartgw.base.hostnames import is_localhost
 from smartgw.base.os.network import default_address, default_ipv6_address
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error, table
 from smartgw.features.gateways.addresses import is_name
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import generate_keys
+from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine, MachineState, Ports
 from smartgw.machine.supervisor import nat
 from smartgw.machine.supervisor.plan import MachinePlan
@@ -168,15 +171,28 @@ def reject_changes(directory: MachineDirectory, arguments: Arguments) -> None:
 
 def dns_records(domain: str, machine: Machine) -> list[tuple[str, str, str]]:
     """Return the name, type and value of each DNS record that sends clients to a machine."""
+    if is_localhost(domain):
+        return []
     if is_name(machine.public_address):
         return [(f"*.{domain}", "CNAME", f"{machine.public_address}.")]
     return [(f"*.{domain}", "AAAA" if ":" in ip else "A", ip) for ip in machine.public_addresses]
 
 
-def dns_removal_lines(domain: str, machine: Machine) -> Iterator[str]:
-    """Yield the instructions for the DNS records of a machine that is gone."""
+def exclusive_dns_records(
+    domain: str, machine: Machine, others: Iterable[Machine]
+) -> list[tuple[str, str, str]]:
+    """Return the DNS records that a machine needs, and none of `others` does."""
+    shared = {record for other in others for record in dns_records(domain, other)}
+    return [record for record in dns_records(domain, machine) if record not in shared]
+
+
+def dns_removal_lines(membership: Membership, removed: Sequence[Machine]) -> Iterator[str]:
+    """Yield the instructions for the DNS records that only the removed machines needed."""
+    remaining = [machine for machine in membership.active if machine not in removed]
+    domain = membership.installation.domain
+    records = (exclusive_dns_records(domain, machine, remaining) for machine in removed)
     # Having a GATEWAYS record does not prove that its zone is delegated, so the operator decides.
-    for record in dns_records(domain, machine):
+    for record in dict.fromkeys(chain.from_iterable(records)):
         yield f"Unless you use DNS failover, delete this DNS record: {' '.join(record)}"
 
 

@@ -72,6 +72,8 @@ def _report(args: argparse.Namespace, *, previous: str | None) -> int:
     current = own_release()
     result = {"previous_version": previous, "version": current, "python": sys.executable}
     text = f"This machine now runs version {current} (previously {previous or 'not serving'})."
+    if previous == current:
+        text = f"The gateway was restarted, and still runs version {current}."
     return print_result(args, result, text)
 
 

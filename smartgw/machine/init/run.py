@@ -342,6 +342,9 @@ def _dns_lines(
     installation: Installation, settings: Mapping[str, Any], machine: Machine, resolved: set[str]
 ) -> Iterator[str]:
     records = dns_records(installation.domain, machine)
+    if not records:
+        yield f"*.{installation.domain} needs no DNS record, and works only on this machine."
+        return
     missing = [(name, kind, value) for name, kind, value in records if value not in resolved]
     if machine.public_address in resolved:
         yield f"DNS is set up: *.{installation.domain} points to {machine.public_address}."

@@ -380,7 +380,9 @@ class Supervisor:
             await asyncio.sleep(_RECLAIM_SECONDS)
 
     async def _compile(self) -> None:
-        if native.should_compile(self._directory):
+        if not native.should_compile(self._directory):
+            return
+        with native.announce_build(self._directory):
             command = smartgw_command(sys.executable, "compile")
             compiled = await native.compile_data_path(self._directory, command)
             if compiled and not self._is_busy("upgrade") and await self._services.replace_gateway():

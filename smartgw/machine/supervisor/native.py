@@ -2,11 +2,13 @@
 
 import logging
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
 from smartgw.base.build import native
+from smartgw.base.os import locks
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor.processes import Process
@@ -37,6 +39,16 @@ def should_compile(directory: MachineDirectory) -> bool:
     from smartgw.base.build.compiler import missing_prerequisite
 
     return missing_prerequisite() is None
+
+
+@contextmanager
+def announce_build(directory: MachineDirectory) -> Iterator[None]:
+    """Let the gateway see that a build is under way, so that its status says so."""
+    path = Path(native_environment(directory)[native.VARIABLE], native.BUILD_LOCK)
+    with ExitStack() as cleanup:
+        with suppress(OSError):  # the build reports a directory that is not writable
+            locks.try_lock(cleanup.enter_context(path.open("wb")).fileno())
+        yield
 
 
 async def compile_data_path(directory: MachineDirectory, command: list[str]) -> bool:

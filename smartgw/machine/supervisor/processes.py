@@ -280,7 +280,7 @@ def _exit_reason(log: Path, offset: int) -> str:
         text = ""
     # The gateway that is still serving shares the log, so the last line may be one of its records.
     fatal = re.findall(r"^smartgw serve: (.*(?:\n[^\d{].*)*)(?:\n[\d{].*)*\Z", text, re.MULTILINE)
-    reason = " ".join(fatal[-1].split())[:500] if fatal else text.rpartition("\n")[2][-300:]
+    reason = " ".join((fatal[-1] if fatal else text.rpartition("\n")[2]).split())[:500]
     return "".join(filter(str.isprintable, reason)) or "no output"
 
 

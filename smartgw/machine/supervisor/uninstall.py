@@ -8,7 +8,7 @@ from typing import Final
 
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.features.gateways.local.status import read_status
+from smartgw.features.gateways.local.status import Departure, mark_departure, read_status
 from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.privileges import belongs_to_service
 from smartgw_hosts.files import remove_file
@@ -17,7 +17,7 @@ _STOP_SECONDS: Final = 450.0
 """Longer than the supervisor takes to drain a busy gateway."""
 
 
-def uninstall(directory: MachineDirectory) -> None:
+def uninstall(directory: MachineDirectory, reason: Departure = Departure.REMOVED) -> None:
     """Stop the supervisor, and delete its unit and files. An interrupted call can be repeated.
 
     The backup key is kept, because it may be the only copy.
@@ -26,7 +26,7 @@ def uninstall(directory: MachineDirectory) -> None:
         CommandError: The supervisor did not stop.
         OSError: A file could not be deleted.
     """
-    directory.deliver(directory.left)
+    mark_departure(directory, reason)
     systemd.remove(directory)
     deadline = time.monotonic() + _STOP_SECONDS
     while (status := read_status(directory)) is not None:

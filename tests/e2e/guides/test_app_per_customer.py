@@ -76,7 +76,7 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
         (token_id,) = re.findall(r"(join-\w+) .*acme", operator.run(guide.next("smartgw tokens")))
         revocation = guide.next("tokens revoke")
         operator.run(replace(revocation, line=revocation.line.replace("JOIN_ID", token_id)))
-        operator.repeat(Command("smartgw hosts", "gw-1"), "not_enrolled")
+        operator.repeat(Command("smartgw hosts", "gw-1"), " revoked ")
         operator.run(guide.next("apps delete"))
         operator.run(guide.next("tenants delete"))
 

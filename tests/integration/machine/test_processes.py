@@ -289,6 +289,7 @@ def test_the_unit_is_as_confined_as_the_hand_made_unit() -> None:
     [
         ("smartgw serve: 1 problem\n  bad port\n2027-01-01 WARNING other\n", "1 problem bad port"),
         ("smartgw serve: a successor failed\n2027-01-01 WARNING other\nlast\n", "last"),
+        (f"the cause{', and more' * 40}\n", f"the cause{', and more' * 40}"),
         ("", "no output"),
     ],
 )

@@ -15,6 +15,7 @@ from smartgw.cli.config import load_config
 from smartgw.cli.main import main
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import new_accounts
+from smartgw.features.gateways.local.status import explain_departure
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Cluster, Installation, Ports
 from smartgw.features.hosts.settings import TunnelsConfig
@@ -162,6 +163,25 @@ def test_deleting_the_installation_requires_its_domain(
         assert directory.cluster_key.exists()
     assert main([*leave, "--delete-installation", DOMAIN]) == 0
     assert not directory.keys.exists()
+
+
+def test_a_deleted_installation_offers_no_way_to_rejoin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`smartgw run` explains why it stops while the files are still there."""
+    directory = MachineDirectory(tmp_path / "machine")
+    plan = MachinePlan(id="gw-1", address="10.0.0.1", public_address="10.0.0.1", ports=Ports())
+    _create(directory, plan)
+    explanations = []
+    monkeypatch.setattr(
+        "smartgw.machine.supervisor.systemd.remove",
+        lambda _: explanations.append(explain_departure(directory)),
+    )
+    options = ["--dir", str(directory.root), "--delete-installation", DOMAIN]
+    assert main(["gateways", "leave", *options]) == 0
+    (explanation,) = explanations
+    assert "smartgw init" in explanation
+    assert "invite" not in explanation
 
 
 def test_commands_follow_no_link_that_the_service_user_planted(tmp_path: Path) -> None:

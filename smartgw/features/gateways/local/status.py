@@ -17,6 +17,7 @@ class Departure(StrEnum):
     REMOVED = ""
     OUTDATED = "outdated"
     COPY = "copy"
+    DELETED = "deleted"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +112,11 @@ def explain_departure(directory: MachineDirectory) -> str:
     """Say why a machine has stopped for good, and how it can join again."""
     reason = read_departure(directory)
     leave = f"smartgw gateways leave --dir {directory.root}"
+    if reason is Departure.DELETED:
+        return (
+            "this machine's installation was deleted. To start a new one, run `smartgw init`. If "
+            f"{directory.root} still has data, first delete it with `{leave}`"
+        )
     machine_id, membership = directory.load() or ("", None)
     machine = None if membership is None else membership.machine(machine_id)
     if machine is not None and machine.state == "joining" and reason is Departure.REMOVED:

@@ -387,6 +387,18 @@ def test_other_set_commands_edit_lists(api: ApiClient, cli: Cli) -> None:
     assert "does not contain" in cli("config set base_domains-=b.test", 1)
 
 
+def test_removing_a_base_domain_names_the_custom_domains(cli: Cli) -> None:
+    cli("apps create storefront")
+    for domain in ("kept.example.org", "released.example.org"):
+        cli(f"domains create {domain} --app storefront --no-wait")
+    cli("domains delete released.example.org")
+    assert "custom domains" not in cli("config set base_domains+=old.test")
+    output = cli("config set base_domains-=old.test")
+    assert "keep *.old.test in DNS" in output
+    assert "kept.example.org" in output
+    assert "released.example.org" not in output
+
+
 def test_an_update_starts_over_after_a_concurrent_write(api: ApiClient) -> None:
     path = f"{V3}/apps/raced"
 

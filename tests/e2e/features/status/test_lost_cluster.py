@@ -48,7 +48,7 @@ def test_both_survivors_give_one_instruction_that_works(demo: RunningDemo) -> No
         commands = set()
         for cluster in ("east", "north"):
             wait_until(
-                lambda: re.search(r"still work.*app_down \(", "".join(entries(demo, cluster))),  # noqa: B023
+                lambda: re.search("still work.*down or read", "".join(entries(demo, cluster))),  # noqa: B023
                 timeout=90,
                 description=lambda: entries(demo, cluster),  # noqa: B023
             )

@@ -205,7 +205,7 @@ async def test_status_counts_hosts_and_apps(api: Api) -> None:
         "gateway": {"id": "g1", "cluster": "east"},
         "nats_client": {"connected": True},
         "readiness": {"ready": True, "missing": [], "degraded": [], "state": None},
-        "hosts": {"total": 601, "by_state": {"healthy": 600, "unhealthy": 1}},
+        "hosts": {"total": 601, "by_state": {"healthy": 600, "unhealthy": 1}, "revoked": 0},
         "apps": {
             "total": 2,
             "items": [
@@ -214,6 +214,17 @@ async def test_status_counts_hosts_and_apps(api: Api) -> None:
             ],
         },
     }
+
+
+async def test_status_counts_revoked_hosts_separately(api: Api) -> None:
+    """A host that was never enrolled, or has only failed, still needs attention."""
+    api.gateway.all_hosts = [
+        FakeHost("revoked", state="unhealthy", reason="not_enrolled"),
+        FakeHost("stranger", state="provisional", reason="not_enrolled"),
+        FakeHost("lost", state="unhealthy", reason="lease_expired"),
+    ]
+    _, _, body = await api.call("/api/v3/status")
+    assert (body["hosts"]["total"], body["hosts"]["revoked"]) == (3, 1)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,13 @@ from smartgw.features.apps.records import register
 from smartgw.features.domains import api as domains
 from smartgw.features.domains import cli, lifecycle
 from smartgw.features.domains.prober import ProofProber
-from smartgw.features.domains.proofs import PROVEN, DomainProof
+from smartgw.features.domains.proofs import (
+    PROVEN,
+    DomainProof,
+    ProofFinding,
+    ProofVerdict,
+    cname_target,
+)
 from smartgw.features.domains.records import ClusterCheck, get_claim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.settings.gateway import Settings
@@ -91,6 +97,34 @@ async def test_labels_are_hidden_from_sessions(call: Caller) -> None:
     assert (await call("session", "PUT", body=RESERVED | labels))[0] == 403
     assert (await call("service", "PUT", body=labels))[1]["labels"]
     assert (await call("session", "GET"))[1]["labels"] == {}
+
+
+@pytest.mark.parametrize(
+    ("base", "verdict", "is_verified"),
+    [
+        (SETTINGS.base_domain, ProofVerdict.PROVEN, True),
+        ("former.example", ProofVerdict.PROVEN, False),
+        (SETTINGS.base_domain, ProofVerdict.REACHABLE, False),
+    ],
+)
+async def test_only_the_record_that_was_found_is_said_to_work(
+    call: Caller, base: str, verdict: ProofVerdict, is_verified: bool
+) -> None:
+    """A domain stays live through a record under a former base domain, or behind a CDN."""
+    await call("session", "PUT", body=RESERVED)
+    await call("session", "POST", f"{PATH}/check")
+    claim = get_claim(call.store.state, DOMAIN, "shop")
+    assert claim is not None
+    finding = ProofFinding(verdict, seen=cname_target(claim.token, base))
+    check = ClusterCheck(time.time(), DomainProof.CNAME, finding)
+    await call.store.write(replace(claim, checks=(("west", check),)))
+    _, shown = await call("session", "GET")
+    verified = [record["type"] for record in shown["records"] if record["verified"]]
+    assert verified == ["CNAME"] * is_verified
+    shown["status"]["live"] = True
+    advice = next(cli._instructions([shown], show_all=True))
+    assert ("no changes are needed" in advice) == is_verified
+    assert ("set this record" in advice) != is_verified
 
 
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:

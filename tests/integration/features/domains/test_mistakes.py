@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from smartgw.features.domains import prober
-from smartgw.features.domains.proofs import PROVEN, DomainProof, ProofFailure, ProofVerdict
+from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
@@ -52,7 +52,10 @@ async def test_the_resolver_is_not_queried_too_early(
     assert (await tenant.check()).finding.reason is ProofFailure.NOT_FOUND
     assert queried == []
     tenant.records[tenant.claim.domain, "CNAME"] = f"{tenant.expected(DomainProof.CNAME).value}."
-    assert (await tenant.check()).finding.verdict is ProofVerdict.PROVEN
+    finding = (await tenant.check()).finding
+    assert finding == ProofFinding(
+        ProofVerdict.PROVEN, seen=tenant.expected(DomainProof.CNAME).value
+    )
     assert queried == ["shop.example.com CNAME"]
 
 

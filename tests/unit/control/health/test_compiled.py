@@ -1,10 +1,13 @@
 """Tests for the problem that reports a production gateway without compiled code."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from smartgw.control.health.compiled import compilation_findings
+from smartgw.control.health.compiled import compilation_findings, is_build_running
+from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.machine.supervisor.native import announce_build
 from smartgw.settings.sections.listen import ListenConfig
 from smartgw.telemetry.problem import Problem, Subject, render_finding
 
@@ -15,6 +18,7 @@ PUBLIC = {"http": ["0.0.0.0:80"]}
 def problems(listen: dict[str, list[str]], **overrides: Any) -> list[Problem]:
     state: dict[str, Any] = {
         "compiled": False,
+        "building": False,
         "disabled": False,
         "checkout": True,
         "has_memory": True,
@@ -52,3 +56,15 @@ def test_the_fix_matches_the_cause() -> None:
     assert "smartgw compile" in missing.next
     assert "SMARTGW_NATIVE=off" in disabled.next
     assert "smartgw compile" not in disabled.next
+
+
+def test_a_running_build_is_named_instead_of_the_compiler(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SMARTGW_NATIVE", str(tmp_path))
+    with announce_build(MachineDirectory(tmp_path)):
+        (during,) = problems(PUBLIC, building=is_build_running())
+    (after,) = problems(PUBLIC, building=is_build_running())
+    assert "is compiling" in during.message
+    assert "gcc" not in during.next
+    assert "gcc" in after.next

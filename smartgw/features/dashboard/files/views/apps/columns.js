@@ -15,7 +15,12 @@ function nameCell({ app_id, url }) {
 /** @param {App} app */
 function statusCell({ status }) {
   const standbys = status.reads_served_by.join(", ");
-  const note = standbys ? `Served from ${standbys}` : status.reason && humanize(status.reason);
+  // The owner may be that of another app, to which one of this app's routes leads.
+  const cause =
+    status.reason === "owner_unreachable"
+      ? "Needs an unreachable cluster"
+      : status.reason && humanize(status.reason);
+  const note = standbys ? `Served from ${standbys}` : cause;
   return html`${statusBadge(status)}<span class="cell-note">${note}</span>`;
 }
 

@@ -18,11 +18,13 @@ const HOST_TONES = {
 };
 
 /**
- * A host that has left on purpose, as in a deploy, needs no attention.
+ * A host that was revoked or has left on purpose, as in a deploy, needs no attention.
  * @param {Pick<Host, "state" | "reason">} host
  */
 export function hostState({ state, reason }) {
   if (reason === "left") return { tone: "neutral", label: "Stopped" };
+  if (state === "unhealthy" && reason === "not_enrolled")
+    return { tone: "neutral", label: "Revoked" };
   return { tone: HOST_TONES[state] ?? "neutral", label: humanize(state) };
 }
 
