@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -32,6 +33,8 @@ from tests.support.suggested_commands import suggestions
 pytestmark = [*MARKS, pytest.mark.needs("pg_ctlcluster", "sshd", "openssl", "dig")]
 
 SHOP = "shop.apps.example.com"
+SERVED_DOMAIN = "served.example.org"
+PENDING_DOMAIN = "pending.example.org"
 GATEWAYS = ("gw-1", "west-1")
 
 
@@ -47,6 +50,7 @@ def test_the_survivor_takes_over_and_the_region_returns(operator: Operator) -> N
         follow("guides/region-down.md") as guide,
     ):
         set_up_two_sites(operator)
+        add_custom_domains(operator)
         assert write(operator, "west-1", "before") == "shop-1"
         wait_until(lambda: rows(operator, "shop-2") == {"before"})
 
@@ -54,6 +58,7 @@ def test_the_survivor_takes_over_and_the_region_returns(operator: Operator) -> N
             take_over(operator, guide)
             assert write(operator, "west-1", "taken-over") == "shop-2"
             assert write(operator, "gw-1", "stranded") == "shop-1"
+            check_domains_without_east(operator)
 
         wait_until(lambda: "curl: (7)" in write(operator, "gw-1", "stranded"), COMMAND_TIMEOUT)
         assert write(operator, "west-1", "reconnected") == "shop-2"
@@ -70,6 +75,7 @@ def test_the_survivor_takes_over_and_the_region_returns(operator: Operator) -> N
         expected = {"before", "taken-over", "reconnected", "rejoined", "home"}
         assert rows(operator, "shop-1") == expected
         wait_until(lambda: rows(operator, "shop-2") == expected)
+        operator.wait_until_served({SERVED_DOMAIN: "shop-1", PENDING_DOMAIN: "shop-1"}, GATEWAYS)
 
 
 def set_up_two_sites(operator: Operator) -> None:
@@ -106,6 +112,56 @@ def connect_host(operator: Operator, server: str, invite: Command) -> None:
     options = "http://127.0.0.1:3000 --upstream-check /healthz"
     line = f"echo $$ > host.pid && exec smartgw host --join TOKEN {options}"
     operator.start(Command(line, server)).wait_for("https://")
+
+
+def add_custom_domains(operator: Operator) -> None:
+    """Add a domain that both clusters have verified, and one that both have found no record for."""
+    for domain in (SERVED_DOMAIN, PENDING_DOMAIN):
+        operator.type("gw-1", f"smartgw domains create {domain} --app shop --no-wait")
+    create_records(operator, SERVED_DOMAIN)
+    operator.repeat(Command(f"smartgw domains check {SERVED_DOMAIN}", "gw-1"), "is live")
+    wait_until(lambda: verdicts(operator, PENDING_DOMAIN) == {"east": "gone", "west": "gone"})
+    assert verdicts(operator, SERVED_DOMAIN) == {"east": "proven", "west": "proven"}
+
+
+def check_domains_without_east(operator: Operator) -> None:
+    """Check that the survivor alone decides whether a domain is verified."""
+    assert verdicts(operator, SERVED_DOMAIN) == {"west": "proven"}
+    assert verdicts(operator, PENDING_DOMAIN) == {"west": "gone"}
+    operator.wait_until_served({SERVED_DOMAIN: "shop-2"}, ("west-1",))
+
+    create_records(operator, PENDING_DOMAIN)
+    operator.repeat(Command(f"smartgw domains check {PENDING_DOMAIN}", "west-1"), "is live")
+    operator.wait_until_served({PENDING_DOMAIN: "shop-2"}, ("west-1",))
+
+    check = Command(f"smartgw domains check {SERVED_DOMAIN}", "west-1")
+    for name in (SERVED_DOMAIN, f"_smartgw-challenge.{SERVED_DOMAIN}"):
+        operator.internet.set_records(name)
+    operator.repeat(replace(check, line=f"{check.line} --json"), '"failing"')
+    create_records(operator, SERVED_DOMAIN)
+    operator.repeat(check, "is live")
+
+
+def show_domain(operator: Operator, domain: str) -> dict[str, Any]:
+    output = operator["west-1"].run(f"smartgw domains show {domain} --json 2>/dev/null; true")
+    (claim,) = json.loads(output)["domains"]
+    return dict(claim)
+
+
+def verdicts(operator: Operator, domain: str) -> dict[str, str]:
+    checks = show_domain(operator, domain)["checks"]
+    return {cluster: check["verdict"] for cluster, check in checks.items()}
+
+
+def create_records(operator: Operator, domain: str) -> None:
+    """Prove a domain, and point it to west.
+
+    A CNAME could lead to east, whose name server still answers the public resolver when cut off.
+    """
+    records = show_domain(operator, domain)["records"]
+    proof = next(record for record in records if record["proof"] == "txt")
+    operator.internet.add_record(domain, "A", operator["west-1"].address)
+    operator.internet.add_record(proof["name"], "TXT", json.dumps(proof["value"]))
 
 
 def take_over(operator: Operator, guide: Guide) -> None:
