@@ -1,6 +1,6 @@
 """Warns about the custom domains whose DNS records depend on a base domain that is removed."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.domains.lifecycle import ENDED_STATES
@@ -13,7 +13,9 @@ from smartgw.state.interface import warn
 from smartgw.state.settings import SETTINGS_KEY, stored_base_domains
 
 
-def warn_about_removed_bases(state: ConfigState, change: StateChange) -> None:
+def warn_about_removed_bases(
+    state: ConfigState, change: StateChange, *, is_member: Callable[[str], bool]
+) -> None:
     """Name the domains that may point to a removed base domain. O(n) if one is removed."""
     if SETTINGS_KEY not in change:
         return
@@ -25,7 +27,9 @@ def warn_about_removed_bases(state: ConfigState, change: StateChange) -> None:
     domains = {
         claim.domain
         for claim in claims
-        if claim and claim.state not in ENDED_STATES and not _points_to(after, claim, bases)
+        if claim
+        and claim.state not in ENDED_STATES
+        and not _points_to(after, claim.checked_by_members(is_member), bases)
     }
     if domains:
         wildcards = " and ".join(f"*.{base}" for base in removed)

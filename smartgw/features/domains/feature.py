@@ -1,7 +1,7 @@
 """Connects the domains feature to the gateway."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from smartgw.control.api.operations import BoundOperation
@@ -47,7 +47,9 @@ class DomainsFeature(Feature):
         self.running_watcher: DomainWatcher | None = None
         self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
         if context.store is not None:
-            context.store.checks.append(warn_about_removed_bases)
+            context.store.checks.append(
+                partial(warn_about_removed_bases, is_member=context.is_member)
+            )
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*self.api.routes(), *SharedTargetApi(self.context).routes())
