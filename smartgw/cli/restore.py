@@ -26,21 +26,16 @@ from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
+from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, Target, make_plan
 from smartgw.features.changes.backup.restore import (
-    RestorePlan,
-    check_keeps_newer_records,
     has_lost_all_apps,
     is_confirmed,
-    needs_force,
-    newer_changes,
-    plan_restore,
     restore_bucket,
-    review_restore,
     with_lasting_changes,
     with_membership_of,
     without_ended_invitations,
 )
-from smartgw.features.changes.backup.revived import describe_revived, revived_credentials
+from smartgw.features.changes.backup.revived import describe_revived
 from smartgw.features.changes.backup.sources import (
     data_of,
     from_gateway,
@@ -58,6 +53,24 @@ from smartgw_hosts.files import remove_file
 
 _SWITCH_TIMEOUT: Final = 15.0
 _POLL_INTERVAL: Final = 0.05
+_REFUSALS: Final = {
+    ForceReason.CHANGES_ONLY_ON_GATEWAY: (
+        "nothing was written, because the gateways hold the only copy of changes made after "
+        "the backup, and the restore would discard them. To keep them, run `smartgw backup "
+        "restore --from-gateway`, then restore this file with --only usage. To discard them, "
+        "pass --force"
+    ),
+    ForceReason.CHANGES_ONLY_IN_BUCKET: (
+        "nothing was written, because the bucket has changes that this gateway lacks. To keep "
+        "them instead of this gateway's copy, run `smartgw backup restore --from-gateway` on "
+        "a machine that has them, or repeat an interrupted restore where it began. To discard "
+        "them, pass --force"
+    ),
+    ForceReason.LIVE_DATA: (
+        "nothing was written, because the restore would change live data in {in_use}. "
+        "Pass --force to replace it, or choose buckets with --only"
+    ),
+}
 
 EXAMPLES = """\
 Run this on a gateway's machine, and keep the gateways running: they switch to
@@ -105,231 +118,138 @@ def run(args: argparse.Namespace) -> int:
 async def _restore(
     client: BucketClient, settings: Settings, backup: Backup | None, args: argparse.Namespace
 ) -> dict[str, object]:
-    """Plan and run the restore, and return the report for --json."""
+    """Choose the sources, plan and write, and return the report for --json."""
+    sources = await _choose_sources(client, settings, backup, args)
+    plan = make_plan(sources, time.time())
+    result = _show_plan(client, sources, plan, args)
+    if args.dry_run:
+        advice = " The restore needs --force." if plan.force_reasons else ""
+        _print_progress(args, f"Nothing was written.{advice}")
+    elif plan.force_reasons and not args.force:
+        in_use = " and ".join(map(client.name, plan.in_use))
+        raise CommandError(_REFUSALS[plan.force_reasons[0]].format(in_use=in_use))
+    else:
+        await _write(client, settings, sources, plan, args)
+    return result
 
-    def print_progress(line: str) -> None:
-        if not args.json:
-            print(line, flush=True)
 
+def _print_progress(args: argparse.Namespace, line: str) -> None:
+    if not args.json:
+        print(line, flush=True)
+
+
+# ---- choosing the sources ----
+
+
+async def _choose_sources(
+    client: BucketClient, settings: Settings, backup: Backup | None, args: argparse.Namespace
+) -> Sources:
+    """Read the buckets and this gateway's copies, and choose what each bucket is restored from."""
     # Restore the state last, so that restored apps find their certificates instead of ordering new
     # ones.
     kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not args.only or kind.label in args.only]
-    live, damaged = await _read_buckets(client, kinds, settings)
-    repairs = set(damaged)
-    if backup is None:
-        sources = {
-            kind: BucketSnapshot({}) if args.empty else from_gateway(kind, settings)
-            for kind in kinds
-            if needs_restore(kind, live[kind])
-        }
-        state = sources.get(BucketKind.STATE)
-        if args.from_gateway and state is not None and not state.records:
+    targets = {kind: await _read_target(client, kind, settings) for kind in kinds}
+    for kind, target in targets.items():
+        if backup is not None:
+            targets[kind] = _with_backup(kind, target, backup, settings, config_path(args))
+        elif args.from_gateway:
+            targets[kind] = _with_gateway_copy(kind, target, settings)
+        elif needs_restore(kind, target.live):
+            targets[kind] = replace(target, source=BucketSnapshot({}))
+    chosen = {kind: target.source for kind, target in targets.items() if target.source is not None}
+    if not args.ignore_missing_keys:
+        _check_keys(Backup(time.time(), chosen), settings)
+
+    served = BucketSnapshot({})
+    remnants: Records | BackupError = {}
+    if BucketKind.STATE in chosen:
+        state = targets[BucketKind.STATE]
+        served = _served_state(state.live, settings)
+        may_discard = args.empty or (backup is not None and is_confirmed(state.live))
+        if not may_discard:
+            remnants = await _read_remnants(client, state)
+    return Sources(
+        targets, backup, from_gateway=args.from_gateway, served=served, remnants=remnants
+    )
+
+
+async def _read_target(client: BucketClient, kind: BucketKind, settings: Settings) -> Target:
+    """Return a bucket's contents and its damage. A damaged bucket counts as having no data."""
+    try:
+        return Target(await read_checked(client, kind, settings))
+    except DamagedBucket as damage:
+        readable = without_deletions(damage.entries)
+        markers = {key: entry for key, entry in readable.items() if not kind.is_data(key)}
+        bucket = await client.info(kind)
+        live = BucketSnapshot(markers, replicas=bucket.replicas if bucket else 0)
+        return Target(live, damage, is_repair=True)
+
+
+async def _read_remnants(client: BucketClient, state: Target) -> Records | BackupError:
+    """Return what a damaged or incomplete state still holds, or an error for the plan to report."""
+    if state.damage is not None:
+        return state.damage.entries
+    if not is_incomplete(state.live):
+        return {}
+    try:
+        # A deletion that this gateway has missed may be a revocation.
+        return await client.readable_entries(BucketKind.STATE)
+    except BackupError as error:
+        return error
+
+
+def _with_gateway_copy(kind: BucketKind, target: Target, settings: Settings) -> Target:
+    """Choose a bucket's source for --from-gateway."""
+    live = target.live
+    is_state = kind is BucketKind.STATE
+    if needs_restore(kind, live):
+        copy = from_gateway(kind, settings)
+        if is_state and not copy.records:
             # Restoring an empty state would make the other gateways discard their copies.
             raise CommandError(
                 "this gateway's copy of the shared state is empty. Run the command on another "
                 "gateway's machine, choose other buckets with --only, or start over with --empty"
             )
-        intact = live.get(BucketKind.STATE) if state is None else None
-        # Without a copy to compare it with, the read may itself have come from a damaged replica.
-        if args.from_gateway and intact and intact.replicas > 1 and _served_state(None, settings):
-            # The read came from one replica, and says nothing about the others.
-            sources[BucketKind.STATE] = data_of(BucketKind.STATE, intact)
-            repairs.add(BucketKind.STATE)
-        elif args.from_gateway and is_incomplete(live.get(BucketKind.STATE)):
-            # An interrupted repair may not have reached the record that a replica has lost.
-            repairs.add(BucketKind.STATE)
-    else:
-        sources = {kind: backup.buckets[kind] for kind in kinds if kind in backup.buckets}
-        if BucketKind.STATE in sources:
-            sources[BucketKind.STATE] = _keep_current(
-                sources[BucketKind.STATE], live[BucketKind.STATE], settings, config_path(args)
-            )
-        if BucketKind.CERTS in damaged and BucketKind.CERTS in sources:
-            # A repair deletes the unreadable certificates that its source lacks.
-            with suppress(BackupError):
-                certs = sources[BucketKind.CERTS]
-                copies = from_gateway(BucketKind.CERTS, settings).records
-                sources[BucketKind.CERTS] = replace(certs, records={**certs.records, **copies})
-    if not args.ignore_missing_keys:
-        _check_keys(Backup(time.time(), sources), settings)
-
-    pending = []
-    changes = {}
-    in_use = []
-    for kind in kinds:
-        name = client.name(kind)
-        if kind not in sources:
-            print_progress(f"{name}: left unchanged")
-            continue
-        current = data_of(kind, live[kind]).records
-        plan = plan_restore(kind, sources[kind].records, current)
-        if kind in repairs:
-            plan = RestorePlan(add=[*sources[kind].records.values()], overwrite=[], delete=[])
-        if plan.is_empty and current and not is_incomplete(live[kind]):
-            print_progress(f"{name}: up to date")
-            continue
-        print_progress(
-            f"{name}: {pluralize(len(plan.add), 'record')} to add, "
-            f"{len(plan.overwrite):,} to overwrite, {len(plan.delete):,} to delete"
-        )
-        pending.append(kind)
-        changes[name] = {
-            "add": len(plan.add),
-            "overwrite": len(plan.overwrite),
-            "delete": len(plan.delete),
-        }
-        if kind not in repairs and needs_force(kind, plan, live[kind]):
-            in_use.append(name)
-    newer = 0
-    if backup is not None and BucketKind.STATE in pending:
-        newer = _changes_only_on_gateway(backup, live[BucketKind.STATE], settings)
-    if newer:
-        print_progress(
-            f"This gateway's copy of the state has {newer:,} changes that the backup lacks."
-        )
-    discarded: Records = {}
-    revived = []
-    warnings = []
-    if BucketKind.STATE in pending:
-        served = _served_state(live[BucketKind.STATE], settings)
-        source = sources[BucketKind.STATE]
-        check_keeps_newer_records(
-            source.records, data_of(BucketKind.STATE, live[BucketKind.STATE]).records
-        )
-        damage = damaged.get(BucketKind.STATE)
-        discarded = await _discarded_changes(
-            client, live[BucketKind.STATE], damage, copy=served, source=source, args=args
-        )
-        if discarded:
-            check_keeps_newer_records(source.records, without_deletions(discarded))
-            print_progress(
-                f"The restore discards {len(discarded):,} changes that this gateway lacks."
-            )
-            in_use.append(client.name(BucketKind.STATE))
-            served = without_deletions({**served, **discarded})
-            source = with_lasting_changes(source, served)
-            membership = without_deletions({**source.records, **discarded})
-            sources[BucketKind.STATE] = with_membership_of(source, membership)
-        revived = revived_credentials(sources[BucketKind.STATE].records, served, time.time())
-        review = review_restore(sources[BucketKind.STATE].records, served)
-        # A limit would drop the notices about owners, which come last.
-        warnings = review.warnings(limit=len(review.effects))
-    report((f"warning: {warning['message']}" for warning in warnings), sys.stderr)
-    for line in describe_revived(revived):
-        print_progress(line)
-    force_required = bool(in_use or newer)
-    result = {
-        "changes": changes,
-        "revived": [asdict(credential) for credential in revived],
-        "warnings": warnings,
-        "needs_force": force_required,
-        "dry_run": args.dry_run,
-    }
-    if args.dry_run:
-        print_progress(
-            f"Nothing was written.{' The restore needs --force.' if force_required else ''}"
-        )
-        return result
-    if newer and not args.force:
-        raise CommandError(
-            "nothing was written, because the gateways hold the only copy of changes made after "
-            "the backup, and the restore would discard them. To keep them, run `smartgw backup "
-            "restore --from-gateway`, then restore this file with --only usage. To discard them, "
-            "pass --force"
-        )
-    if discarded and not args.force:
-        raise CommandError(
-            "nothing was written, because the bucket has changes that this gateway lacks. To keep "
-            "them instead of this gateway's copy, run `smartgw backup restore --from-gateway` on "
-            "a machine that has them, or repeat an interrupted restore where it began. To discard "
-            "them, pass --force"
-        )
-    if in_use and not args.force:
-        raise CommandError(
-            f"nothing was written, because the restore would change live data in "
-            f"{' and '.join(in_use)}. Pass --force to replace it, or choose buckets with --only"
-        )
-    for kind in pending:
-        replicas = args.replicas or max(sources[kind].replicas, settings.state.replicas)
-        try:
-            # A gateway may have recreated the bucket with fewer replicas than it had.
-            existing = live[kind]
-            if existing is not None and existing.replicas < replicas:
-                await client.set_replicas(kind, replicas)
-            keep_later = args.from_gateway and _can_keep_later(existing, damaged.get(kind))
-            revision = await restore_bucket(
-                client,
-                kind,
-                sources[kind],
-                replicas,
-                repair=kind in repairs,
-                keep_later=keep_later,
-                from_gateway=args.from_gateway,
-            )
-        except BackupError as error:
-            # NATS can deadlock when a write replaces a message that it cannot read.
-            advice = ". If NATS has stopped responding, restart it first" if kind in repairs else ""
-            raise CommandError(
-                f"{error}. The restore is incomplete; run it again{advice}"
-            ) from None
-        print_progress(f"{client.name(kind)}: restored and verified")
-        if kind is BucketKind.STATE:
-            await asyncio.to_thread(_wait_for_gateway, settings, revision)
-    if args.from_gateway and BucketKind.USAGE in pending:
-        print_progress(
-            "Gateways have no copy of past usage. Use: smartgw backup restore --only usage FILE"
-        )
-    return result
+        # An interrupted repair may not have reached the record that a replica has lost.
+        is_repair = target.is_repair or (is_state and is_incomplete(live))
+        return replace(target, source=copy, is_repair=is_repair)
+    # Without a copy to compare it with, the read may itself have come from a damaged replica.
+    if is_state and live is not None and live.replicas > 1 and _state_copy(settings).records:
+        # The read came from one replica, and says nothing about the others.
+        return replace(target, source=data_of(kind, live), is_repair=True)
+    return target
 
 
-async def _read_buckets(
-    client: BucketClient, kinds: list[BucketKind], settings: Settings
-) -> tuple[dict[BucketKind, BucketSnapshot | None], dict[BucketKind, DamagedBucket]]:
-    """Return the buckets' contents and their damage. A damaged bucket counts as having no data."""
-    live = {}
-    damaged = {}
-    for kind in kinds:
-        try:
-            live[kind] = await read_checked(client, kind, settings)
-        except DamagedBucket as damage:
-            damaged[kind] = damage
-            readable = without_deletions(damage.entries)
-            markers = {key: entry for key, entry in readable.items() if not kind.is_data(key)}
-            bucket = await client.info(kind)
-            live[kind] = BucketSnapshot(markers, replicas=bucket.replicas if bucket else 0)
-    return live, damaged
+def _with_backup(
+    kind: BucketKind, target: Target, backup: Backup, settings: Settings, config: Path | None
+) -> Target:
+    """Choose a bucket's source for the restore of a file."""
+    source = backup.buckets.get(kind)
+    if source is None:
+        return target
+    if kind is BucketKind.STATE:
+        source = _keep_current(source, target.live, settings, config)
+    elif kind is BucketKind.CERTS and target.damage is not None:
+        # A repair deletes the unreadable certificates that its source lacks.
+        with suppress(BackupError):
+            copies = from_gateway(kind, settings).records
+            source = replace(source, records={**source.records, **copies})
+    return replace(target, source=source)
 
 
-def _wait_for_gateway(settings: Settings, revision: int) -> None:
-    """Wait until this machine's gateway, if it is running, has switched to the restored state.
-
-    Until it has read that state, the next command would see the old one, and its writes would be
-    rejected. Requests follow the old state for longer, until the routing tables are rebuilt.
-    """
-    endpoint = ApiEndpoint(connectable(settings.listen.internal))
-    deadline = time.monotonic() + _SWITCH_TIMEOUT
-    while time.monotonic() < deadline:
-        try:
-            readiness = send_api_request(endpoint, "GET", "/readyz").body
-        except CommandError:
-            return
-        match readiness:
-            case {"state": {"age_seconds": 0, "settled": True, "revision": int(applied)}}:
-                if applied >= revision:
-                    return
-        time.sleep(_POLL_INTERVAL)
-    warning = "warning: this gateway is not serving the restored state yet; see `smartgw status`"
-    report([warning], sys.stderr)
-
-
-def _served_state(live: BucketSnapshot | None, settings: Settings) -> Records:
+def _served_state(live: BucketSnapshot | None, settings: Settings) -> BucketSnapshot:
     """Return the state that this gateway serves, which is its own copy if the bucket is lost."""
-    if not needs_restore(BucketKind.STATE, live):
-        return data_of(BucketKind.STATE, live).records
+    if needs_restore(BucketKind.STATE, live):
+        return _state_copy(settings)
+    return data_of(BucketKind.STATE, live)
+
+
+def _state_copy(settings: Settings) -> BucketSnapshot:
+    """Return this gateway's copy of the state, which is empty if it cannot be read."""
     try:
-        return from_gateway(BucketKind.STATE, settings).records
+        return from_gateway(BucketKind.STATE, settings)
     except BackupError:
-        return {}
+        return BucketSnapshot({})
 
 
 def _keep_current(
@@ -339,7 +259,7 @@ def _keep_current(
     config: Path | None,
 ) -> BucketSnapshot:
     """Keep what a restore must not undo, using the gateway's copy if the bucket is lost."""
-    served = _served_state(live, settings)
+    served = _served_state(live, settings).records
     membership = served or _saved_membership(config)
     is_rebuild = config is not None and MachineDirectory(config.parent).restore_pending.exists()
     if not is_rebuild:  # in a rebuild, the missing clusters return with the keys in the backup
@@ -374,59 +294,6 @@ def _saved_membership(config: Path | None) -> Records:
     }
 
 
-def _changes_only_on_gateway(
-    backup: Backup, live: BucketSnapshot | None, settings: Settings
-) -> int:
-    """Count the changes made since a backup that exist only in this gateway's state copy."""
-    if is_confirmed(live) or not needs_restore(BucketKind.STATE, live):
-        return 0
-    try:
-        copy = from_gateway(BucketKind.STATE, settings)
-    except BackupError:
-        return 0
-    return newer_changes(backup.buckets[BucketKind.STATE], copy)
-
-
-def _can_keep_later(live: BucketSnapshot | None, damage: DamagedBucket | None) -> bool:
-    """Return whether a bucket's writes after this gateway's copy are changes that build on it.
-
-    Other gateways may have stored such changes before they noticed the damage.
-    """
-    is_forked = damage is not None and damage.is_forked
-    return not is_forked and not is_incomplete(live)
-
-
-async def _discarded_changes(
-    client: BucketClient,
-    live: BucketSnapshot | None,
-    damage: DamagedBucket | None,
-    *,
-    copy: Records,
-    source: BucketSnapshot,
-    args: argparse.Namespace,
-) -> Records:
-    """Return the changes to the state that a repair drops, and that this gateway's copy lacks."""
-    if live is None or args.empty or (args.file is not None and is_confirmed(live)):
-        return {}
-    if damage is not None:
-        entries = damage.entries
-    elif is_incomplete(live):
-        # A deletion that this gateway has missed may be a revocation.
-        entries = await client.readable_entries(BucketKind.STATE)
-    else:
-        return {}
-    keeps_later = args.from_gateway and _can_keep_later(live, damage)
-    last_write = max((entry.time for entry in copy.values()), default=0.0)
-    return {
-        key: entry
-        for key, entry in entries.items()
-        if BucketKind.STATE.is_data(key) and entry.time > last_write
-        if entry.value != (copy[key].value if key in copy else None)
-        # A change that has reused one of the copy's revisions is discarded in any case.
-        if not keeps_later or entry.revision <= source.revision
-    }
-
-
 def _check_keys(backup: Backup, settings: Settings) -> None:
     missing = sorted(backup.required_keys().keys() - local_keys(settings).keys())
     if missing:
@@ -436,6 +303,115 @@ def _check_keys(backup: Backup, settings: Settings) -> None:
             "encryption.secondary_key_file to "
             "that key on all gateways, or pass --ignore-missing-keys to do without its secrets"
         )
+
+
+# ---- showing the plan ----
+
+
+def _show_plan(
+    client: BucketClient, sources: Sources, plan: Plan, args: argparse.Namespace
+) -> dict[str, object]:
+    """Print a plan, and return the report for --json. Raises the plan's error, if it has one."""
+    changes = {}
+    for kind, target in sources.targets.items():
+        name = client.name(kind)
+        if kind not in plan.writes:
+            status = "left unchanged" if target.source is None else "up to date"
+            _print_progress(args, f"{name}: {status}")
+            continue
+        records = plan.writes[kind].changes
+        _print_progress(
+            args,
+            f"{name}: {pluralize(len(records.add), 'record')} to add, "
+            f"{len(records.overwrite):,} to overwrite, {len(records.delete):,} to delete",
+        )
+        changes[name] = {
+            "add": len(records.add),
+            "overwrite": len(records.overwrite),
+            "delete": len(records.delete),
+        }
+    if count := plan.only_on_gateway:
+        _print_progress(
+            args, f"This gateway's copy of the state has {count:,} changes that the backup lacks."
+        )
+    if plan.error is not None:
+        raise plan.error
+    if count := plan.only_in_bucket:
+        _print_progress(args, f"The restore discards {count:,} changes that this gateway lacks.")
+    # A limit would drop the notices about owners, which come last.
+    warnings = plan.review.warnings(limit=len(plan.review.effects))
+    report((f"warning: {warning['message']}" for warning in warnings), sys.stderr)
+    for line in describe_revived(plan.revived):
+        _print_progress(args, line)
+    return {
+        "changes": changes,
+        "revived": [asdict(credential) for credential in plan.revived],
+        "warnings": warnings,
+        "needs_force": bool(plan.force_reasons),
+        "dry_run": args.dry_run,
+    }
+
+
+# ---- writing ----
+
+
+async def _write(
+    client: BucketClient, settings: Settings, sources: Sources, plan: Plan, args: argparse.Namespace
+) -> None:
+    for kind, write in plan.writes.items():
+        target = sources.targets[kind]
+        replicas = args.replicas or max(write.source.replicas, settings.state.replicas)
+        try:
+            # A gateway may have recreated the bucket with fewer replicas than it had.
+            if target.live is not None and target.live.replicas < replicas:
+                await client.set_replicas(kind, replicas)
+            revision = await restore_bucket(
+                client,
+                kind,
+                write.source,
+                replicas,
+                repair=target.is_repair,
+                keep_later=write.keep_later,
+                from_gateway=sources.from_gateway,
+            )
+        except BackupError as error:
+            # NATS can deadlock when a write replaces a message that it cannot read.
+            advice = (
+                ". If NATS has stopped responding, restart it first" if target.is_repair else ""
+            )
+            raise CommandError(
+                f"{error}. The restore is incomplete; run it again{advice}"
+            ) from None
+        _print_progress(args, f"{client.name(kind)}: restored and verified")
+        if kind is BucketKind.STATE:
+            await asyncio.to_thread(_wait_for_gateway, settings, revision)
+    if sources.from_gateway and BucketKind.USAGE in plan.writes:
+        _print_progress(
+            args,
+            "Gateways have no copy of past usage. Use: smartgw backup restore --only usage FILE",
+        )
+
+
+def _wait_for_gateway(settings: Settings, revision: int) -> None:
+    """Wait until this machine's gateway, if it is running, has switched to the restored state.
+
+    Until it has read that state, the next command would see the old one, and its writes would be
+    rejected. Requests follow the old state for longer, until the routing tables are rebuilt.
+    """
+    endpoint = ApiEndpoint(connectable(settings.listen.internal))
+    deadline = time.monotonic() + _SWITCH_TIMEOUT
+    while time.monotonic() < deadline:
+        try:
+            readiness = send_api_request(endpoint, "GET", "/readyz").body
+        except CommandError:
+            return
+        match readiness:
+            case {"state": {"age_seconds": 0, "settled": True, "revision": int(applied)}}:
+                if applied >= revision:
+                    return
+        time.sleep(_POLL_INTERVAL)
+    warning = "warning: this gateway is not serving the restored state yet; see `smartgw status`"
+    report([warning], sys.stderr)
 
 
 COMMAND = Command(

@@ -5,6 +5,8 @@ to other servers, and a damaged bucket can keep the latter or pass it again.
 """
 
 from collections.abc import Iterable, Set
+from dataclasses import dataclass
+from enum import Enum, auto
 from functools import cached_property
 
 from smartgw.state import jetstream
@@ -14,6 +16,37 @@ from smartgw.state.interface import PastWrite
 from smartgw.state.kinds import kind_at
 
 
+class Outcome(Enum):
+    """How a full read compares with the copy."""
+
+    INTACT = auto()
+    """The read has every write of the copy, or a restore has superseded it."""
+    REPLACED = auto()
+    """The read lacks only records that are not data, such as a gateway's presence."""
+    ROLLED_BACK = auto()
+    """The read lacks data, which a restore explains."""
+    BEHIND = auto()
+    """The read lacks writes, but ends before the copy's revision, as on a replica that lags."""
+    LOST = auto()
+    """The read lacks writes, although it has reached the copy's revision."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The result of a check.
+
+    Attributes:
+        lost_keys: The data records that are missing or outdated in the read.
+        is_forked: Whether the bucket has reused one of the copy's revisions for another write.
+        is_restored: Whether the bucket has completed a restore that the copy does not include.
+    """
+
+    outcome: Outcome
+    lost_keys: frozenset[str]
+    is_forked: bool
+    is_restored: bool
+
+
 class LossCheck:
     """The comparison for one full read.
 
@@ -21,22 +54,16 @@ class LossCheck:
         copy: The gateway's state before the read.
         complete_revision: The revision up to which the copy has missed no write.
         now: The Unix time.
-
-    Attributes:
-        is_forked: Whether the bucket has reused one of the copy's revisions for another write.
-        has_gap: Whether one of the copy's last writes is unreadable, with nothing to replace it.
-        is_restored: Whether the bucket has completed a restore that the copy does not include.
-        last_revision: The highest revision that the read has returned.
-        outdated: The keys for which the read has so far returned only an outdated entry.
     """
 
     def __init__(self, copy: ConfigState, complete_revision: int, now: float) -> None:
         self.copy = copy
-        self.is_forked = False
-        self.has_gap = False
-        self.is_restored = False
-        self.last_revision = 0
-        self.outdated: set[str] = set()
+        self._is_forked = False
+        self._has_gap = False
+        self._is_restored = False
+        self._last_revision = 0
+        self._outdated: set[str] = set()  # keys for which only an outdated entry has arrived
+        self._missing: Set[str] = frozenset()
         self._complete_revision = min(complete_revision, copy.revision)
         self._later_writes = 0
         self._expiry_cutoff = now - jetstream.DELETE_MARKER_TTL
@@ -55,10 +82,10 @@ class LossCheck:
         stored = self.copy.records.get(write.key)
         if write.value is None:
             revisions = (entry.revision for _, entry in self.copy.records.items())
-            self.is_forked = stored is not None or write.revision in revisions
+            self._is_forked = stored is not None or write.revision in revisions
         else:
             digest_part = digest_part_of(write.key, write.revision, write.value)
-            self.is_forked = stored is None or stored.digest_part != digest_part
+            self._is_forked = stored is None or stored.digest_part != digest_part
 
     def latest_record(self, keys: Iterable[str]) -> tuple[int, str]:
         """Return the revision and key of the last data record among `keys`. This is O(n)."""
@@ -79,33 +106,37 @@ class LossCheck:
             return
         if write.revision == stored.revision:
             digest_part = digest_part_of(write.key, write.revision, write.value or b"")
-            self.is_forked |= stored.digest_part != digest_part
+            self._is_forked |= stored.digest_part != digest_part
         elif write.replaces:
-            self.is_forked |= write.replaces < stored.revision
+            self._is_forked |= write.replaces < stored.revision
         elif write.replaces == 0 and kind_at(write.key).history == "kept":
             # The record was created again, so a complete history would show its deletion first.
-            self.is_forked |= bucket_revision - write.revision + 1 < BucketKind.STATE.history
+            self._is_forked |= bucket_revision - write.revision + 1 < BucketKind.STATE.history
+
+    def record_gap(self) -> None:
+        """Record that one of the copy's last writes is unreadable, with nothing to replace it."""
+        self._has_gap = True
 
     def can_resume(self, bucket: jetstream.Bucket) -> bool:
         """Return whether the bucket's later writes may be applied before a full read."""
-        if self.is_forked or self.has_gap or bucket.key_count < len(self.copy.records):
+        if self._is_forked or self._has_gap or bucket.key_count < len(self.copy.records):
             return False
         # New writes would hide that the copy is old enough to have missed an expired deletion.
         return bucket.revision == self.copy.revision or not self._is_older_than_markers
 
     def accepts(self, entry: KeyValueEntry) -> bool:
         """Record an entry of the read, and return False if it would move the copy backward."""
-        self.last_revision = max(self.last_revision, entry.revision)
+        self._last_revision = max(self._last_revision, entry.revision)
         self._later_writes += entry.revision > self._complete_revision
         if entry.key == RESTORE_KEY:
             # Damage can uncover the marker of an earlier restore.
             is_new = entry.revision > self.copy.revision or entry.time > self.copy.restored_at
-            self.is_restored = is_new and entry.value is None
+            self._is_restored = is_new and entry.value is None
         elif self._is_outdated(entry):
-            self.outdated.add(entry.key)
+            self._outdated.add(entry.key)
             return False
         # A replica that lags delivers an old version first.
-        self.outdated.discard(entry.key)
+        self._outdated.discard(entry.key)
         return True
 
     def missing_keys(self, keys: Iterable[str], seen: Set[str], bucket_revision: int) -> set[str]:
@@ -116,6 +147,22 @@ class LossCheck:
         if may_have_expired:
             return {key for key in missing if kind_at(key).history == "kept"}
         return missing
+
+    def record_missing(self, keys: Set[str]) -> None:
+        """Record the keys that the finished read has not returned."""
+        self._missing = keys
+
+    def verdict(self) -> Verdict:
+        """Return what follows from everything that has been recorded."""
+        differing = self._outdated.union(self._missing)
+        lost = frozenset(filter(BucketKind.STATE.is_data, differing))
+        if (lost or self._is_forked) and not self._is_restored:
+            outcome = Outcome.BEHIND if self._last_revision < self.copy.revision else Outcome.LOST
+        elif lost:
+            outcome = Outcome.ROLLED_BACK
+        else:
+            outcome = Outcome.REPLACED if differing else Outcome.INTACT
+        return Verdict(outcome, lost, is_forked=self._is_forked, is_restored=self._is_restored)
 
     def _is_outdated(self, entry: KeyValueEntry) -> bool:
         stored = self.copy.records.get(entry.key)
@@ -131,7 +178,7 @@ class LossCheck:
         else:
             # An earlier write is one that the copy lacks, because it came from a damaged replica.
             is_reused = is_covered and entry.time > self._last_write_time
-        self.is_forked |= is_reused
+        self._is_forked |= is_reused
         return is_reused
 
     @cached_property

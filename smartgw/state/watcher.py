@@ -21,7 +21,7 @@ from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.interface import PastWrite
 from smartgw.state.jetstream import Bucket, IncompatibleBucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders, ResponseLost
-from smartgw.state.loss_check import LossCheck
+from smartgw.state.loss_check import LossCheck, Outcome
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.backoff import backoff_delay
@@ -241,7 +241,7 @@ class BucketFollower(BackgroundService):
         self._check: LossCheck | None = None
         self.bad_reads = 0
         self._first_bad_read_at = 0.0
-        self._lost_keys: set[str] = set()
+        self._lost_keys: frozenset[str] = frozenset()
         self._rechecks = 0
         self.has_damaged_replica = False
         self.needs_restore = False
@@ -463,9 +463,9 @@ class BucketFollower(BackgroundService):
         self.counters["resyncs"] += 1
         self.bad_reads = 0
         self._rechecks = max(0, self._rechecks - 1)
-        if bucket.replicas == 1 or (check is not None and check.is_restored):
+        if bucket.replicas == 1 or (check is not None and check.verdict().is_restored):
             self.has_damaged_replica = False
-            self._lost_keys = set()
+            self._lost_keys = frozenset()
             self._rechecks = 0
         if full_sync.rewound:
             _log.warning("state: the bucket %s was rolled back to an earlier state", self._name)
@@ -479,14 +479,14 @@ class BucketFollower(BackgroundService):
         if write := await self._past_write(check.copy.revision):
             check.check_last_write(write)
         elif self.bucket is not None and self.bucket.revision == check.copy.revision:
-            check.has_gap = True
+            check.record_gap()
         # The last write is often a presence record, which the next one removes from the bucket.
         keys = yielding_gil(check.copy.records)
         revision, key = await asyncio.to_thread(check.latest_record, keys)
         if write := await self._past_write(revision, key):
             check.check_history(write, (await self.kv.info()).revision)
         else:
-            check.has_gap = True
+            check.record_gap()
         return check
 
     async def _past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
@@ -510,18 +510,17 @@ class BucketFollower(BackgroundService):
         """Raise WatchInterrupted unless the sink may apply a read that ended at `revision`."""
         keys = yielding_gil(check.copy.records)
         missing = await asyncio.to_thread(check.missing_keys, keys, full_sync.seen, revision)
-        differing = (missing - full_sync.seen) | check.outdated
-        lost = set(filter(self._kind.is_data, differing))
-        if (lost or check.is_forked) and not check.is_restored:
-            # A replica that merely lags has not reached the copy's revision.
-            if check.last_revision >= check.copy.revision:
-                self.has_damaged_replica |= not lost.isdisjoint(self._lost_keys)
-                self._lost_keys = lost
+        check.record_missing(missing - full_sync.seen)
+        verdict = check.verdict()
+        if verdict.outcome is Outcome.LOST:
+            self.has_damaged_replica |= not verdict.lost_keys.isdisjoint(self._lost_keys)
+            self._lost_keys = verdict.lost_keys
+        if verdict.outcome in (Outcome.LOST, Outcome.BEHIND):
             raise BadRead(f"the bucket {self._name} lacks changes that this gateway has applied")
         # An ordinary restore writes only what differs, so it leaves a damaged replica as it is.
-        if lost and self._may_find_better_replica():
+        if verdict.outcome is Outcome.ROLLED_BACK and self._may_find_better_replica():
             raise BadRead(f"a replica of the restored bucket {self._name} may be outdated")
-        if differing and not full_sync.replace:
+        if verdict.outcome is not Outcome.INTACT and not full_sync.replace:
             self._must_reload = True
             raise WatchInterrupted("the bucket has been replaced, so it must be read again")
 

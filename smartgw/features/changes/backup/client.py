@@ -85,7 +85,7 @@ class _Collector:
 
     def abort_sync(self) -> None:
         self.rejected = self.entries
-        self.is_forked = self._check is not None and self._check.is_forked
+        self.is_forked = self._check is not None and self._check.verdict().is_forked
         self.complete = False
 
     def caught_up(self) -> None:

@@ -1,0 +1,204 @@
+"""Decides what `smartgw backup restore` writes, and why it needs `--force`. Does no I/O."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+
+from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
+from smartgw.features.changes.backup.client import DamagedBucket, without_deletions
+from smartgw.features.changes.backup.restore import (
+    RestorePlan,
+    check_keeps_newer_records,
+    is_confirmed,
+    needs_force,
+    newer_changes,
+    plan_restore,
+    review_restore,
+    with_lasting_changes,
+    with_membership_of,
+)
+from smartgw.features.changes.backup.revived import Revived, revived_credentials
+from smartgw.features.changes.backup.sources import data_of, is_incomplete, needs_restore
+from smartgw.state.buckets import BucketKind
+from smartgw.state.review import Review
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A bucket as it was found, and the source that was chosen for it.
+
+    Attributes:
+        live: The bucket's contents, or None if it does not exist. A damaged bucket has no data.
+        source: What the bucket should contain, or None to leave it unchanged.
+        is_repair: Whether to write every key again, because a replica may have lost any of them.
+    """
+
+    live: BucketSnapshot | None
+    damage: DamagedBucket | None = None
+    source: BucketSnapshot | None = None
+    is_repair: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """Everything that a plan is made from.
+
+    Attributes:
+        targets: The selected buckets, in the order in which they are written.
+        backup: The backup file as it was created, if one is restored.
+        from_gateway: Whether the sources are this gateway's copies.
+        served: The state that this gateway serves, which is its own copy if the bucket is lost.
+        remnants: The readable entries of a damaged or incomplete state, including deletions, or
+            the error that reading them raised. Empty if the operator has agreed to lose them.
+    """
+
+    targets: Mapping[BucketKind, Target]
+    backup: Backup | None
+    from_gateway: bool
+    served: BucketSnapshot
+    remnants: Records | BackupError
+
+
+class ForceReason(Enum):
+    """What a restore would destroy."""
+
+    CHANGES_ONLY_ON_GATEWAY = auto()
+    CHANGES_ONLY_IN_BUCKET = auto()
+    LIVE_DATA = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class BucketWrite:
+    """How one bucket is restored.
+
+    Attributes:
+        keep_later: Whether a repair keeps the bucket's writes after the source's revision.
+    """
+
+    source: BucketSnapshot
+    changes: RestorePlan
+    keep_later: bool
+    changes_live_data: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a restore writes, and what the operator must know beforehand.
+
+    Attributes:
+        writes: The buckets that have a source and are not up to date, in order.
+        only_on_gateway: The number of changes since the backup that only the gateways have.
+        only_in_bucket: The number of changes that this gateway lacks and the restore discards.
+        error: Why the restore is impossible even with `--force`. The plan is then incomplete.
+    """
+
+    writes: Mapping[BucketKind, BucketWrite]
+    only_on_gateway: int = 0
+    only_in_bucket: int = 0
+    revived: list[Revived] = field(default_factory=list)
+    review: Review = field(default_factory=lambda: Review(by_cause={}))
+    error: BackupError | None = None
+
+    @property
+    def in_use(self) -> list[BucketKind]:
+        """The buckets whose live data the restore changes."""
+        return [kind for kind, write in self.writes.items() if write.changes_live_data]
+
+    @property
+    def force_reasons(self) -> list[ForceReason]:
+        """The reasons why the restore needs `--force`, starting with the most specific one."""
+        applies = {
+            ForceReason.CHANGES_ONLY_ON_GATEWAY: self.only_on_gateway > 0,
+            ForceReason.CHANGES_ONLY_IN_BUCKET: self.only_in_bucket > 0,
+            ForceReason.LIVE_DATA: bool(self.in_use),
+        }
+        return [reason for reason in ForceReason if applies[reason]]
+
+
+def make_plan(sources: Sources, now: float) -> Plan:
+    """Plan a restore at the Unix time `now`."""
+    writes = {
+        kind: write
+        for kind, target in sources.targets.items()
+        if (write := _plan_bucket(kind, target, from_gateway=sources.from_gateway))
+    }
+    if BucketKind.STATE not in writes:
+        return Plan(writes)
+    plan = Plan(writes, only_on_gateway=_changes_only_on_gateway(sources))
+    try:
+        return _with_state_reviewed(plan, sources, now)
+    except BackupError as error:
+        return replace(plan, error=error)
+
+
+def _plan_bucket(kind: BucketKind, target: Target, *, from_gateway: bool) -> BucketWrite | None:
+    """Return how to restore a bucket, or None if it has no source or is up to date."""
+    if target.source is None:
+        return None
+    current = data_of(kind, target.live).records
+    if target.is_repair:
+        changes = RestorePlan(add=[*target.source.records.values()], overwrite=[], delete=[])
+    else:
+        changes = plan_restore(kind, target.source.records, current)
+    if changes.is_empty and current and not is_incomplete(target.live):
+        return None
+    return BucketWrite(
+        source=target.source,
+        changes=changes,
+        keep_later=from_gateway and _can_keep_later(target),
+        changes_live_data=not target.is_repair and needs_force(kind, changes, target.live),
+    )
+
+
+def _can_keep_later(target: Target) -> bool:
+    """Return whether a bucket's writes after this gateway's copy are changes that build on it.
+
+    Other gateways may have stored such changes before they noticed the damage.
+    """
+    is_forked = target.damage is not None and target.damage.is_forked
+    return not is_forked and not is_incomplete(target.live)
+
+
+def _changes_only_on_gateway(sources: Sources) -> int:
+    """Count the changes made since a backup that exist only in this gateway's state copy."""
+    live = sources.targets[BucketKind.STATE].live
+    if sources.backup is None or is_confirmed(live) or not needs_restore(BucketKind.STATE, live):
+        return 0
+    return newer_changes(sources.backup.buckets[BucketKind.STATE], sources.served)
+
+
+def _with_state_reviewed(plan: Plan, sources: Sources, now: float) -> Plan:
+    """Add what restoring the state discards, revives and exposes. Raises BackupError."""
+    write = plan.writes[BucketKind.STATE]
+    source = write.source
+    served = sources.served.records
+    live = data_of(BucketKind.STATE, sources.targets[BucketKind.STATE].live)
+    check_keeps_newer_records(source.records, live.records)
+    if isinstance(sources.remnants, BackupError):
+        raise sources.remnants
+    discarded = _discarded_changes(sources.remnants, served, write)
+    if discarded:
+        check_keeps_newer_records(source.records, without_deletions(discarded))
+        served = without_deletions({**served, **discarded})
+        source = with_lasting_changes(source, served)
+        source = with_membership_of(source, without_deletions({**source.records, **discarded}))
+    return replace(
+        plan,
+        writes={**plan.writes, BucketKind.STATE: replace(write, source=source)},
+        only_in_bucket=len(discarded),
+        revived=revived_credentials(source.records, served, now),
+        review=review_restore(source.records, served),
+    )
+
+
+def _discarded_changes(remnants: Records, copy: Records, write: BucketWrite) -> Records:
+    """Return the changes to the state that a repair drops, and that this gateway's copy lacks."""
+    last_write = max((entry.time for entry in copy.values()), default=0.0)
+    return {
+        key: entry
+        for key, entry in remnants.items()
+        if BucketKind.STATE.is_data(key) and entry.time > last_write
+        if entry.value != (copy[key].value if key in copy else None)
+        # A change that has reused one of the copy's revisions is discarded in any case.
+        if not write.keep_later or entry.revision <= write.source.revision
+    }
