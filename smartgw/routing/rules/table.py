@@ -219,8 +219,12 @@ class RouteTable:
             or self.statuses is not None
             or not any(map(_matches_everything, matches))  # other methods get 405
         )
-        self._matches_headers = any(match.headers or match.cookies for match in matches)
-        self._closed_routes = {route.name for route in rules.routes if self._is_closed(route)}
+        closed = [route for route in rules.routes if self._is_closed(route)]
+        self._closed_routes = {route.name for route in closed}
+        # Such a route can catch the requests that lack a header, and leave the rest to any other.
+        self._closes_by_header = any(
+            match.headers or match.cookies for route in closed for match in route.matches
+        )
         # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
         self._folded = RouteIndex(self.rows, fold=True) if cased and self._guarded else self.index
@@ -241,9 +245,9 @@ class RouteTable:
         return len(statuses) > 0 and all([status in (401, 403) for status in statuses])
 
     def _is_closed(self, route: Route) -> bool:
-        """Return whether a route keeps the public out."""
+        """Return whether a route keeps the public out, or answers in place of the app."""
         return bool(self.error_statuses(route)) or any(
-            [plugin.is_selective or plugin.fixed_status >= 400 for plugin in route.plugins]
+            [plugin.is_selective or plugin.fixed_status != 0 for plugin in route.plugins]
         )
 
     def _guards_of(self, route: Route) -> frozenset[str]:
@@ -296,7 +300,7 @@ class RouteTable:
         match = found.match
         if match.clients:
             return True
-        if not (self._matches_headers and (match.headers or match.cookies or self._closed_routes)):
+        if not (match.headers or match.cookies or self._closes_by_header):
             return False
         public = self.find(method, hostname, sni, target, lines=())
         if isinstance(public, RouteMiss):

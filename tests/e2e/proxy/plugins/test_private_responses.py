@@ -17,8 +17,10 @@ HERE = ["127.0.0.0/8"]
 ELSEWHERE = ["192.0.2.0/24"]
 OFFICE = {"ip_filter": {"allow": HERE}}
 FILE = {"respond": {"status": 200, "body": "hello"}}
+TO_LOGIN = {"redirect": {"to": "https://login.example.com/"}}
 USERS = {"ann": bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode()}
 WITH_KEY = {"name": "key", "match": [{"headers": {"x-key": "sesame"}}]}
+WITHOUT_KEY = {"name": "keyless", "match": [{"headers": {"x-key": None}}]}
 
 
 @pytest.fixture(scope="module")
@@ -58,6 +60,9 @@ def check(plugged: PluginGateway, rules: Any, *, is_private: bool) -> None:
         {"routes": [{"name": "office", "match": [{"clients": HERE}]}, {"name": "rest"}]},
         {"routes": [WITH_KEY]},
         {"routes": [WITH_KEY, {"name": "rest", "plugins": [{"respond": {"status": 403}}]}]},
+        {"routes": [WITH_KEY, {"name": "rest", "plugins": [TO_LOGIN]}]},
+        {"routes": [WITH_KEY, {"name": "soon", "plugins": [FILE]}]},
+        {"routes": [{**WITHOUT_KEY, "plugins": [TO_LOGIN]}, {"name": "rest"}]},
     ],
     ids=str,
 )
@@ -80,6 +85,7 @@ def test_a_response_that_a_login_service_allowed_is_private(plugged: PluginGatew
         [{"ip_filter": {"deny": ELSEWHERE}}, {"body_limit": {"max_bytes": 10}}],
         [{"ip_filter": {"allow": ["0.0.0.0/0"]}}],
         {"routes": [WITH_KEY, {"name": "rest"}]},
+        {"routes": [{"name": "x", "match": [{"prefix": "/x"}], "plugins": [FILE]}, {"name": "y"}]},
         {
             "routes": [
                 {"name": "x", "match": [{"prefix": "/x"}], "plugins": [OFFICE]},
