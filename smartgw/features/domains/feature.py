@@ -112,8 +112,9 @@ class DomainsFeature(Feature):
             )
 
             def quorum() -> int:
-                cluster_list = context.view.clusters
-                multi_cluster = cluster_list is not None and len(cluster_list.voters) > 1
+                view = context.view
+                # The peers' keys outlive the list, so an unreadable directory lowers no quorum.
+                multi_cluster = len(view.clusters.voters) > 1 if view.clusters else bool(view.keys)
                 return context.settings.section(DomainsConfig).quorum or (2 if multi_cluster else 1)
 
             self.running_watcher = DomainWatcher(

@@ -28,7 +28,7 @@ from smartgw.features.rollouts.records import Rollout
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.rollouts.strategy import Strategy
 from smartgw.features.status.feature import StatusFeature
-from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.routing.clusters.view import ClusterView, Directory, Mode
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, make_fake_api
@@ -156,6 +156,22 @@ async def test_every_vote_counts_without_a_directory(site: Installation, mode: M
     site.dns.tokens[DOMAIN].add(TOKEN)
     await site.add_claim(ClaimState.PENDING, west=GONE)
     assert await site.check() is ClaimState.PENDING
+
+
+@pytest.mark.parametrize(
+    ("west", "state"), [("active", ClaimState.PENDING), ("gone", ClaimState.ACTIVE)]
+)
+async def test_an_expired_directory_keeps_its_quorum(
+    site: Installation, west: str, state: ClaimState
+) -> None:
+    directory = Directory("east", grace=60)
+    directory.activate(parse(list_text(entry("east", 1), entry("west", 2, state=west))), now=0)
+    directory.failed(now=60)
+    assert directory.view.mode is Mode.UNKNOWN
+    site.gateway.view = directory.view
+    site.dns.tokens[DOMAIN].add(TOKEN)
+    await site.add_claim(ClaimState.PENDING)
+    assert await site.check() is state
 
 
 @WITHOUT_WEST
