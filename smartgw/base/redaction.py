@@ -8,17 +8,21 @@ from typing import Final
 
 _WORD: Final = re.compile(r"(?<!\S)'[^'\s]*://[^'\n]*'\S*|\S+")
 """Text without spaces, or a quoted URL, whose password may contain some."""
-_CLOSING: Final = "'\"`).,;:"
+_CLOSING: Final = "'\"`)]>.,;:"
 _TOKEN: Final = re.compile(r"(sgw_|smartgw-(?:join|gateway|seed):|\beyJ)[\w.:+/=-]{20,}")
 """The project's own tokens and keys, and JWTs."""
 _IDENTITY: Final = re.compile(
     r"\W*(?:(?:user|mailto):[^:@]+@[\w.-]+\.[A-Za-z]+|(?:role|subject):.+)"
 )
 """Names of people and callers, which look like credentials without a scheme."""
+_SOCKET: Final = re.compile(r"\W*unix:(?:@|/+[^:/]*/)")
+"""The start of a socket's address, in which `@` is an ordinary character."""
 _PLACEHOLDER: Final = re.compile(r":[A-Z]+@\]?[A-Z]+(?::PORT)?$")
 """The end of a pattern in advice, such as `role:ROLE@ISSUER`."""
 _USERINFO: Final = re.compile(r"^([^:]*:(?://)?).*@")
-_PASSWORD_AS_PORT: Final = re.compile(r"(://[\w.-]*:)(?!(?:\d+|PORT|port|\{\w+\})(?:[/?#]|$)).+")
+_PASSWORD_AS_PORT: Final = re.compile(
+    r"(://[\w.-]*:)(?!(?:\d+|PORT|port|\{\w+\})(?:[/?#]|,\w+://|$)).+"
+)
 """A URL whose `@` is missing, or was cut off when the URL was shortened."""
 _LONG_RUN: Final = re.compile(r"[A-Za-z0-9]{16,}")
 
@@ -30,7 +34,8 @@ def hide_secrets(text: str) -> str:
 
 def _hide_in_word(word: str) -> str:
     bare = word.rstrip(_CLOSING)
-    if ":" not in bare or _IDENTITY.fullmatch(bare) or _PLACEHOLDER.search(bare):
+    is_harmless = _IDENTITY.fullmatch(bare) or _SOCKET.match(bare) or _PLACEHOLDER.search(bare)
+    if ":" not in bare or is_harmless:
         return word
     has_query = "/" in bare and "(?" not in bare  # the latter is a regular expression
     address, mark, query = bare.partition("?") if has_query else (bare, "", "")
