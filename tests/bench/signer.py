@@ -29,6 +29,7 @@ from smartgw_hosts.protocol.challenge import PATH, ChallengeResponder
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
+from smartgw_hosts.protocol.refusals import ChallengeRefusal, error_body
 from tests.bench.cases import CHAT_EVENTS, CHAT_PATH, MESSAGE_BYTES
 from tests.bench.websocket import HEAD_BYTES
 
@@ -126,7 +127,7 @@ class Signer(asyncio.Protocol):
                 now, now_ms = time.monotonic(), time.time_ns() // 1_000_000
                 self._respond(*responder.answer(method, target, headers, body, now, now_ms)[:2])
                 return
-        self._respond(400, b'{"error": "no such host here"}')
+        self._respond(403, error_body(403, ChallengeRefusal.WRONG_HOST, "no such host here"))
 
     def _respond(self, status: int, body: bytes) -> None:
         self._transport.write(
