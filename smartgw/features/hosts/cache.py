@@ -181,7 +181,7 @@ class HostsFolder(StateFolder):
 class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
     """Writes snapshots of the healthy hosts in `records()` and the `tunneled` host count.
 
-    `wall` returns Unix seconds, and `clock` returns monotonic seconds.
+    `clock` returns monotonic seconds.
     """
 
     def __init__(
@@ -191,12 +191,12 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
         seed_file: Path | None,
         records: Callable[[], Iterable[HostRecord]],
         *,
-        interval: float = WRITE_INTERVAL,
-        wall: Callable[[], float] = time.time,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._files = HostsFolder(folder, cluster, seed_file)
-        super().__init__(self._files, interval=interval, refresh=REFRESH_INTERVAL, wall=wall)
+        super().__init__(
+            self._files, interval=WRITE_INTERVAL, refresh=REFRESH_INTERVAL, wall=time.time
+        )
         self.tunneled = 0
         self._records = records
         self._clock = clock

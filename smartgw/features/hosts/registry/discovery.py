@@ -158,7 +158,6 @@ class Discovery:
         degraded: Callable[[], bool] = lambda: False,
         on_late_host: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
-        tick: float = TICK_SECONDS,
     ) -> None:
         self._nats = nats
         self._pool = pool
@@ -170,7 +169,6 @@ class Discovery:
         self._degraded_until = float("-inf")
         self._was_degraded = False
         self._clock = clock
-        self._tick_seconds = tick
         self._log = RateLimitedLogger(30.0, logging.getLogger(__name__))
         self._last_run_at = clock()
         self._seen_connections = 0
@@ -233,7 +231,7 @@ class Discovery:
         now = self._clock()
         gap = now - self._last_run_at
         self._last_run_at = now
-        if gap > self._tick_seconds + STALL_SECONDS:
+        if gap > TICK_SECONDS + STALL_SECONDS:
             self.counters["stalls"] += 1
             self._log(logging.WARNING, "stall", f"discovery: did not run for {gap:.1f} s")
             self._execute(self._pool.stalled(gap, now))
@@ -312,7 +310,7 @@ class Discovery:
     async def _tick_loop(self) -> None:
         """Tick at regular intervals, and record how late the event loop runs each tick."""
         while True:
-            delay = until_tick(self._tick_seconds, time.monotonic())
+            delay = until_tick(TICK_SECONDS, time.monotonic())
             due = self._clock() + delay
             await asyncio.sleep(delay)
             now = self._clock()

@@ -42,6 +42,11 @@ STEP_SECONDS = 0.5
 """Seconds by which the clock advances per step, which is below the stall threshold."""
 
 
+@pytest.fixture(autouse=True)
+def fast_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smartgw.features.hosts.registry.discovery.TICK_SECONDS", TICK_SECONDS)
+
+
 class FakeProber:
     """A fake prober with configurable verdicts and latency that records its calls."""
 
@@ -185,7 +190,6 @@ async def running_discovery(
         prober,
         lambda records, removed: harness.on_update(records, removed),
         clock=clock,
-        tick=TICK_SECONDS,
     )
     harness = DiscoveryHarness(listener, pool, prober, publisher, subscriber, clock)
     try:
@@ -358,7 +362,8 @@ async def main():
             print(record.host_id, record.state, flush=True)
     bus = NatsClient([sys.argv[1]], name="stalled")
     pool = Pool("c1", SETTINGS)
-    listener = Discovery(bus, pool, FixedTrust("h1"), FakeProber(), on_update, tick=0.05)
+    sys.modules[Discovery.__module__].TICK_SECONDS = 0.05
+    listener = Discovery(bus, pool, FixedTrust("h1"), FakeProber(), on_update)
     await listener.start()
     await bus.start()
     await asyncio.Event().wait()
