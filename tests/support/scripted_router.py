@@ -2,18 +2,22 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from types import SimpleNamespace
 from typing import Any
 
 from smartgw.base.errors import Reason
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.proxy.targets import Targets
+from smartgw.proxy.worker.table_updater import TableUpdater
+from smartgw.proxy.worker.topics import Handlers
 from smartgw.routing.app_config import AppConfig, Sticky, StickyBy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
+from smartgw.routing.table import AppUpdate
+from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
@@ -32,6 +36,12 @@ from tests.support.raw_peer import entry, list_text
 TIMEOUT = 30.0
 _CLUSTERS = parse(list_text(*(entry(f"c{n}", f"http://127.0.0.1:{n}") for n in (1, 2, 3))))
 _STREAM: Any = SimpleNamespace(send_request=lambda *_: None, reset=lambda: None)
+_SETTINGS = Settings.model_validate(
+    {"cluster": "c1", "base_domains": ["apps.test"], "host_networks": ["127.0.0.0/8"]}
+)
+
+
+def _ignore(*arguments: object, **keywords: object) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -140,6 +150,7 @@ class Script:
 
     Attributes:
         enrolled: the IDs of the local hosts that may still serve the app.
+        relays: the upgraded connections.
         result: the status or the error that the client got, or None while it is waiting.
     """
 
@@ -150,6 +161,7 @@ class Script:
         self.counters = Counters()
         self.attempts: list[SeenAttempt] = []
         self.result: int | Reason | None = None
+        self.relays: list[Any] = []
         self._timers: list[Callable[[], None]] = []
         self._hosts = {
             HostEntry(f"h{n}", "", key=None, weight=1): ScriptedPool(self, host_id=f"h{n}")
@@ -205,16 +217,44 @@ class Script:
         self.targets.snapshot = Snapshot(apps=apps.done())
         return vhost
 
+    @cached_property
+    def _updater(self) -> TableUpdater:
+        """The real updater, which controls the write fence. Its own routing table is not used."""
+        waiter = SimpleNamespace(set_host_lookup=_ignore)
+        proxy: Any = SimpleNamespace(
+            targets=SimpleNamespace(
+                pools=None, waiter=waiter, fence=self.targets.fence, view=self.targets.view
+            ),
+            filters=SimpleNamespace(platform=()),
+            flush_queue=SimpleNamespace(flush_all=_ignore),
+            set_snapshot=_ignore,
+            set_platform_plugins=_ignore,
+        )
+        server: Any = SimpleNamespace(
+            exchanges=lambda: [self.exchange],
+            relays=self.relays,
+            overload=SimpleNamespace(table_changed=_ignore),
+            token_verifier=SimpleNamespace(set_recent_moves=_ignore),
+        )
+        updater = TableUpdater(_SETTINGS, proxy, server, Handlers())
+        config = AppConfig(owner=self.scenario.owner)
+        updater.stage_update("shop", AppUpdate("shop", None, (), config))
+        updater.publish_apps()
+        return updater
+
+    def place(self, owner: str | None, epoch: int, moving_to: str | None = None) -> None:
+        """Apply a change of the app's placement."""
+        self._epoch = epoch
+        self.publish(owner, epoch)
+        config = AppConfig(owner=owner, owner_epoch=epoch, moving_to=moving_to)
+        self._updater.stage_update("shop", AppUpdate("shop", None, (), config))
+        self._updater.publish_apps()
+
     def _begin_move(self) -> None:
-        self._epoch += 1
-        self.publish(self._owner, self._epoch)
-        self.targets.fence.pause({"shop": self._epoch}, [self.exchange], ())
+        self.place(self._owner, self._epoch + 1, moving_to="c3")
 
     def _end_move(self, owner: str) -> None:
-        is_new_owner = owner != self._owner
-        self._epoch += 1
-        self.publish(owner, self._epoch)
-        self.targets.fence.resume("shop", moved=is_new_owner)
+        self.place(owner, self._epoch + 1)
         self.now += 0.001
 
     def _move_events(self) -> dict[str, Callable[[], object]]:

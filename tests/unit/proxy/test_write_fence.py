@@ -1,6 +1,7 @@
 """Writes that wait for their app's owner, as scripts of the events in `Script.events`."""
 
 from dataclasses import replace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -156,28 +157,48 @@ def test_a_write_in_flight_survives_a_missed_pause_but_not_a_missed_move(
     assert script.result == result
 
 
+HASHED_HERE = replace(LOCAL, owner=None)
+HASHED_AWAY = replace(LOCAL, owner=None, hosts=0)
+
+
 @pytest.mark.parametrize(
-    ("scenario", "owner", "result"),
+    ("scenario", "steps", "is_aborted", "is_paused"),
     [
-        (LOCAL, "c1", None),
-        (REMOTE, "c2", None),
-        (LOCAL, "c2", Reason.APP_MOVING),
-        (REMOTE, "c1", Reason.APP_MOVING),
+        pytest.param(LOCAL, [("c1", 0)], False, False, id="no change"),
+        pytest.param(LOCAL, [("c1", 1, "c2")], False, True, id="pause"),
+        pytest.param(LOCAL, [("c1", 1, "c2"), ("c1", 2)], False, False, id="aborted move"),
+        pytest.param(LOCAL, [("c1", 1, "c2"), ("c2", 2)], True, False, id="forced move"),
+        pytest.param(LOCAL, [("c1", 1, "c2"), (None, 2)], True, False, id="forced unpinning"),
+        pytest.param(LOCAL, [("c2", 2)], True, False, id="takeover"),
+        pytest.param(LOCAL, [("c1", 2)], False, False, id="missed an aborted move"),
+        pytest.param(HASHED_HERE, [("c1", 1)], False, False, id="pinned here"),
+        pytest.param(HASHED_HERE, [("c2", 1)], True, False, id="pinned elsewhere"),
+        pytest.param(HASHED_HERE, [("c1", 2)], True, False, id="missed a move to here"),
+        pytest.param(HASHED_AWAY, [("c2", 1)], False, False, id="pinned at the peer"),
+        pytest.param(HASHED_AWAY, [("c1", 1)], True, False, id="pinned away from the peer"),
     ],
 )
-def test_a_write_in_flight_survives_a_pin_only_at_the_owner(
-    scenario: Scenario, owner: str, result: Reason | None
+def test_a_write_in_flight_survives_only_at_the_owner(
+    scenario: Scenario, steps: list[Any], is_aborted: bool, is_paused: bool
 ) -> None:
-    script = Script(scenario)
+    script = Script(scenario, view_owned_by("c2" if scenario is HASHED_AWAY else "c1"))
     script.play("send")
-    script.targets.fence.pin({"shop": owner}, "c1", [script.exchange])
-    assert script.result == result
+    for step in steps:
+        script.place(*step)
+    assert script.result == (Reason.APP_MOVING if is_aborted else None)
+    assert script.targets.fence.is_paused("shop") == is_paused
+
+
+def test_a_pause_that_replaces_another_is_confirmed_with_its_own_epoch() -> None:
+    script = Script(LOCAL)
+    script.place("c1", 1, "c2")
+    script.place("c1", 3, "c2")
+    assert script.targets.fence.drain() == {"shop": DrainedApp(owner_epoch=3, ended_writes=0)}
 
 
 def test_a_queued_write_follows_a_pin() -> None:
     script = Script(LOCAL)
-    script.publish("c2", epoch=1)
-    script.targets.fence.pin({"shop": "c2"}, "c1", [script.exchange])
+    script.place("c2", 1)
     script.now += 0.001
     script.play("poll send 200")
     assert [attempt.name for attempt in script.attempts] == ["h0", "c2"]
@@ -263,15 +284,10 @@ def test_a_pause_closes_only_the_websockets_of_its_app() -> None:
     script.play("send")
     script.exchange.upgrade = b"websocket"
     shop, blog = Mock(app_id="shop"), Mock(app_id="blog")
-    script.targets.fence.pause({"shop": 1}, [script.exchange], [shop, blog])
+    script.relays += [shop, blog]
+    script.play("pause")
     assert script.result == Reason.APP_MOVING
     assert (shop.close.called, blog.close.called) == (True, False)
-
-
-def test_a_forced_move_aborts_a_write_in_flight() -> None:
-    script = Script(LOCAL)
-    script.play("send pause resume_at_c2")
-    assert script.result == Reason.APP_MOVING
 
 
 def test_a_drain_counts_every_write_that_it_ends() -> None:

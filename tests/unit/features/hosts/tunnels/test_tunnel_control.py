@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -88,6 +88,7 @@ class Gateway:
         registrar = Mock(refusal=Mock(return_value=None))
         self.clusters = Mock(directory_age=lambda: None)
         self.extensions = Extensions()
+        self.audit = Mock()
         self.broken = False
         self.discovery = DiscoveryState(self.settings, pool_settings(self.settings))
         hosts = TunneledHosts(RECONNECT_SECONDS, self.settings.discovery.unhealthy_ttl)
@@ -133,18 +134,23 @@ class Gateway:
         check_in: bool = False,
         nats_user: str | None = None,
         address: str = "http://127.0.0.1:8080",
+        local: bool = True,
+        leave: bool = False,
+        standby: bool = False,
     ) -> AdmittedTunnel | bytes | HandshakeReason:
         """Evaluate a handshake from the host with the given key."""
         identity = identity_of(key)
         description = Description(address, (app_id,), identity.public_key, 100, "", "")
         announcement = Message(MessageKind.ANNOUNCE, host_id, boot, 1, 0, description)
         data = encode_handshake(announcement, GREETING, identity, token)
-        handshake = replace(read_handshake(data, len(data)), nats_user=nats_user)
+        handshake = replace(
+            read_handshake(data, len(data)), nats_user=nats_user, leave=leave, standby=standby
+        )
         nonce = HandshakeNonce(GREETING.nonce, time.monotonic())
         admission = self.tunnels.admission
         answer = await (admission.check_in if check_in else admission.authorize)(
             HandshakeRequest(
-                REPLICA_ID, number, handshake, nonce, "127.0.0.1", local=True, capacity=capacity
+                REPLICA_ID, number, handshake, nonce, "127.0.0.1", local=local, capacity=capacity
             )
         )
         return answer.fault if isinstance(answer, RefusedTunnel) else answer
@@ -616,3 +622,67 @@ def test_an_earlier_enrollment_cannot_hide_the_policy_of_a_token(
 def test_a_revoked_host_cannot_use_its_token_again() -> None:
     token = replace(TOKEN, uses=5, revoked=(ENROLLED.key.key_id,))
     assert decide(replace(TRUST, tokens={"join-1": token})) is HandshakeReason.NOT_ENROLLED
+
+
+def host_token(**fields: object) -> EnrollmentToken:
+    token = EnrollmentToken("join-1", digest_of("secret"), ("shop",), 2, 2e9, cluster=CLUSTER)
+    return replace(token, **fields)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("kind", [{}, {"check_in": True}, {"check_in": True, "standby": True}])
+@pytest.mark.parametrize(
+    ("token", "handshake", "expected"),
+    [
+        (host_token(), {}, None),
+        (host_token(), {"local": False}, HandshakeReason.WRONG_ADDRESS),
+        (host_token(), {"app_id": "blog"}, HandshakeReason.APP_REFUSED),
+        (host_token(), {"token": "join-1.wrong"}, HandshakeReason.NOT_ENROLLED),
+        (host_token(prefix="web-"), {}, HandshakeReason.NOT_ENROLLED),
+        (host_token(cluster="us-1"), {}, HandshakeReason.NOT_ENROLLED),
+        (host_token(role="gateway"), {}, HandshakeReason.NOT_ENROLLED),
+        (host_token(suspended_for="acme"), {}, HandshakeReason.NOT_ENROLLED),
+        (host_token(expires=1.7e9), {}, HandshakeReason.TOKEN_OVER),
+    ],
+)
+async def test_every_kind_of_handshake_checks_the_token(
+    tmp_path: Path,
+    kind: dict[str, Any],
+    token: EnrollmentToken,
+    handshake: dict[str, Any],
+    expected: HandshakeReason | None,
+) -> None:
+    gateway = Gateway(tmp_path)
+    await gateway.store.write(token)
+    answer = await gateway.open(**({"token": "join-1.secret"} | kind | handshake))
+    assert (answer if isinstance(answer, HandshakeReason) else None) is expected
+    assert [entry.host_id for entry in gateway.trust.current] == ([] if expected else [HOST])
+    await gateway.tunnels.stop()
+
+
+async def test_only_a_host_itself_can_leave_and_it_cannot_return(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    await gateway.store.write(host_token())
+    assert isinstance(await gateway.open(token="join-1.secret", check_in=True), bytes)
+    assert await gateway.open("thief", check_in=True, leave=True) is HandshakeReason.NOT_ENROLLED
+    assert gateway.trust.current
+    assert isinstance(await gateway.open(check_in=True, leave=True), bytes)
+    assert await gateway.open(token="join-1.secret") is HandshakeReason.NOT_ENROLLED
+    await gateway.tunnels.stop()
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+async def test_a_tunnel_is_refused_if_its_enrollment_ends_during_the_handshake(
+    tmp_path: Path, has_successor: bool
+) -> None:
+    gateway = Gateway(tmp_path)
+    await gateway.store.write(host_token())
+    successor = Enrollment(HOST, identity_of("successor").public_key, CLUSTER, ("shop",))
+
+    def undo_join() -> None:
+        added, removed = ([successor], []) if has_successor else ([], [HOST])
+        gateway.discovery.pool.enroll(added, time.monotonic(), time.time(), removed=removed)
+
+    gateway.store.on_write.append(undo_join)
+    assert isinstance(await gateway.open(token="join-1.secret"), HandshakeReason)
+    assert not gateway.tunnels.hosts.boots
+    await gateway.tunnels.stop()
