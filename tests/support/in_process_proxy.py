@@ -69,7 +69,7 @@ class InProcessProxy:
         self.calls.gate.open()
         self.authenticator = self.proxy.filters.callers
         self.host = RecordingHost()
-        self._verifier = ForwardVerifier(loop, counters, lambda _: None)
+        self.verifier = ForwardVerifier(loop, counters, lambda _: None)
         self._table = RoutingTable(self.settings.base_domains, ())
         self._table.set_complete(complete=True)
 
@@ -111,7 +111,7 @@ class InProcessProxy:
         inside: bool = False,
     ) -> Exchange:
         """Build a new bodyless request without passing it to the proxy."""
-        address = ClientAddress(ForwardedHeaders("c1", ()), self._verifier, b"http", client)
+        address = ClientAddress(ForwardedHeaders("c1", ()), self.verifier, b"http", client)
         address.private = inside
         lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]
         lines += [f"{name}: {value}" for name, value in (headers or {}).items()]

@@ -200,27 +200,14 @@ def _backoff(failed_checks: int) -> float:
 # ---- a domain that another app has ----
 
 
-def should_move(
-    holder: ClaimLifecycle | None,
-    holder_verdict: ProofVerdict,
-    *,
-    vouched: bool = False,
-    same_tenant: bool = False,
-    named: bool = False,
-) -> bool:
+def should_move(holder: ClaimLifecycle, holder_verdict: ProofVerdict) -> bool:
     """Return whether a domain moves to the app that has just proven it through DNS.
 
     Args:
-        holder: The claim of the app that currently has the domain, or None.
+        holder: The claim of the app that currently has the domain.
         holder_verdict: The current result for the holder's own proof.
-        vouched: Whether the domain is in the current app's `hostnames`.
-        named: Whether the request names the app that gives up the domain.
     """
-    if same_tenant and named:
-        return True
-    if vouched:
-        return False
-    if holder is None or not holder.served:
+    if not holder.served:
         return True
     # A file proof does not count here, because the current holder serves the domain and therefore
     # controls the file.

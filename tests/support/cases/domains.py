@@ -1,14 +1,25 @@
 """Runs custom domain cases."""
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+
+from aiohttp.test_utils import make_mocked_request
 
 from smartgw.base.reserved_names import Reserved
+from smartgw.control.api.authentication import Operator
+from smartgw.control.api.operations import ApiRequest
+from smartgw.control.api.responses import REQUEST_ID, ApiError
+from smartgw.features.apps.queries import name_holder
+from smartgw.features.apps.records import register
 from smartgw.features.domains import lifecycle
+from smartgw.features.domains.api import DomainWrite, DomainWriteQuery
 from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
 from smartgw.features.domains.names import NameRefused, canonical_domain
+from smartgw.features.domains.prober import CheckResult, Claim, ProofProber
 from smartgw.features.domains.proofs import (
     PROVEN,
     AliasCheck,
@@ -27,8 +38,13 @@ from smartgw.features.domains.proofs import (
     wrong_names,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix
+from smartgw.features.domains.records import DomainClaim
+from smartgw.features.domains.service import DomainWatcher
+from smartgw.state.kinds import Record
 from smartgw_dns.dns_answer import DnsAnswer
+from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.cases.files import Outcome, lines, rows
+from tests.support.domains.stores import WatchedStore
 
 BASE = "smart-app.example"
 RESERVED = Reserved.of([BASE], ["api.gateways.example"])
@@ -170,19 +186,64 @@ def apply_claim_step(
 
 
 def contests(file: Path) -> Iterator[Outcome]:
-    """Which app gets a domain that another app already holds."""
-    for state, proof, seen, tenant, named, expected, description in rows(file):
-        vouched = proof == "vouched"
-        holder = None
-        if state != "none" and not vouched:
-            holder = ClaimLifecycle(
-                ClaimState(state), True, 0.0, 0.0, "token", proof=DomainProof(proof)
-            )
-        moves_domain = lifecycle.should_move(
-            holder,
-            ProofVerdict.GONE if seen == "-" else ProofVerdict(seen),
-            vouched=vouched,
-            same_tenant=tenant == "same",
-            named=named == "yes",
+    """Whether the API gives a domain to an app that has proven it while another app has it."""
+
+    async def run() -> list[Outcome]:
+        contest = Contest()
+        return [
+            (description, expected, await contest.decide(f"n{number}", *facts))
+            for number, (*facts, expected, description) in enumerate(rows(file))
+        ]
+
+    yield from asyncio.run(run())
+
+
+class Contest:
+    """The real API and watcher, with a prober that finds what a case says."""
+
+    def __init__(self) -> None:
+        self._store = WatchedStore()
+        self._seen = ProofVerdict.GONE
+        watcher = DomainWatcher(self._store, cast(ProofProber, self), "east", "g1", lambda: 1)
+        api, _ = make_fake_api(FakeGateway(store=self._store, domains=watcher))
+        self._put_domain = next(
+            handler
+            for operation, handler in api.operations(internal=True)
+            if operation.name == "put_domain"
         )
-        yield description, expected, "moves" if moves_domain else "name_taken"
+
+    async def check(self, claim: Claim, only: DomainProof) -> CheckResult:
+        return CheckResult(only, ProofFinding(self._seen), ZONE)
+
+    async def decide(
+        self, name: str, state: str, proof: str, seen: str, tenant: str, named: str
+    ) -> str:
+        """Return `moves`, or the reason why the new app does not get the domain."""
+        domain, old, new = f"{name}.{ZONE}", f"old-{name}", f"new-{name}"
+        self._seen = ProofVerdict.GONE if seen == "-" else ProofVerdict(seen)
+        source = old if named == "yes" else None
+        hostnames = [domain] if proof == "vouched" else []
+        if hostnames and source and tenant == "same":
+            # `from` moves only claims. To move a hostname, a service removes it from the old app.
+            hostnames, source = [], None
+        claim = DomainClaim(domain, new, "a" * 32, ClaimState.PROVEN, False, 0, 0, DomainProof.TXT)
+        records: list[Record] = [
+            register(app_id=old, tenant="acme", hostnames=hostnames),
+            register(app_id=new, tenant="acme" if tenant == "same" else "other"),
+            claim,
+        ]
+        if state != "none" and proof != "vouched":
+            held = replace(claim, app_id=old, token="b" * 32, mapped=state != "proven")
+            records.append(replace(held, state=ClaimState(state), proof=DomainProof(proof)))
+        for record in records:
+            await self._store.write(record)
+        request = make_mocked_request("PUT", "/")
+        request[REQUEST_ID] = name
+        path, body = {"app_id": new, "domain": domain}, DomainWrite.model_validate({"from": source})
+        try:
+            await self._put_domain(
+                ApiRequest(request, Operator.caller, path, DomainWriteQuery(), body)
+            )
+        except ApiError as refused:
+            return refused.reason
+        return "moves" if name_holder(self._store.state, domain) == new else "stays"

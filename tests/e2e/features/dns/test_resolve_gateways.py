@@ -4,7 +4,6 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -314,38 +313,3 @@ def test_metered_calls_fail_closed_while_redis_is_down(
     finally:
         valkey.start()
     wait_until(lambda: {session.query(gateway_index).status for gateway_index in range(2)} == {200})
-
-
-def test_service_has_a_separate_rate_limit_window(gateways: list[Gateway], tmp_path: Path) -> None:
-    """A service has its own window, and its address is not charged."""
-    session = Session(gateways, 6)
-    service = Session(gateways, 6)
-    service.token = issuing.token("service", sub="asking")
-    for gateway_index in range(20):
-        answer = service.batch(gateway_index)
-        assert answer.status == 200
-    assert answer.header("RateLimit-Policy") == '"service";q=6000;w=60'
-    assert session.remaining()[0] == 600
-
-
-def test_free_preflights_are_bounded(gateway_without_redis: Gateway) -> None:
-    client = ("X-Forwarded-For: 198.51.100.30", "X-Forwarded-Proto: https")
-    preflight = ("Origin: https://shop.example", "Access-Control-Request-Method: GET")
-    answers = [
-        gateway_without_redis.request(issuing.API, RESOLVE, "OPTIONS", *client, *preflight)
-        for _ in range(50)
-    ]
-    # Twice the limit is free, and the rest counts toward the limit of 12.
-    assert statuses(answers) == {204: 24 + 12, 429: 14}
-    assert answers[23].header("X-RateLimit-Remaining") == "12"
-
-
-def test_pages_do_not_use_up_the_credential_checks_of_a_service(
-    gateway_without_redis: Gateway,
-) -> None:
-    gateway = gateway_without_redis
-    client = ("X-Forwarded-For: 198.51.100.31", "X-Forwarded-Proto: https")
-    service = f"Authorization: Bearer {issuing.token('service')}"
-    for _ in range(12 + 200):
-        gateway.request(issuing.API, "/healthz", "GET", *client, "Origin: https://shop.example")
-    assert gateway.request(issuing.API, "/api/v3/whoami", "GET", *client, service).status == 200

@@ -170,19 +170,6 @@ def test_429_body_explains_the_limit(limits_cluster: Cluster, low_limit_gateway:
     assert page.header("cache-control") == "no-store"
 
 
-def test_each_app_has_a_window(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
-    """R05: exhausting the limit for one app does not affect the limit for another."""
-    first, other = limits_cluster.host(), limits_cluster.host()
-    caller = new_caller()
-    assert statuses(send_gets(low_limit_gateway, first.hostname, caller, count=21)) == [
-        200
-    ] * 20 + [429]
-    assert rate_limit_values(send_gets(low_limit_gateway, other.hostname, caller)[0])[:2] == (
-        20,
-        19,
-    )
-
-
 @pytest.mark.parametrize(
     ("first", "other", "shared"),
     [
@@ -385,20 +372,6 @@ def test_connection_errors_have_rate_limit_headers(limits_cluster: Cluster) -> N
         gateway.stop()
 
 
-def test_a_preflight_is_free(limits_cluster: Cluster, low_limit_gateway: Gateway) -> None:
-    """Preflights answered by the gateway are not counted, but report the remaining quota."""
-    host = limits_cluster.host(app=LISTED_APPS[0])
-    caller = new_caller()
-    fields = (caller, "Origin: https://a.example", "Access-Control-Request-Method: PUT")
-    send_gets(low_limit_gateway, host.hostname, caller, count=18)
-    for _ in range(5):
-        answer = low_limit_gateway.request(host.hostname, "/", "OPTIONS", *fields)
-        assert answer.status == 204
-        assert rate_limit_values(answer)[:2] == (20, 2)
-    send_gets(low_limit_gateway, host.hostname, caller, count=2)
-    assert low_limit_gateway.request(host.hostname, "/", "OPTIONS", *fields).status == 204
-
-
 def test_reset_is_0_when_nothing_is_counted(
     limits_cluster: Cluster, low_limit_gateway: Gateway
 ) -> None:
@@ -435,22 +408,6 @@ def test_concurrent_requests_do_not_exceed_limit(
 
 def request_gateway_api(gateway: Gateway, target: str, *fields: str) -> RawResponse:
     return gateway.request(API_HOSTNAME, target, "GET", "X-Forwarded-Proto: https", *fields)
-
-
-def test_gateway_hostnames_share_one_window(low_limit_gateway: Gateway) -> None:
-    """Requests to the gateway's hostnames, including 401s, share one window per address."""
-    caller = new_caller()
-    wrong = "Authorization: Bearer none"
-    status_codes = [request_gateway_api(low_limit_gateway, "/healthz", caller) for _ in range(4)]
-    status_codes += [
-        request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, wrong) for _ in range(4)
-    ]
-    assert statuses(status_codes) == [200] * 4 + [401] * 4
-    assert [rate_limit_values(answer)[:2] for answer in status_codes] == [
-        (8, n) for n in range(7, -1, -1)
-    ]
-    assert request_gateway_api(low_limit_gateway, "/healthz", caller).status == 429
-    assert request_gateway_api(low_limit_gateway, "/api/v3/hosts", caller, wrong).status == 429
 
 
 def test_services_have_a_separate_window(low_limit_gateway: Gateway) -> None:

@@ -263,12 +263,3 @@ def test_a_restart_continues_the_regular_checks(
 ) -> None:
     claim = lifecycle.resume(claim_in(state), 100 + intervals * interval)
     assert claim.next_check == 100 + next_interval * interval
-
-
-def test_a_proven_holder_gives_up_its_domain_only_if_its_own_tenant_names_it() -> None:
-    holder, proven = claim_in(ClaimState.ACTIVE), ProofVerdict.PROVEN
-    assert not lifecycle.should_move(holder, proven, named=True)
-    assert not lifecycle.should_move(holder, proven, same_tenant=True)
-    assert lifecycle.should_move(holder, proven, same_tenant=True, named=True)
-    assert lifecycle.should_move(holder, ProofVerdict.GONE)
-    assert not lifecycle.should_move(holder, ProofVerdict.GONE, vouched=True)

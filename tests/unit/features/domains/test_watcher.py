@@ -138,23 +138,6 @@ async def test_single_cluster_cannot_change_a_claim() -> None:
     await harness.stop()
 
 
-async def test_a_domain_moves_when_its_holder_has_no_record() -> None:
-    """A proven claim takes over as soon as the holder's record is gone."""
-    harness = WatcherHarness("eu")
-    harness.dns["eu"].findings = {"shop": PROVEN, "blog": PROVEN}
-    await harness.claim("shop")
-    assert await harness.run_checks() is ClaimState.ACTIVE
-    await harness.claim("blog")
-    assert await harness.run_checks(app_id="blog") is ClaimState.PROVEN
-    harness.dns["eu"].findings["shop"] = GONE
-    assert await harness.run_checks(app_id="blog") is ClaimState.ACTIVE
-    assert (harness.get_claim("shop").state, harness.get_claim("shop").taken) == (
-        ClaimState.RELEASED,
-        True,
-    )
-    await harness.stop()
-
-
 async def test_a_domain_released_during_a_check_is_taken_over() -> None:
     """A claim does not wait for a holder that released the domain while it was checked."""
     harness = WatcherHarness("eu")

@@ -1,0 +1,127 @@
+"""Tests that a whole gateway answers from its zones and follows its DNS settings."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import closing
+
+import dns.asyncquery
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+import pytest_asyncio
+
+from smartgw.features.dns.feature import DnsFeature
+from smartgw.features.dns.settings import DnsConfig
+from smartgw.settings.values import split_host_port
+from tests.support.api import issuer as issuing
+from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_loopback
+from tests.support.features import find_feature
+from tests.support.in_process_gateway import InProcessGateway, in_process_gateway
+from tests.support.servers import WAIT_TIMEOUT, free_port
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+ZONE = {"nameservers": ["ns.example.net."]}
+WITHOUT_RECURSION = ("UDP", "TCP", "session's JSON", "session's batch", "session's message")
+WITH_RECURSION = ("service's JSON", "service's batch", "service's message")
+WAYS = (*WITHOUT_RECURSION, *WITH_RECURSION)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def gateway() -> AsyncIterator[InProcessGateway]:
+    async with in_process_gateway({}, dns={"listen": [f"127.0.0.1:{free_port()}"]}) as gateway:
+        yield gateway
+
+
+def server_address(gateway: InProcessGateway) -> tuple[str, int]:
+    return split_host_port(gateway.core.settings.section(DnsConfig).listen[0])
+
+
+async def look_up(gateway: InProcessGateway, name: str, way: str) -> str:
+    """Return the last record of the answer for a name's address, or else the response code."""
+    query = dns.message.make_query(name, "A")
+    role, _, form = way.rpartition("'s ")
+    token = issuing.token(role, sid="s1")
+    if form == "JSON":
+        body = (await gateway.request(f"GET /api/v3/dns/resolve?name={name}", token=token)).body
+    elif form == "batch":
+        batch = {"queries": [{"name": name}]}
+        response = await gateway.request("POST /api/v3/dns/resolve/batch", token=token, body=batch)
+        (body,) = response.body["results"]
+    else:
+        if form == "message":
+            headers = {"Content-Type": "application/dns-message"}
+            response = await gateway.request(
+                "POST /dns-query", token=token, headers=headers, body=query.to_wire()
+            )
+            message = dns.message.from_wire(response.body)
+        else:
+            host, port = server_address(gateway)
+            send = dns.asyncquery.udp if form == "UDP" else dns.asyncquery.tcp
+            message = await send(query, host, WAIT_TIMEOUT, port)
+        return str(message.answer[-1][0]) if message.answer else dns.rcode.to_text(message.rcode())
+    return body["Answer"][-1]["data"] if body.get("Answer") else dns.rcode.to_text(body["Status"])
+
+
+async def answers(gateway: InProcessGateway, name: str, ways: tuple[str, ...] = WAYS) -> set[str]:
+    return {await look_up(gateway, name, way) for way in ways}
+
+
+async def test_every_way_of_asking_follows_the_changes_of_a_zone(gateway: InProcessGateway) -> None:
+    zone, record = "dns/zones/example.com", "dns/zones/example.com/rrsets/www.example.com/A"
+    for call, body, expected in (
+        (f"PUT {zone}", ZONE, "NXDOMAIN"),
+        (f"PUT {record}", {"ttl": 60, "rdata": ["192.0.2.1"]}, "192.0.2.1"),
+        (f"PUT {record}", {"ttl": 60, "rdata": ["192.0.2.2"]}, "192.0.2.2"),
+        (f"DELETE {zone}", None, "REFUSED"),
+    ):
+        await gateway.ok(call, body)
+        assert await answers(gateway, "wWw.Example.com") == {expected}, call
+
+
+async def test_only_services_reach_the_current_resolvers_and_only_for_other_zones(
+    gateway: InProcessGateway,
+) -> None:
+    await gateway.ok("PUT dns/zones/example.org", ZONE)
+    for handler, address in (
+        (respond_with_address, "198.51.100.7"),
+        (respond_with_loopback, "127.0.0.1"),
+    ):
+        with closing(Resolver(handler)) as resolver:
+            await gateway.set({"dns.resolvers": ["{}:{}".format(*resolver.address)]})
+            assert await answers(gateway, "elsewhere.example", WITHOUT_RECURSION) == {"REFUSED"}
+            assert await answers(gateway, "missing.Example.ORG") == {"NXDOMAIN"}
+            assert resolver.queries == []
+            assert await answers(gateway, "elsewhere.example", WITH_RECURSION) == {address}
+    await gateway.set({"dns.resolvers": None})
+    assert await answers(gateway, "elsewhere.example") == {"REFUSED"}
+
+
+async def test_queries_are_counted_by_role(gateway: InProcessGateway) -> None:
+    feature = find_feature(gateway.core.features, DnsFeature)
+    before = (await feature.status())["dns"]["resolved"]
+    for role, count in (("session", 2), ("service", 3)):
+        body, token = {"queries": [{"name": "z"}] * count}, issuing.token(role, sid="s1")
+        await gateway.request("POST /api/v3/dns/resolve/batch", token=token, body=body)
+        assert (await feature.status())["dns"]["resolved"][role] == before[role] + count
+
+
+@pytest.mark.parametrize("limit", [1, 0])
+async def test_the_response_rate_limit_applies_to_udp_only(
+    gateway: InProcessGateway, limit: int
+) -> None:
+    await gateway.ok("PUT dns/zones/example.info", ZONE)
+    loop, query = asyncio.get_running_loop(), dns.message.make_query("example.info", "SOA")
+    async with gateway.changed({"dns.response_rate_limit": limit}), asyncio.timeout(WAIT_TIMEOUT):
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            client.setblocking(False)
+            client.connect(server_address(gateway))
+            for _ in range(20):
+                client.send(query.to_wire())
+            # Half of the excess responses are dropped, so not all of them can be awaited.
+            responses = [dns.message.from_wire(await loop.sock_recv(client, 512)) for _ in range(8)]
+        assert any(response.flags & dns.flags.TC for response in responses) is bool(limit)
+        for _ in range(4):
+            assert await look_up(gateway, "missing.example.info", "TCP") == "NXDOMAIN"
