@@ -149,6 +149,48 @@ AREAS = {
         modules=("smartgw.control.api.quotas", "smartgw.features.dns.api.resolve"),
         tests=("integration/features/dns/api/test_resolve.py",),
     ),
+    "limits-wiring": Area(
+        modules=(
+            "smartgw.proxy.filters",
+            "smartgw.proxy.forwarded_charges",
+            "smartgw.proxy.limits.filter",
+            "smartgw.proxy.limits.selector",
+            "smartgw.proxy.limits.meter",
+        ),
+        tests=(
+            "unit/proxy/limits",
+            "unit/proxy/test_filter_table.py",
+            "integration/proxy/limits/test_charge_paths.py",
+            "integration/proxy/limits/test_limit_wiring.py",
+            "integration/proxy/limits/test_meter.py",
+        ),
+    ),
+    "domains-wiring": Area(
+        modules=(
+            "smartgw.features.domains.feature",
+            "smartgw.features.domains.service",
+            "smartgw.features.domains.prober",
+            "smartgw.features.domains.api",
+        ),
+        tests=(
+            "unit/features/domains/test_watcher.py",
+            "integration/features/domains/test_api.py",
+            "integration/features/domains/test_domain_wiring.py",
+            "integration/features/domains/test_web_file.py",
+            "cases/test_case_files.py::test_cases[data/domains/contests.tsv]",
+        ),
+    ),
+    "dns-wiring": Area(
+        modules=(
+            "smartgw.features.dns.feature",
+            "smartgw.features.dns.service",
+            "smartgw_dns.forwarder",
+        ),
+        tests=(
+            "integration/dns/test_forwarder.py",
+            "integration/features/dns/test_dns_wiring.py",
+        ),
+    ),
 }
 
 SLOW_TESTS = (
@@ -161,5 +203,6 @@ SLOW_TESTS = (
     "test_memory_per_caller",
     "test_a_full_key_takes_little_memory",
     "test_gateways_share_the_daily_checks",
+    "workers_and_redis",
 )
 """Parts of the names of tests that are left out, because every survivor would wait for them."""

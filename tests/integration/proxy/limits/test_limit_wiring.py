@@ -181,7 +181,7 @@ def valkey() -> Iterator[Valkey]:
 
 
 @pytest_asyncio.fixture(
-    scope="module", loop_scope="module", params=[1, 2], ids=["in memory", "workers and Redis"]
+    scope="module", loop_scope="module", params=[1, 2], ids=["in_memory", "workers_and_redis"]
 )
 async def gateway(
     request: pytest.FixtureRequest, valkey: Valkey
