@@ -84,12 +84,14 @@ class NameServerClient:
         """Query every name server of the zone that contains `name`.
 
         Only `registered`, the name's registered domain, is sent to the resolver. Unlike the
-        tenant's records, it already exists, so no negative answer is cached.
+        tenant's records, it already exists, so no negative answer is cached. If it does not exist,
+        the servers above it answer, but it is still the zone in which records belong.
         """
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         if (local := self._answer_locally(question, kind)) is not None:
             return ZoneAnswers(local[0], {LOCAL_SERVER_NAME: _parse_answer(local[1], question)})
-        zone, names = await self._zone_of(dns.name.from_text(registered))
+        domain = dns.name.from_text(registered)
+        zone, names, exists = await self._zone_of(domain)
         servers = await self._addresses_of(names)
         for _ in range(MAX_DELEGATIONS):
             messages = await self._query_all(servers, question, kind)
@@ -99,6 +101,8 @@ class NameServerClient:
                 break
             zone, names = cut
             servers = await self._addresses_of(names)
+        if zone == dns.name.root or not (exists or zone.is_subdomain(domain)):
+            zone = domain
         return ZoneAnswers(
             _text(zone),
             {server: _parse_answer(message, question) for server, message in messages.items()},
@@ -174,24 +178,27 @@ class NameServerClient:
 
     # ---- Network queries ----
 
-    async def _zone_of(self, name: dns.name.Name) -> tuple[dns.name.Name, list[dns.name.Name]]:
-        """Return the zone of a registered domain and its name servers.
+    async def _zone_of(
+        self, name: dns.name.Name
+    ) -> tuple[dns.name.Name, list[dns.name.Name], bool]:
+        """Return the zone of a registered domain, its name servers, and whether the domain exists.
 
         DNSSEC validation is disabled here, because `resolve` reports signature errors.
         """
         message = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
         if message is None:
-            return name, []
+            return name, [], False
+        exists = message.rcode() == dns.rcode.NOERROR
         names = _targets(message.answer, name)
         if not names:
             # Under a private suffix (example.github.io), the name belongs to the suffix's zone.
             owners = [r.name for r in message.authority if r.rdtype == dns.rdatatype.SOA]
             if not owners or not name.is_subdomain(owners[0]) or owners[0] == name:
-                return name, []
+                return name, [], exists
             name = owners[0]
             parent = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
             names = [] if parent is None else _targets(parent.answer, name)
-        return name, names
+        return name, names, exists
 
     async def _addresses_of(self, names: Sequence[dns.name.Name]) -> dict[str, str]:
         """Return one allowed address of each server."""

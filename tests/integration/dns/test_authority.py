@@ -27,6 +27,7 @@ class Server:
         self.rcode = dns.rcode.NOERROR
         self.silent = False
         self.negative_zone: str | None = None
+        self.negative_rcode = dns.rcode.NOERROR
         self._recursive = recursive
         self._server = Resolver(self._answer, at)
         self.address = self._server.address
@@ -57,6 +58,7 @@ class Server:
         elif self.negative_zone is not None:
             soa = dns.rrset.from_text(self.negative_zone, 60, "IN", "SOA", "a. b. 1 1 1 1 1")
             answer.authority.append(soa)
+            answer.set_rcode(self.negative_rcode)
         return answer
 
 
@@ -161,3 +163,25 @@ async def test_a_local_zone_is_answered_without_the_network(net: DnsNetwork) -> 
     assert result.servers[LOCAL_SERVER_NAME].texts == (b"ours",)
     assert (await net.authority.resolve(NAME, "TXT")).texts == (b"ours",)
     assert net.resolver.queries == net.ns1.queries == []
+
+
+@pytest.mark.parametrize(
+    ("domain", "above", "rcode", "expected"),
+    [
+        ("example.con", ".", dns.rcode.NXDOMAIN, "example.con"),
+        ("example.corp", ".", dns.rcode.NOERROR, "example.corp"),
+        ("unregistered.com", "com", dns.rcode.NXDOMAIN, "unregistered.com"),
+        ("unregistered.com.au", "com.au", dns.rcode.NXDOMAIN, "unregistered.com.au"),
+        ("example.github.io", "github.io", dns.rcode.NOERROR, "github.io"),
+    ],
+)
+async def test_the_zone_is_never_the_root_or_a_registry(
+    net: DnsNetwork, domain: str, above: str, rcode: dns.rcode.Rcode, expected: str
+) -> None:
+    """Their servers are still queried, because only they can say that a domain has expired."""
+    net.resolver.records[above, "NS"] = ["ns1.example.com."]
+    net.resolver.negative_zone = f"{above.rstrip('.')}."
+    net.resolver.negative_rcode = rcode
+    result = await net.authority.query(f"shop.{domain}", "TXT", domain)
+    assert result.zone == expected
+    assert result.servers["ns1.example.com"].is_definitive
