@@ -536,7 +536,8 @@ def _explain(fields: Fields, key: Key, error: ErrorDetails, *, is_shared: bool) 
     if kind == "extra_forbidden":
         return "is not a known setting", _nearest(fields, key)
     suggestion = _example(fields, key, is_shared=is_shared)
-    hidden = key[0] in ("nats", "redis")  # a URL may hold a password
+    # A URL may hold a password, and so may text that was meant to be a table.
+    hidden = key[0] in ("nats", "redis") or (key in fields and _model(fields[key]) is not None)
     value_shown = "the value" if hidden else shown(value)
     if kind == "missing":
         return "is missing", suggestion
@@ -574,7 +575,11 @@ def _example(fields: Fields, key: Key, *, is_shared: bool) -> str:
     if field is None:
         return f"write another value; {DOCS_HINT}"
     if model := _model(field):
-        if model is field.annotation:
+        is_table = model is field.annotation
+        if is_shared:
+            table = '{KEY = "VALUE", ...}'
+            return f"use a value like {table if is_table else f'[{table}]'}"
+        if is_table:
             return f"write [{key[-1]}] with its keys below it"
         return f"write [[{'.'.join(key)}]] with its keys below it, once for each entry"
     value = field.examples[0] if field.examples else field.get_default()

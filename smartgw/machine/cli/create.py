@@ -59,7 +59,7 @@ def parse_set_options(args: argparse.Namespace) -> dict[str, Any]:
         key, _, text = pair.partition("=")
         if (problem := check_shared_key(model, key)) is not None:
             raise CommandError(f"--set: {key} {problem.fault}; {problem.fix}")
-        values[key] = read_references(parse_value(text, value_type(model, key)), Path())
+        values[key] = read_references(parse_value(key, text, value_type(model, key)), Path())
     return values
 
 

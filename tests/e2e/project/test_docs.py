@@ -290,7 +290,7 @@ def test_config_commands_are_accepted(referenced_files: Path) -> None:
     for example in examples:
         args = cached_parser().parse_args(shlex.split(example, comments=True))
         values = {
-            key: parse_value(text, value_type(settings_model(), key))
+            key: parse_value(key, text, value_type(settings_model(), key))
             for key, text in (pair.split("=", 1) for pair in args.values)
         }
         check_shared_settings(values, referenced_files)

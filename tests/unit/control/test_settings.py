@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.client.errors import CommandError
 from smartgw.control.settings import InvalidSettings, SettingsResolver, merge, restart_only_settings
 from smartgw.features.changes.api.settings import check_settings
 from smartgw.features.changes.cli.config import parse_value
@@ -151,4 +152,23 @@ def test_bundles_contain_only_the_settings_for_traffic() -> None:
     ],
 )
 def test_command_line_values(key: str, text: str, value: object) -> None:
-    assert parse_value(text, value_type(settings_model(), key)) == value
+    assert parse_value(key, text, value_type(settings_model(), key)) == value
+
+
+@pytest.mark.parametrize("key", ["acme.dns_updates", "auth.issuer"])
+@pytest.mark.parametrize(
+    ("text", "language", "column"),
+    [
+        ('[{provider="cloudflare" auth_token="hunter2"}]', "TOML", 25),
+        ('[{provider="cloudflare", auth_token="hunter2"', "TOML", 46),
+        ("{auth_token=hunter2}", "TOML", 13),
+        ('[{"provider": "cloudflare" "auth_token": "hunter2"}]', "JSON", 28),
+    ],
+)
+def test_a_syntax_error_has_a_position_but_not_the_value(
+    key: str, text: str, language: str, column: int
+) -> None:
+    with pytest.raises(CommandError, match=f"{key} is not valid {language}") as raised:
+        parse_value(key, text, value_type(settings_model(), key))
+    assert f"line 1, column {column})" in str(raised.value)
+    assert "hunter2" not in str(raised.value)

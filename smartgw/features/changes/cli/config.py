@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -38,6 +39,9 @@ examples:
 
 PATH: Final = "/api/v3/settings"
 _MAX_VALUE_WIDTH: Final = 56
+_ARRAY_OR_TABLE: Final = re.compile(r"\s*(\{|\[(?![0-9a-fA-F]*:))")  # but not [::1]:53
+_TOML_PREFIX: Final = "value = "
+_TOML_POSITION: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)$")
 
 
 def _is_under(key: str, prefix: str) -> bool:
@@ -93,24 +97,54 @@ def _set(args: argparse.Namespace) -> int:
     for pair in args.values:
         key, _, text = pair.partition("=")
         if key[-1:] in edits:
-            items = read_references(parse_value(text, "list"), Path())
+            items = read_references(parse_value(key[:-1], text, "list"), Path())
             edited = edits[key[-1]].setdefault(key[:-1], [])
             edited += items if isinstance(items, list) else [items]
         else:
-            values[key] = read_references(parse_value(text, types.get(key)), Path())
+            values[key] = read_references(parse_value(key, text, types.get(key)), Path())
     return _change(args, values, add=edits["+"], remove=edits["-"])
 
 
-def parse_value(text: str, kind: str | None) -> object:
-    """Parse a value from the command line. `kind` is the setting's `type` in the API."""
-    if kind == "list" and not text.rstrip().endswith(("]", "}")):
+def parse_value(key: str, text: str, kind: str | None) -> object:
+    """Parse a value from the command line. `kind` is the setting's `type` in the API.
+
+    Raises:
+        CommandError: The value starts like an array or a table, but has a syntax error.
+    """
+    if kind != "text" and _ARRAY_OR_TABLE.match(text):
+        return _parse_array_or_table(key, text)
+    if kind == "list":
         return [item.strip() for item in text.split(",") if item.strip()]
     if kind != "text" or text.startswith(('"', "'")):
         with suppress(ValueError):
             return json.loads(text)
         with suppress(ValueError):
-            return tomllib.loads(f"value = {text}")["value"]
+            return tomllib.loads(_TOML_PREFIX + text)["value"]
     return text
+
+
+def _parse_array_or_table(key: str, text: str) -> object:
+    """Parse JSON or TOML. The error does not repeat the text, which may contain a secret."""
+    try:
+        return json.loads(text)
+    except json.JSONDecodeError as error:
+        json_error = error
+    try:
+        return tomllib.loads(_TOML_PREFIX + text)["value"]
+    except tomllib.TOMLDecodeError as error:
+        reason, line, column = _TOML_POSITION.split(str(error))[:3]
+    if line is None:
+        position = (text.count("\n") + 1, len(text.rpartition("\n")[2]) + 1)
+    else:
+        position = (int(line), int(column) - (len(_TOML_PREFIX) if line == "1" else 0))
+    language = "TOML"
+    # The parser that got further is the one for which the text was written.
+    if (json_position := (json_error.lineno, json_error.colno)) > position:
+        language, reason, position = "JSON", json_error.msg, json_position
+    raise CommandError(
+        f"the value of {key} is not valid {language}: {reason} (at line {position[0]}, column "
+        f"{position[1]}); check the commas, quotes and brackets there"
+    )
 
 
 def _unset(args: argparse.Namespace) -> int:
