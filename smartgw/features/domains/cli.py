@@ -224,7 +224,7 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
         required = [record for record in claim["records"] if record["required"]]
         if not required:
             continue
-        advice = _advice(required, is_live=_is_live(claim))
+        advice = _advice(claim, required)
         yield f"{claim['domain']}: {advice} in the zone {claim['zone']}"
         yield ""
         yield from _record_lines(required)
@@ -240,15 +240,21 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
             yield ""
 
 
-def _advice(required: Sequence[Item], *, is_live: bool) -> str:
+def _advice(claim: Item, required: Sequence[Item]) -> str:
     """Introduce the required records. A domain can be live through records other than these."""
     records = "this record" if len(required) == 1 else "all of these records"
-    if not is_live:
+    if not _is_live(claim):
         return f"set {records}"
     if all(record["verified"] for record in required):
         return f"no changes are needed. It works with {records}"
     if any(record["verified"] for record in required):
         return f"ownership is verified. Unless it is behind a CDN, make sure that it has {records}"
+    for check in claim["checks"].values():
+        if check["verdict"] == "proven" and check["observed"]:
+            return (
+                f"it works with its current CNAME record, which leads to {check['observed']}. To "
+                f"move it to the current target, set {records}"
+            )
     return (
         "it is live, but the record that proves ownership was not found. Unless a CDN hides that "
         f"record, set {records}"

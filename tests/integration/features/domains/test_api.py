@@ -125,6 +125,8 @@ async def test_only_the_record_that_was_found_is_said_to_work(
     advice = next(cli._instructions([shown], show_all=True))
     assert ("no changes are needed" in advice) == is_verified
     assert ("set this record" in advice) != is_verified
+    assert ("was not found" in advice) == (verdict is not ProofVerdict.PROVEN)
+    assert (f"which leads to {finding.seen}" in advice) == (base != SETTINGS.base_domain)
 
 
 async def test_a_hint_names_the_cluster_that_misses_the_record(call: Caller) -> None:

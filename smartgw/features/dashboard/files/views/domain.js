@@ -116,12 +116,21 @@ function checkControls(claim) {
 }
 
 /** @param {any} claim */
+function recordsAdvice(claim) {
+  if (!claim.status.live || claim.records.some((/** @type {any} */ record) => record.verified)) {
+    return `The zone ${claim.zone} needs every record shown, for as long as you use the domain.`;
+  }
+  /** @type {any[]} */
+  const checks = Object.values(claim.checks);
+  const proven = checks.find((check) => check.verdict === "proven" && check.observed);
+  return proven
+    ? `The domain works with its current CNAME record, which leads to ${proven.observed}. To move it to the current target, set every record shown in the zone ${claim.zone}.`
+    : `The domain is live, but the record that proves ownership was not found. Unless a CDN hides that record, set every record shown in the zone ${claim.zone}.`;
+}
+
+/** @param {any} claim */
 function recordsCard(claim) {
-  const isVerified = claim.records.some((/** @type {any} */ record) => record.verified);
-  const subtitle =
-    claim.status.live && !isVerified
-      ? `The domain is live, but the record that proves ownership was not found. Unless a CDN hides that record, set every record shown in the zone ${claim.zone}.`
-      : `The zone ${claim.zone} needs every record shown, for as long as you use the domain.`;
+  const subtitle = recordsAdvice(claim);
   return card({ title: "DNS records", subtitle }, [dnsRecords(claim), checkControls(claim)]);
 }
 
