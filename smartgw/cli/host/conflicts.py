@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import sys
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from smartgw.cli.host import neighbors, service
@@ -19,7 +20,7 @@ def check(args: argparse.Namespace) -> None:
         # Installing again is how a service moves to another port, and `service.install` says so.
         if not (args.install and service.Service(args.id).unit.exists()):
             _refuse_to_displace(args)
-        _confirm_exposure(args)
+        confirm_exposure(args, args.app, lambda: asyncio.run(access_levels(args, args.app)))
     _report_new_address(args)
 
 
@@ -32,7 +33,12 @@ def _refuse_to_displace(args: argparse.Namespace) -> None:
         )
 
 
-def _confirm_exposure(args: argparse.Namespace) -> None:
+def confirm_exposure(
+    args: argparse.Namespace, apps: Sequence[str], get_levels: Callable[[], dict[str, str]]
+) -> None:
+    """Raise CommandError if `apps` would expose a protected app, unless the user agrees once."""
+    if args.is_exposure_confirmed:
+        return
     running = neighbors.at_same_address(args)
     running_ids = {other.host_id for other in running}
     # Anyone can answer with the ID of a stopped service, so systemd has to confirm that it runs.
@@ -45,11 +51,11 @@ def _confirm_exposure(args: argparse.Namespace) -> None:
         (app, level)
         for other in (*running, *stopped)
         for app, level in other.levels.items()
-        if level != "public" and not (app in args.app and level not in CLOSED_LEVELS)
+        if level != "public" and not (app in apps and level not in CLOSED_LEVELS)
     ]
     if not guarded:
         return
-    levels = asyncio.run(access_levels(args, args.app))
+    levels = get_levels()
     exposed = [app for app, level in levels.items() if level not in CLOSED_LEVELS]
     # Another host of the same app exposes nothing new, even if no gateway can confirm that now.
     guarded = [(app, level) for app, level in guarded if levels.get(app) != UNKNOWN]
@@ -68,6 +74,7 @@ def _confirm_exposure(args: argparse.Namespace) -> None:
             f"{warning}, so nothing was published. Run the command again with the port of "
             f'"{exposed[0]}", or add --force if this is intended'
         )
+    args.is_exposure_confirmed = True
 
 
 def _report_new_address(args: argparse.Namespace) -> None:

@@ -11,7 +11,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from smartgw.cli.host import invite, service, token
+from smartgw.cli.host import conflicts, invite, service, token
+from smartgw.cli.host.access import UNKNOWN
 from smartgw.client import local_gateway
 from smartgw.client.client import (
     ENDPOINT_VARIABLE,
@@ -119,13 +120,8 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
         )
     if is_tenant and (token.listens(args) or len(args.app or ()) > 1):
         raise CommandError("a tenant's host serves one --app, without --listen or --announce")
-    previous = _saved_token(path)
-    if previous is not None:
-        # First, so that a tenant at its quota of hosts has room for the new token.
-        response = api.request("DELETE", f"{JOIN_TOKENS_PATH}/{previous.token_id}")
-        if response.status != 404:
-            api.result(response)
-    elif home := token.home_before_sudo(args):
+    previous = replaced = _saved_token(path)
+    if previous is None and (home := token.home_before_sudo(args)):
         # The service keeps the URL that the user has tried out.
         previous = _saved_token(home / ".local/state/smartgw" / path.name)
     # The prefix selects the host's key, which must differ between installations, and after
@@ -135,13 +131,24 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
     apps = args.app or [app for app in (previous.apps if previous else ()) if _exists(api, app)]
     if args.install and not path.exists():
         _refuse_mistyped_deploy(api, apps)
+    # Random, so that the URL is hard to guess and says nothing about this machine.
+    app = f"app-{secrets.token_hex(5)}"
+    # The effect of --policy is known only once it is attached, so `conflicts.check` judges that.
+    if not (args.force or args.check or args.policy):
+        names = apps or [app]
+        conflicts.confirm_exposure(
+            args, names, lambda: {name: _access_level(api, name) for name in names}
+        )
+    if replaced is not None:
+        # First, so that a tenant at its quota of hosts has room for the new token.
+        response = api.request("DELETE", f"{JOIN_TOKENS_PATH}/{replaced.token_id}")
+        if response.status != 404:
+            api.result(response)
     if apps:
         # Only the platform's invitations register their apps.
         if is_tenant and not _exists(api, apps[0]):
             _create_app(api, apps[0], args.cluster)
         return invite.host_token(api, apps, cluster=args.cluster, prefix=prefix, policy=args.policy)
-    # Random, so that the URL is hard to guess and says nothing about this machine.
-    app = f"app-{secrets.token_hex(5)}"
     _create_app(api, app, args.cluster, is_temporary=not args.install)
     try:
         return invite.host_token(
@@ -191,6 +198,12 @@ def _make_permanent(api: ApiClient, apps: list[str]) -> None:
         response = api.request("GET", _app_path(app))
         if response.status == 200 and TEMPORARY in response.body["labels"]:
             api.result(api.request("PATCH", _app_path(app), {"labels": {TEMPORARY: None}}))
+
+
+def _access_level(api: ApiClient, app: str) -> str:
+    """Return an app's access level. A new app is public unless a global plugin guards it."""
+    response = api.request("GET", _app_path(app))
+    return response.body["access"]["level"] if response.status == 200 else UNKNOWN
 
 
 def _exists(api: ApiClient, app: str) -> bool:

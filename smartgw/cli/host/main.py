@@ -152,6 +152,7 @@ def _start(args: argparse.Namespace) -> int:
     if args.join and args.to is None and not args.source:
         _ask_for_address(args)
     args.provider = _provider(args)
+    args.is_exposure_confirmed = False
     _fill_from_login(args)
     if may_use_service and not args.join:
         _fill_from_service(args, service.find_installed(args, may_guess=True))

@@ -13,8 +13,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from smartgw.cli.host import service
+from smartgw.cli.host import neighbors, service
 from smartgw.cli.main import main
+from smartgw.client import terminal
 from smartgw.features.apps.holders import TEMPORARY
 from tests.e2e.cli.host.test_host_service import calls, command_of
 from tests.support.api.issuer import token
@@ -234,3 +235,24 @@ def test_the_requests_of_a_mistyped_app_are_an_error(
     assert "did you mean gallery?" in capsys.readouterr().err
     assert main(["requests", "--app", "zzz"]) == 1
     assert "see: smartgw apps list" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("claims", [{}, {"tenants": ["guarded"]}], ids=["platform", "tenant"])
+def test_a_refusal_to_expose_a_protected_app_creates_nothing(
+    platform: Platform, port: str, claims: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    bearer = log_in(platform, **claims)
+    name = f"exposed-{len(claims)}"
+    wiki = neighbors.Neighbor("wiki-1", port, {"wiki": "private"})
+    before = apps_of(platform, bearer)
+    with patch.object(neighbors, "at_same_address", return_value=[wiki]):
+        for options in (("--app", name), ()):
+            with patch.object(terminal, "ask", return_value="n"):
+                assert main(["host", port, *options]) == 1
+            assert "might open it to anyone, so nothing was published" in capsys.readouterr().err
+        assert apps_of(platform, bearer) == before
+        assert enrolled(platform, name) == []
+        with patch.object(terminal, "ask", return_value="y") as ask:
+            assert main(["host", port, "--app", name, "--install"]) == 0
+    assert ask.call_count == 1
+    assert name in apps_of(platform, bearer)
