@@ -85,8 +85,13 @@ def _read_ca(path: Path) -> str:
 
 def _api_url(text: str) -> str:
     """Normalize the URL of an API. Raises ValueError, which never echoes a password."""
+    if "@" in text:  # a password with a slash ends up in the path
+        raise ValueError(
+            "credentials do not belong in the URL; remove them, and enter an API token at the "
+            "prompt or pass --token-file"
+        )
     url = urlsplit(text if "://" in text else f"https://{text}")
-    if not url.hostname or "@" in url.netloc or url.path.strip("/") or url.query or url.fragment:
+    if not url.hostname or url.path.strip("/") or url.query or url.fragment:
         raise ValueError("expected a URL without a path, such as https://api.apps.example.com")
     if url.scheme != "https" and not (url.scheme == "http" and _is_loopback(url.hostname)):
         raise ValueError("use https://, so that the token is encrypted in transit")
