@@ -100,7 +100,9 @@ class LoginServices:
             async with asyncio.timeout(_TIMEOUT_SECONDS):
                 result = await self._send(auth_request, bounds)
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
-            cause, log_detail = _diagnose(error, bounds)
+            cause, log_detail = _diagnose(
+                error, bounds, is_tenant=auth_request.networks is not None
+            )
             result = ServiceFailure(cause)
             # Break the errors' reference cycles, which would keep the client connection alive.
             error.__traceback__ = None
@@ -197,7 +199,7 @@ class LoginServices:
         return session
 
 
-def _diagnose(error: Exception, bounds: HeadLimits) -> tuple[str, str]:
+def _diagnose(error: Exception, bounds: HeadLimits, *, is_tenant: bool) -> tuple[str, str]:
     """Return the cause of a failure for clients, and further details for the log.
 
     aiohttp's own messages may quote the URL's query or a header value, so neither text uses them.
@@ -211,7 +213,8 @@ def _diagnose(error: Exception, bounds: HeadLimits) -> tuple[str, str]:
     if isinstance(cause, _ForbiddenAddress) or isinstance(error, aiohttp.ClientConnectorDNSError):
         # Use the same message for both cases, so that a tenant cannot discover which internal names
         # exist.
-        return "has no address that the gateway may connect to", str(cause)
+        hint = "" if is_tenant else " (check its URL and host_networks)"
+        return f"has no address that the gateway may connect to{hint}", str(cause)
     if isinstance(cause, TimeoutError):
         return f"did not respond within {_TIMEOUT_SECONDS:g} s", ""
     if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:

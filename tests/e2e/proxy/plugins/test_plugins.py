@@ -367,7 +367,10 @@ def test_forward_auth_fails_closed(plugged: PluginGateway, url: str) -> None:
     host = plugged.app([{"forward_auth": {"url": url}}])
     answer = send_request(plugged, host)
     assert (answer.status, plugged.reason(answer.body)) == (503, "auth_unavailable")
-    causes = ("refused the connection", "has no address that the gateway may connect to")
+    causes = (
+        "refused the connection",
+        "has no address that the gateway may connect to (check its URL and host_networks)",
+    )
     cause = causes[url != "http://127.0.0.1:1"]
     assert json.loads(answer.body)["error"]["detail"] == f"the login service {cause}"
     assert host.upstream.requests == []
