@@ -340,35 +340,7 @@ def _send_once(
             "private CA, use `smartgw login --ca FILE` or set SSL_CERT_FILE"
         ) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
-        reason = error.strerror if isinstance(error, OSError) and error.strerror else error
-        if write_sent and not isinstance(error, ValueError):
-            raise Unreachable(
-                (
-                    f"{endpoint.address} did not respond ({reason}); the change may still have "
-                    "been applied, so check the current state or retry"
-                ),
-                changed=True,
-            ) from None
-        fix = (
-            "run `smartgw login https://api.DOMAIN`, start a gateway on this machine, or pass "
-            "its internal listener with --endpoint HOST:PORT"
-        )
-        if "UNRECOGNIZED_NAME" in str(reason):
-            fix = (
-                "the server has no certificate for this name, so check the URL, or run "
-                "`smartgw certs` on a gateway to see whether it is still being ordered"
-            )
-        elif endpoint.context:
-            fix = f"this is context {endpoint.context}, see smartgw login list"
-        elif endpoint.address.startswith("https://"):
-            fix = "check the URL, which is usually https://api.DOMAIN, and its DNS record"
-        elif not system.IS_LINUX:
-            fix = "connect to your installation with: smartgw login URL"
-        elif _is_this_machine(endpoint):
-            fix = "to see why, run: smartgw status"
-        raise Unreachable(
-            f"cannot reach a gateway at {endpoint.address} ({reason}); {fix}", reason=NO_CONNECTION
-        ) from None
+        raise _explain_failure(endpoint, error, write_sent=write_sent) from None
     finally:
         if connection is not None:
             connection.close()
@@ -389,6 +361,39 @@ def _send_once(
     )
     return answer, None if token is None else ApiEndpoint(
         addresses.address, token, endpoint.timeout
+    )
+
+
+def _explain_failure(endpoint: ApiEndpoint, error: Exception, *, write_sent: bool) -> Unreachable:
+    """Return the error for a request that got no usable response, with advice that fits."""
+    reason = error.strerror if isinstance(error, OSError) and error.strerror else error
+    if write_sent and not isinstance(error, ValueError):
+        return Unreachable(
+            (
+                f"{endpoint.address} did not respond ({reason}); the change may still have "
+                "been applied, so check the current state or retry"
+            ),
+            changed=True,
+        )
+    fix = (
+        "run `smartgw login https://api.DOMAIN`, start a gateway on this machine, or pass "
+        "its internal listener with --endpoint HOST:PORT"
+    )
+    if "UNRECOGNIZED_NAME" in str(reason):
+        fix = (
+            "the server has no certificate for this name, so check the URL, or run "
+            "`smartgw certs` on a gateway to see whether it is still being ordered"
+        )
+    elif endpoint.context:
+        fix = f"this is context {endpoint.context}, see smartgw login list"
+    elif endpoint.address.startswith("https://"):
+        fix = "check the URL, which is usually https://api.DOMAIN, and its DNS record"
+    elif not system.IS_LINUX:
+        fix = "connect to your installation with: smartgw login URL"
+    elif _is_this_machine(endpoint):
+        fix = "to see why, run: smartgw status"
+    return Unreachable(
+        f"cannot reach a gateway at {endpoint.address} ({reason}); {fix}", reason=NO_CONNECTION
     )
 
 

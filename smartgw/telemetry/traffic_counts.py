@@ -149,9 +149,9 @@ class TrafficCounts:
                 self.outcomes[app_id] = outcomes
         return outcomes
 
-    def count_rate_limited(self, app_id: str, client: str, count: int = 1) -> None:
-        """Count requests over the rate limit."""
-        self._count("refused", self.refused, (app_id, client), count)
+    def count_rate_limited(self, app_id: str, client: str) -> None:
+        """Count a request over the rate limit."""
+        self._count("refused", self.refused, (app_id, client), 1)
 
     def count_error(self, app_id: str, reason: str) -> None:
         """Count a gateway error."""

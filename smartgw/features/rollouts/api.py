@@ -324,15 +324,7 @@ class RolloutsApi(Endpoints, tag="changes"):
             check_order(desired, facts, rest)
             _check_domains(desired, facts)
             tenants = _tenants(desired, rest)
-            gateways = rollouts.tracker.eligible_gateways(tenants, time.monotonic())
-            _check_waves(strategy, gateways)
-            if call.can_access(None):
-                # A tenant-operated remote gateway must not be able to fail the operator's rollout.
-                members = {
-                    *rollouts.tracker.eligible_gateways(None, time.monotonic()),
-                    *_named_gateways(strategy),
-                }
-                gateways = [name for name in gateways if name in members]
+            gateways = _choose_gateways(call, rollouts.tracker, strategy, tenants)
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RULE_PARTS]
             chosen = adapt_strategy(strategy, gateways)
@@ -359,25 +351,8 @@ class RolloutsApi(Endpoints, tag="changes"):
             preview = await durable.commit(plan, dry_run=True)
             if rollouts.lease is not None and not dry_run:
                 await rollouts.lease.claim()  # fail early if no leader can be elected
-            created_records = {
-                key: record
-                for key, record in preview.change.items()
-                if key not in preview.before.records
-            }
-
-            def revoke(desired: ConfigState) -> StateChange:
-                # The first wave already serves a new app, long before its record is stored.
-                revoked = revoke_former_grants(desired, created_records)
-                return dict(islice(revoked.items(), MAX_CHANGE))
-
-            markers = rollout_markers(preview.before, preview.change)
-            if not dry_run and (markers or revoke(preview.before)):
-                # These may not fit in the rollout's batch, so check it and store them first.
-                await durable.commit(pin, dry_run=True)
-                with without_authorship():
-                    await durable.commit(lambda desired: rollout_markers(desired, preview.change))
-                    while (await durable.commit(revoke)).change:
-                        pass
+            if not dry_run:
+                await _store_markers_and_revocations(durable, preview, pin)
             stored = await durable.commit(pin, dry_run=dry_run)
         # Report the effects of the whole change, not only of the part that is already stored.
         review_change(preview.before, preview.change)
@@ -553,6 +528,44 @@ class RolloutsApi(Endpoints, tag="changes"):
         if durable is None or rollouts is None:
             raise no_state()
         return durable, rollouts
+
+
+def _choose_gateways(
+    call: ApiRequest, tracker: ReportTracker, strategy: Strategy, tenants: tuple[str, ...] | None
+) -> list[str]:
+    """Return the gateways that take part in a new rollout. Raises BadBody."""
+    gateways = tracker.eligible_gateways(tenants, time.monotonic())
+    _check_waves(strategy, gateways)
+    if call.can_access(None):
+        # A tenant-operated remote gateway must not be able to fail the operator's rollout.
+        members = {
+            *tracker.eligible_gateways(None, time.monotonic()),
+            *_named_gateways(strategy),
+        }
+        gateways = [name for name in gateways if name in members]
+    return gateways
+
+
+async def _store_markers_and_revocations(
+    durable: StateStore, preview: Committed, pin: ChangePlan
+) -> None:
+    """Store what must precede the rollout that `pin` creates for the previewed change."""
+    created_records = {
+        key: record for key, record in preview.change.items() if key not in preview.before.records
+    }
+
+    def revoke(desired: ConfigState) -> StateChange:
+        # The first wave already serves a new app, long before its record is stored.
+        revoked = revoke_former_grants(desired, created_records)
+        return dict(islice(revoked.items(), MAX_CHANGE))
+
+    if rollout_markers(preview.before, preview.change) or revoke(preview.before):
+        # These may not fit in the rollout's batch, so check it and store them first.
+        await durable.commit(pin, dry_run=True)
+        with without_authorship():
+            await durable.commit(lambda desired: rollout_markers(desired, preview.change))
+            while (await durable.commit(revoke)).change:
+                pass
 
 
 def _summary(

@@ -176,8 +176,13 @@ def connect_app(
             return []
     host = host or _create_host(api, directory, machine, app)
     replace(host, policy_option=policy or host.policy_option).save(directory)
+    return _sites(api.get(path), app, host, machine)
 
-    record = api.get(path)
+
+def _sites(
+    record: Mapping[str, Any], app: AppOption, host: LocalHost, machine: Machine
+) -> list[Site]:
+    """Return a connected app's sites, and warn about requested hostnames that it does not have."""
     served = record["served"]
     access = "\n".join(access_lines(record))
     if missing := [name for name in app.hostnames if name not in served]:

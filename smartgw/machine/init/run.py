@@ -86,38 +86,13 @@ def initialize(args: argparse.Namespace) -> int:
         raise CommandError(
             f"this machine has left its installation; delete {directory.root} to start over"
         )
-    domain = args.domain or installation.domain
-    old_domain = NO_DOMAIN if installation.domain == NO_DOMAIN else domain
-    if sharing is not None and args.domain is not None:
-        with reporting_write_errors(directory):
-            old_domain = shared_settings.previous_domain(directory, first=old_domain)
-    elif installation.domain not in (domain, NO_DOMAIN):
-        # People repeat `init` to add an app, and a typo must not rename all the others.
-        raise CommandError(
-            f"this machine is already set up with --domain {installation.domain}, so nothing was "
-            f"changed; {replacement_hint(installation.domain, domain)}"
-        )
+    old_domain, domain = _domains(args, directory, installation, in_container=sharing is not None)
     recovery.check_repeat(directory, installation, source)
     with reporting_write_errors(directory):
         restore_config(directory, membership, machine, args.workers)
         if directory.restore_pending.exists():
             directory.restore_pending.touch()  # the gateway waits only for a recent restore
-    # A container repeats its first command forever, so later changes must not count as conflicts.
-    initial = read_initial_settings(directory)
-    if initial and args.join_file:
-        raise CommandError(
-            "this machine has created its own installation, so it cannot join another; "
-            "remove the token, or delete the machine's volume with all its data"
-        )
-    reject_changes(
-        directory,
-        {
-            **_network_arguments(args, installation),
-            **(settings_arguments(args, initial) if initial else {}),
-            "--cluster": (args.cluster, machine.cluster),
-            **machine_arguments(args, directory, machine),
-        },
-    )
+    _reject_changed_options(args, directory, installation, machine)
     with reporting_write_errors(directory):
         if sharing is not None:
             sharing.save(directory)
@@ -163,6 +138,53 @@ def initialize(args: argparse.Namespace) -> int:
     timeout = START_SECONDS if sharing is None else math.inf
     start(directory, on_ready, foreground=args.foreground, timeout=timeout)
     return 0
+
+
+def _domains(
+    args: argparse.Namespace,
+    directory: MachineDirectory,
+    installation: Installation,
+    *,
+    in_container: bool,
+) -> tuple[str, str]:
+    """Return the base domain before and after this command. Raises CommandError."""
+    domain = args.domain or installation.domain
+    old_domain = NO_DOMAIN if installation.domain == NO_DOMAIN else domain
+    if in_container and args.domain is not None:
+        with reporting_write_errors(directory):
+            old_domain = shared_settings.previous_domain(directory, first=old_domain)
+    elif installation.domain not in (domain, NO_DOMAIN):
+        # People repeat `init` to add an app, and a typo must not rename all the others.
+        raise CommandError(
+            f"this machine is already set up with --domain {installation.domain}, so nothing was "
+            f"changed; {replacement_hint(installation.domain, domain)}"
+        )
+    return old_domain, domain
+
+
+def _reject_changed_options(
+    args: argparse.Namespace,
+    directory: MachineDirectory,
+    installation: Installation,
+    machine: Machine,
+) -> None:
+    """Raise CommandError if the options conflict with how this machine was set up."""
+    # A container repeats its first command forever, so later changes must not count as conflicts.
+    initial = read_initial_settings(directory)
+    if initial and args.join_file:
+        raise CommandError(
+            "this machine has created its own installation, so it cannot join another; "
+            "remove the token, or delete the machine's volume with all its data"
+        )
+    reject_changes(
+        directory,
+        {
+            **_network_arguments(args, installation),
+            **(settings_arguments(args, initial) if initial else {}),
+            "--cluster": (args.cluster, machine.cluster),
+            **machine_arguments(args, directory, machine),
+        },
+    )
 
 
 def _first_user(policy: str) -> str:

@@ -241,8 +241,25 @@ class OrderRunner:
         if is_automatic and stored.record.is_premature(now) and not self._admit_premature(name):
             inventory.obstacles[name] = Obstacle.NOT_YET
             return RECHECK_SECONDS
+        await self._order(
+            site, stored.record, revision, tenant=tenant, ca=ca, candidates=candidates
+        )
+        return 0.0
+
+    async def _order(
+        self,
+        site: Site,
+        record: CertificateRecord,
+        revision: int,
+        *,
+        tenant: str,
+        ca: str,
+        candidates: Sequence[str],
+    ) -> None:
+        """Take the lease on an order and run it, then pause or resume the tenant's orders."""
+        inventory = self._inventory
         started = replace(
-            stored.record,
+            record,
             names=site.names,
             holder=self._settings().gateway,
             answers=(),
@@ -261,7 +278,7 @@ class OrderRunner:
             await order.release()
             raise
         except Conflict:
-            self.recent.track(inventory.get(name).record, time.time())
+            self.recent.track(inventory.get(site.names[0]).record, time.time())
             raise
         self.recent.track(order.record, time.time())
         if not order.record.reason:
@@ -270,7 +287,6 @@ class OrderRunner:
             self._unavailable[tenant, ca] = time.time() + SKIP_SECONDS
             if self._available(candidates, tenant) is None:
                 self._pause(tenant, candidates, order.record.reason, decision.wait)
-        return 0.0
 
     def _admit_premature(self, name: str) -> bool:
         """Return whether to replace a certificate that is not valid yet, and count the attempt.

@@ -37,7 +37,8 @@ class Traffic:
             for _ in range(20):
                 counts.count("shop", host, status, seconds)
         if refused:
-            counts.count_rate_limited("shop", refused, 20)
+            for _ in range(20):
+                counts.count_rate_limited("shop", refused)
         # Serialize the counts as if they came from another process.
         found = self.add(pickle.loads(pickle.dumps(counts)))
         self.now += STEP_SECONDS
