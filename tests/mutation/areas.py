@@ -173,6 +173,7 @@ AREAS = {
             "smartgw.features.domains.api",
         ),
         tests=(
+            "unit/features/domains/test_prober.py",
             "unit/features/domains/test_watcher.py",
             "integration/features/domains/test_api.py",
             "integration/features/domains/test_domain_wiring.py",

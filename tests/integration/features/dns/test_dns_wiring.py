@@ -9,6 +9,8 @@ import dns.asyncquery
 import dns.flags
 import dns.message
 import dns.rcode
+import dns.rdatatype
+import dns.rrset
 import pytest
 import pytest_asyncio
 
@@ -125,3 +127,21 @@ async def test_the_response_rate_limit_applies_to_udp_only(
         assert any(response.flags & dns.flags.TC for response in responses) is bool(limit)
         for _ in range(4):
             assert await look_up(gateway, "missing.example.info", "TCP") == "NXDOMAIN"
+
+
+def respond_with_private_name_server(query: dns.message.Message) -> dns.message.Message:
+    response, question = respond_with_loopback(query), query.question[0]
+    if question.rdtype == dns.rdatatype.NS:
+        response.answer.append(dns.rrset.from_text(question.name, 60, "IN", "NS", "ns.example."))
+    return response
+
+
+async def test_lookups_use_the_current_resolvers_and_ask_no_private_name_server(
+    gateway: InProcessGateway,
+) -> None:
+    client = find_feature(gateway.core.features, DnsFeature).nameserver.new_client()
+    with closing(Resolver(respond_with_private_name_server)) as resolver:
+        async with gateway.changed({"domains.resolvers": ["{}:{}".format(*resolver.address)]}):
+            assert client.resolvers == [resolver.address]
+            assert (await client.query("shop.example.net", "TXT", "example.net")).servers == {}
+    assert "ns.example. IN A" in resolver.queries

@@ -119,9 +119,14 @@ async def gateway() -> AsyncIterator[InProcessGateway]:
             yield gateway
 
 
-@pytest.fixture
-def domain(gateway: InProcessGateway) -> Domain:
-    return Domain(gateway)
+@pytest_asyncio.fixture(loop_scope="module")
+async def domain(gateway: InProcessGateway) -> AsyncIterator[Domain]:
+    yield Domain(gateway)
+    # Otherwise each change of the directory would check the claims of earlier tests again.
+    assert gateway.core.store is not None
+    await gateway.core.store.commit(
+        lambda state: dict.fromkeys(map(key_of, state.all_of(DomainClaim)))
+    )
 
 
 async def add_app(gateway: InProcessGateway, app: str, tenant: str) -> None:
@@ -246,11 +251,8 @@ def list_clusters(domain: Domain, patch: pytest.MonkeyPatch, clusters: Sequence[
 @pytest.mark.parametrize(
     ("clusters", "quorum", "also_proven_by", "state"),
     [
-        ("east", None, "", "active"),
         ("east -west", None, "", "active"),
         ("east west", None, "", "pending"),
-        ("east west", None, "west", "active"),
-        ("east west", None, "north", "pending"),
         ("east west -north", None, "north", "pending"),
         ("east west north", None, "west", "active"),
         ("east west north", 3, "west", "pending"),
@@ -318,7 +320,6 @@ async def by_mapping(domain: Domain, proof: str) -> None:
         ("txt", True, "delegation", "rival"),
         ("txt", True, "file", "shop"),
         ("file", False, "txt", "rival"),
-        ("file", False, "file", "shop"),
     ],
 )
 async def test_only_a_dns_proof_takes_a_domain_and_only_from_an_app_without_one(

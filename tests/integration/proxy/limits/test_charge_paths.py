@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.errors import Reason
 from smartgw.control.limit_table import open_limit_table
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.proxy.worker.data_plane import ProcessConfig
@@ -84,6 +85,28 @@ async def test_a_client_cannot_have_another_app_charged() -> None:
         proxy.put_app(app)
     outcomes = [await proxy.send("shop", {"x-smartgw-charge": "blog"}) for _ in range(2)]
     assert (outcomes, await proxy.send("blog")) == ([ADMITTED, "rate_limited"], ADMITTED)
+
+
+async def test_a_malformed_request_is_charged_but_keeps_its_error() -> None:
+    proxy = InProcessProxy(rate_limits={"unknown_hostname_requests": 1})
+    proxy.put_app("shop")
+    for _ in range(2):
+        exchange = proxy.exchange("missing")
+        proxy.proxy.reject(exchange, Reason.BAD_HOSTNAME, "")
+        assert await proxy.outcome(exchange) == "bad_hostname"
+        assert await proxy.send("not..valid", client=PEER) == "bad_hostname"
+    for client in (CLIENT, PEER):
+        assert await proxy.send("missing", client=client) == "rate_limited"
+
+
+async def test_a_refused_forward_is_not_charged_to_the_peer() -> None:
+    proxy = InProcessProxy(rate_limits={"unknown_hostname_requests": 1})
+    proxy.put_app("shop")
+    exchange = proxy.exchange("missing", {"x-smartgw-forward": "forged"})
+    exchange.downstream.client_address.cluster = "c2"
+    proxy.proxy.accept(exchange)
+    assert await proxy.outcome(exchange) == Reason.FORWARD_REFUSED.value
+    assert await proxy.send("missing") == Reason.UNKNOWN_HOST.value
 
 
 async def start_process(stack: AsyncExitStack, settings: Settings, table: int | None) -> LocalPlane:
