@@ -10,9 +10,10 @@ from smartgw.base.errors import Reason
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.worker.table_updater import TableUpdater
-from smartgw.proxy.worker.topics import Handlers
+from smartgw.proxy.worker.topics import MISSED_MOVES, Handlers
 from smartgw.routing.app_config import AppConfig, Sticky, StickyBy
 from smartgw.routing.clusters.forward_tokens import ForwardToken
+from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.snapshot import HostEntry, Snapshot, VirtualHost
@@ -161,6 +162,7 @@ class Script:
         self.counters = Counters()
         self.attempts: list[SeenAttempt] = []
         self.result: int | Reason | None = None
+        self._handlers = Handlers()
         self.relays: list[Any] = []
         self._timers: list[Callable[[], None]] = []
         self._hosts = {
@@ -236,7 +238,7 @@ class Script:
             overload=SimpleNamespace(table_changed=_ignore),
             token_verifier=SimpleNamespace(set_recent_moves=_ignore),
         )
-        updater = TableUpdater(_SETTINGS, proxy, server, Handlers())
+        updater = TableUpdater(_SETTINGS, proxy, server, self._handlers)
         config = AppConfig(owner=self.scenario.owner)
         updater.stage_update("shop", AppUpdate("shop", None, (), config))
         updater.publish_apps()
@@ -249,6 +251,11 @@ class Script:
         config = AppConfig(owner=owner, owner_epoch=epoch, moving_to=moving_to)
         self._updater.stage_update("shop", AppUpdate("shop", None, (), config))
         self._updater.publish_apps()
+
+    def miss(self, missed: MissedMoves) -> None:
+        """Report moves that the routing table lacks."""
+        self._updater._proxy.targets.snapshot = self.targets.snapshot
+        self._handlers.notify(MISSED_MOVES, missed)
 
     def _begin_move(self) -> None:
         self.place(self._owner, self._epoch + 1, moving_to="c3")

@@ -153,6 +153,12 @@ async def test_asgi_still_answers_challenges() -> None:
         assert b"x-smartgw-owner" not in fields
 
 
+async def test_the_agents_guard_learns_from_challenges() -> None:
+    async with agent(listed=False) as host_agent:
+        host_agent.responder.on_notice(f"generation=1, {LOCAL_APP}; epoch=2; owner=c3")
+        assert (await Asgi(host_agent).request(LOCAL_APP))[0] == 421
+
+
 async def test_the_guard_is_configurable() -> None:
     """The guard can be replaced or disabled, and a bare Responder has none."""
     async with agent() as source:

@@ -136,6 +136,20 @@ async def test_failover_from_a_cluster_without_hosts(
     assert not any(far.counters.peer_requests_sent.values()), "a request took a second hop"
 
 
+@pytest.mark.parametrize("is_reachable", [True, False])
+async def test_only_an_unreachable_peer_opens_its_circuit(
+    pair: list[WiredGateway], is_reachable: bool
+) -> None:
+    near, far = pair
+    (await far.add_host()).status = 500
+    if not is_reachable:
+        await far.plane.run_drain_step(DrainStep.STOP)
+        await far.plane.run_drain_step(DrainStep.RELEASE)
+    for _ in range(6):
+        await near.send("POST")
+    assert bool(near.counters.peer_circuit_opens) != is_reachable
+
+
 async def test_a_write_follows_the_directory_that_a_guard_knows(pair: list[WiredGateway]) -> None:
     near, far = pair
     host = await near.add_host()

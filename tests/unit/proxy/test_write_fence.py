@@ -140,9 +140,9 @@ def test_a_write_waits_for_the_move_and_the_whole_restart_timeout(
 )
 def test_a_missed_move_stops_only_the_writes_in_doubt(missed: MissedMoves, waits: bool) -> None:
     script = Script(LOCAL)
-    script.targets.fence.set_missed(missed, [script.exchange])
+    script.miss(missed)
     assert ("send" not in script.events()) == waits
-    script.targets.fence.set_missed(MissedMoves(), [script.exchange])
+    script.miss(MissedMoves())
     script.play("poll send 200" if waits else "send 200")
     assert script.result == 200
 
@@ -153,7 +153,7 @@ def test_a_write_in_flight_survives_a_missed_pause_but_not_a_missed_move(
 ) -> None:
     script = Script(LOCAL)
     script.play("send")
-    script.targets.fence.set_missed(MissedMoves({app_digest("shop"): epoch}), [script.exchange])
+    script.miss(MissedMoves({app_digest("shop"): epoch}))
     assert script.result == result
 
 
@@ -279,6 +279,19 @@ def test_a_read_in_flight_is_never_stopped(step: str) -> None:
     assert script.result is None
 
 
+@pytest.mark.parametrize(
+    ("app_id", "epoch", "closes"), [("shop", 3, True), ("shop", 2, False), ("blog", 3, False)]
+)
+def test_a_missed_move_closes_the_websockets_of_its_app(
+    app_id: str, epoch: int, closes: bool
+) -> None:
+    script = Script(READ)
+    script.place("c1", 2)
+    script.relays.append(relay := Mock(app_id="shop"))
+    script.miss(MissedMoves({app_digest(app_id): epoch}))
+    assert relay.close.called == closes
+
+
 def test_a_pause_closes_only_the_websockets_of_its_app() -> None:
     script = Script(READ)
     script.play("send")
@@ -303,7 +316,7 @@ def test_a_drain_counts_every_write_that_it_ends() -> None:
 def test_a_missed_pause_is_counted_from_the_epoch_of_the_write() -> None:
     script = Script(LOCAL)
     script.play("pause resume_at_c1 poll send")
-    script.targets.fence.set_missed(MissedMoves({app_digest("shop"): 3}), [script.exchange])
+    script.miss(MissedMoves({app_digest("shop"): 3}))
     assert script.result is None
 
 

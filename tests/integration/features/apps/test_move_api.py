@@ -4,11 +4,12 @@ import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import ClientSession
 
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.health.heartbeat import GatewayReport, Presence, StateReport
 from smartgw.features.apps.moves import api
 from smartgw.features.apps.moves.confirmations import draining_digests, ended_by_digest
@@ -84,6 +85,7 @@ class Site:
         self.gateway.heartbeat = self.reports = Reports(self.store)
         self.gateway.started_at = 0.0
         self.gateway.extensions.members_of = lambda _: ()
+        self.gateway.extensions.remote_gateways = Mock(registered=dict)
         self.hosts.side_effect = None
         self.hosts.return_value = {"west/g3": {"hosts": 1}, "east/g2": {"hosts": 1}}
         self.list_clusters(east="active", west="active")
@@ -162,6 +164,12 @@ def with_an_unheard_machine(site: Site) -> None:
     site.gateway.extensions.members_of = lambda _: ("g1", "g2", "g4")
 
 
+def with_remote_gateways(site: Site) -> None:
+    registered = {"edge": (DEFAULT_TENANT,), "unrelated": ("acme",)}
+    site.gateway.extensions.remote_gateways = Mock(registered=lambda: registered)
+    reporting("remote/unrelated", lag=1, tenants=("acme",))(site)
+
+
 FORCE: dict[str, Any] = {"force": True}
 STOPPED = {"leaving": True, "lag": 1}
 LOST: Placement = ("north", 0, None)
@@ -209,6 +217,7 @@ OBSTACLES: list[tuple[Callable[[Site], object], str, str]] = [
     (lambda site: site.reports.fields.pop("west/g3"), "west/*", "silent"),
     (with_an_unheard_machine, "east/g4", "silent"),
     (just_started, "east/g1", "starting"),
+    (with_remote_gateways, "remote/edge", "silent"),
 ]
 
 

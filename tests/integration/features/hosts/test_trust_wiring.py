@@ -50,6 +50,7 @@ async def test_a_revocation_ends_current_and_later_requests(
     host = await gateway.add_host(tunneled=tunneled)
     running = asyncio.create_task(gateway.send("POST", "/slow"))
     await until(lambda: host.requests)
+    assert (await gateway.send(app_id="blog")).status == 200  # leaves an idle connection
     changed = REVOCATIONS[name](host.enrollment)
     if changed is None:
         await gateway.write(delete=host.enrollment_key)
@@ -60,8 +61,11 @@ async def test_a_revocation_ends_current_and_later_requests(
     await until(running.done)
     assert running.result().status >= 502
     assert (await gateway.send()).source == "no_upstream"
-    assert len(host.requests) == 1
+    assert len(host.requests) == 2
     assert gateway.routes_to(host, "blog") == (name == "another app")
+    if name != "another app":
+        idle = host.requests[1]
+        await until(lambda: not gateway.counters.tunnels if tunneled else idle.transport is None)
 
 
 @pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted", "suspended"])
