@@ -60,7 +60,7 @@ AREAS = {
             "cases/test_case_files.py::test_cases[data/tunnels/openings.jsonl]",
         ),
     ),
-    "routing": Area(
+    "routing-wiring": Area(
         modules=(
             "smartgw.proxy.router",
             "smartgw.proxy.targets",
@@ -79,7 +79,7 @@ AREAS = {
             "integration/features/hosts/test_trust_wiring.py",
         ),
     ),
-    "moves": Area(
+    "ownership-wiring": Area(
         modules=(
             "smartgw.features.apps.moves.api",
             "smartgw.features.apps.moves.doubt",
@@ -98,7 +98,7 @@ AREAS = {
             "integration/hosts/test_write_guard.py",
         ),
     ),
-    "admission": Area(
+    "hosts-wiring": Area(
         modules=(
             "smartgw.features.hosts.tunnels.handshakes",
             "smartgw.features.hosts.tunnels.enrollments",

@@ -24,7 +24,7 @@ from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken, digest_of
 from smartgw.features.hosts.trust import EnrollmentRegistry
-from smartgw.features.hosts.tunnels import enrollments, service
+from smartgw.features.hosts.tunnels import enrollments, handshakes, service
 from smartgw.features.hosts.tunnels.admission import TunnelTrust, authorize_handshake
 from smartgw.features.hosts.tunnels.joining import HostClaim, HostVerifier, app_url
 from smartgw.features.hosts.tunnels.service import HostTunnels
@@ -273,7 +273,8 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
     """An unconfirmed ID is always reported as not enrolled."""
 
     async def answer(self: HostVerifier, claim: HostClaim) -> tuple[str, tuple[str, ...]] | None:
-        return ("default", ("shop",)) if claim.key == identity_of(HOST).public_key else None
+        is_approved = claim == HostClaim(HOST, identity_of(HOST).public_key, "voucher")
+        return ("default", ("shop",)) if is_approved else None
 
     monkeypatch.setattr(HostVerifier, "_fetch_approval", answer)
     gateway = Gateway(tmp_path)
@@ -281,14 +282,16 @@ async def test_unconfirmed_client_learns_nothing_about_a_host(
         update={"verifier_url": "https://platform.test/"}
     )
     gateway.settings = gateway.settings.model_copy(update={"tunnels": tunnels})
-    assert isinstance(await gateway.open(boot=2), AdmittedTunnel)
-    assert await gateway.open() is HandshakeReason.SUPERSEDED_BOOT
+    assert isinstance(await gateway.open(token="voucher", boot=2), AdmittedTunnel)
+    assert await gateway.open(token="voucher") is HandshakeReason.SUPERSEDED_BOOT
     # A token cannot claim the ID either.
     token = EnrollmentToken("join-1", digest_of("a"), ("*",), 1, time.time() + 600, "", CLUSTER)
     await gateway.store.write(token, 0)
     gateway.apply_state()
     assert await gateway.open("another", "join-1.a") is HandshakeReason.NOT_ENROLLED
     assert await gateway.open("another") is HandshakeReason.NOT_ENROLLED
+    # Naming the ID does not exempt a stranger from the limit on failures.
+    assert HandshakeReason.TOO_MANY in [await gateway.open("another") for _ in range(10)]
     await gateway.tunnels.stop()
 
 
@@ -501,6 +504,9 @@ async def test_only_wrong_tokens_count_against_an_address(tmp_path: Path) -> Non
     for _ in range(70):
         assert await join(gateway, "h1") is HandshakeReason.STATE_UNAVAILABLE
     gateway.store.unavailable = False
+    for _ in range(9):
+        await gateway.open(token="join-1.guess")
+    assert isinstance(await join(gateway, "h1"), AdmittedTunnel), "this resets the count"
     guesses = [await gateway.open(token="join-1.guess") for _ in range(11)]
     assert guesses == [HandshakeReason.NOT_ENROLLED] * 10 + [HandshakeReason.TOO_MANY]
     assert isinstance(await join(gateway, "h1"), AdmittedTunnel)
@@ -685,4 +691,30 @@ async def test_a_tunnel_is_refused_if_its_enrollment_ends_during_the_handshake(
     gateway.store.on_write.append(undo_join)
     assert isinstance(await gateway.open(token="join-1.secret"), HandshakeReason)
     assert not gateway.tunnels.hosts.boots
+    await gateway.tunnels.stop()
+
+
+async def test_a_host_may_dial_any_configured_name(tmp_path: Path) -> None:
+    gateway = with_enrolled_hosts(tmp_path)
+    tunnels = TunnelsConfig(server_names=("tunnels.test",))
+    names = {"tunnels": tunnels, "hostnames": ("api.test",)}
+    gateway.settings = gateway.settings.model_copy(update=names)
+    for name in ("api.test", "tunnels.test", "other.test"):
+        answer = await gateway.open(address=f"https://{name}:443", local=False, check_in=True)
+        assert isinstance(answer, bytes) == (name != "other.test"), name
+    await gateway.tunnels.stop()
+
+
+async def test_replacements_are_rate_limited_per_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handshakes, "_MAX_OPENS_PER_MINUTE", 1)
+    gateway = Gateway(tmp_path)
+    gateway.api.relay.running_gateways = lambda _: ["eu-1/g2"]
+    for name in ("a", "b"):
+        token = host_token(token_id=f"join-{name}", ephemeral=True)
+        await gateway.store.write(token.enroll(name, identity_of(name).public_key))
+    answers = [await gateway.open("new", f"join-{name}.secret", host_id=name) for name in "aab"]
+    waits = HandshakeReason.STATE_UNAVAILABLE
+    assert answers == [waits, HandshakeReason.TOO_MANY, waits]
     await gateway.tunnels.stop()
