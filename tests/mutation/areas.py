@@ -177,6 +177,7 @@ AREAS = {
             "unit/features/domains/test_watcher.py",
             "integration/features/domains/test_api.py",
             "integration/features/domains/test_domain_wiring.py",
+            "integration/features/test_removed_members.py",
             "integration/features/domains/test_web_file.py",
             "cases/test_case_files.py::test_cases[data/domains/contests.tsv]",
         ),

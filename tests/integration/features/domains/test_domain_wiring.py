@@ -17,7 +17,7 @@ from aiohttp.test_utils import RawTestServer
 
 from smartgw.features.domains import lifecycle, proofs, service
 from smartgw.features.domains.feature import DomainsFeature
-from smartgw.features.domains.records import ClusterCheck, DomainClaim, get_claim
+from smartgw.features.domains.records import ClusterCheck, DomainClaim, get_claim, prober_key
 from smartgw.features.gateways.clusters.feature import ClustersFeature
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.state.config_state import ConfigState, StateChange
@@ -221,7 +221,10 @@ async def test_reaching_the_gateways_only_keeps_a_domain_that_was_not_reassigned
     monkeypatch.setattr(domain.gateway.core.extensions, "reaches_gateways", reaches_gateways)
     await domain.claim("shop")
     if was_served:
-        await domain.gateway.ok(f"DELETE {await domain.activate('shop', 'cname')}")
+        record = await domain.activate("shop", "cname")
+        await domain.check("shop")
+        assert dict(domain.stored("shop").checks)["east"].finding.verdict == "proven"
+        await domain.gateway.ok(f"DELETE {record}")
     if leads_to_rival:
         await domain.publish(await domain.claim("rival", mapped=False), "cname")
     assert await domain.check("shop") == state
@@ -233,6 +236,7 @@ async def test_a_new_claim_is_checked_without_a_request(domain: Domain) -> None:
     assert await domain.served_by() is None
     await domain.claim("shop")
     await until(lambda: domain.stored("shop").served)
+    assert prober_key("east", "g1") in domain.gateway.core.state.records
 
 
 # ---- the quorum ----
@@ -309,7 +313,8 @@ async def by_mapping(domain: Domain, proof: str) -> None:
     await domain.gateway.core.settle()
     if await domain.served_by() != "rival":
         assert refusal(response) == (409, "name_taken")
-        assert "shop" not in response.body["error"]["message"]
+        message = response.body["error"]["message"]
+        assert ("shop" in message, "remove the verification records" in message) == (False, True)
 
 
 @pytest.mark.parametrize("contest", [by_check, by_mapping])

@@ -21,7 +21,7 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.records import DomainClaim, DomainProber, get_claim
 from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTED, DomainWatcher
 from smartgw.state.config_state import Stored
-from smartgw.state.interface import AUTHORSHIP, Authorship, StateUnavailable, authorship
+from smartgw.state.interface import AUTHORSHIP, Authorship, Conflict, StateUnavailable, authorship
 from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import WatchedStore
 from tests.support.servers import WAIT_TIMEOUT
@@ -136,6 +136,39 @@ async def test_single_cluster_cannot_change_a_claim() -> None:
     harness.dns["us"].findings["shop"] = GONE
     assert await harness.run_checks() is ClaimState.FAILING
     await harness.stop()
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "suspension", "new proof"])
+async def test_a_holder_without_its_record_is_released_unless_it_has_just_changed(
+    meanwhile: str,
+) -> None:
+    harness = WatcherHarness("eu")
+    harness.store.watchers = []
+    harness.dns["eu"].findings["shop"] = PROVEN
+    for app_id in ("shop", "blog"):
+        await harness.claim(app_id)
+    await harness.run_checks()
+    harness.now += DAY
+
+    async def check_holder(claim: DomainClaim, only: DomainProof) -> CheckResult:
+        assert (claim.app_id, only) == ("shop", DomainProof.TXT)
+        if meanwhile == "suspension":
+            await harness.store.write(register(app_id="shop", state="suspended"))
+        elif meanwhile == "new proof":
+            await harness.store.write(replace(claim, proof=DomainProof.CNAME))
+        return CheckResult(only, GONE, "example.com")
+
+    with patch.object(harness.dns["eu"], "check", check_holder):
+        contest = harness.watchers["eu"].is_held_by_other(
+            harness.get_claim("blog"), DomainProof.TXT
+        )
+        if meanwhile == "new proof":
+            with pytest.raises(Conflict):
+                await contest
+        else:
+            assert await contest is (meanwhile == "suspension")
+    holder, is_released = harness.get_claim(), meanwhile == "nothing"
+    assert (not holder.served, holder.since == harness.now) == (is_released, is_released)
 
 
 async def test_a_domain_released_during_a_check_is_taken_over() -> None:
