@@ -108,6 +108,7 @@ async def gateway() -> AsyncIterator[InProcessGateway]:
         async with RawTestServer(serve_file) as site, in_process_gateway(settings) as gateway:
             assert site.port is not None
             patch.setattr(proofs, "FileCheck", partial(proofs.FileCheck, port=site.port))
+            patch.setattr(proofs, "wrong_names", lambda *_: ())  # hints double the lookups
             patch.setattr(lifecycle, "MIN_CHECK_INTERVAL", 0)
             patch.setattr(service, "STAGGER_SECONDS", 0)
             for zone in ("example.com", BASE_DOMAIN):
