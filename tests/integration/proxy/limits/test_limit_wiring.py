@@ -96,7 +96,7 @@ SCRIPTS: dict[str, Sequence[Step]] = {
         *FILL_SHOP,
         ("shop", "429 app=0"),
         ("shop's alias", "429 app=0"),
-        ("blog", "200 app=2"),
+        ("blog", "200 app=2"),  # R05
         ("unknown", "404 unknown=1"),
         ("health", "200 gateway=3"),
     ],
