@@ -68,7 +68,7 @@ class InstallerCommand(Model):
         return self.installer != self.checksum_installer
 
 
-class Installer(InstallerCommand):
+class VersionedInstaller(InstallerCommand):
     """The installation command, and what it installs."""
 
     version: str = Field(examples=["0.1.0"], description="The version that this gateway runs.")
@@ -91,7 +91,9 @@ class DistributionApi(Endpoints, tag="enrollments"):
     def _trust(self) -> asyncio.Future[ssl.SSLContext]:
         return asyncio.get_running_loop().run_in_executor(None, ssl.create_default_context)
 
-    @endpoint("GET", "/api/v3/installer", Installer, scope=OperationScope.TENANTS, for_apps=True)
+    @endpoint(
+        "GET", "/api/v3/installer", VersionedInstaller, scope=OperationScope.TENANTS, for_apps=True
+    )
     async def read_installer(self, call: ApiRequest) -> Reply:
         """Get the installation command.
 

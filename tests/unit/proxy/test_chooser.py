@@ -6,6 +6,7 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.chooser import MAX_HOSTS_TRIED
 from smartgw.routing.clusters.failover import AttemptOutcome
 from smartgw.routing.clusters.retries import AttemptFailure
+from smartgw.transport.exchange import Sent
 from tests.support.scripted_router import Scenario, Script, ScriptedPool
 
 
@@ -76,5 +77,18 @@ def test_the_outcome_and_not_the_error_decides_on_failover(
     script = Script(Scenario(method))
     attempt = script.targets.chooser.next_cluster(
         script.exchange, outcome, Reason.PEER_UNREACHABLE, peer_replied=False
+    )
+    assert (attempt is not None) == moves_on
+
+
+@pytest.mark.parametrize(("sent", "moves_on"), [(Sent.NONE, True), (Sent.FULL, False)])
+def test_only_a_read_that_was_sent_needs_retry_budget(sent: Sent, moves_on: bool) -> None:
+    script = Script(Scenario(b"GET"))
+    chooser = script.targets.chooser
+    while chooser.failover.budget("shop").take(script.now):
+        pass
+    script.exchange.sent = sent
+    attempt = chooser.next_cluster(
+        script.exchange, AttemptOutcome.REFUSED, Reason.PEER_UNREACHABLE, peer_replied=False
     )
     assert (attempt is not None) == moves_on
