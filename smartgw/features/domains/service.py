@@ -274,6 +274,8 @@ class DomainWatcher:
             index[name].discard(key)
             if not index[name]:
                 del index[name]
+        if claim.served:
+            self._wake_other_claims(claim)
 
     def _verdicts(self, claim: DomainClaim) -> dict[str, ProofVerdict]:
         """Return the verdicts that count, by cluster."""

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from smartgw.features.apps.domain_keys import domain_key
+from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.prober import CheckResult, Claim
@@ -20,7 +20,7 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.records import DomainClaim, DomainProber, get_claim
 from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTED, DomainWatcher
-from smartgw.state.config_state import Stored
+from smartgw.state.config_state import StateDiff, Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, Conflict, StateUnavailable, authorship
 from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import WatchedStore
@@ -269,6 +269,22 @@ async def test_the_claims_of_a_deleted_app_end() -> None:
     await harness.watchers["eu"].run_check(harness.get_claim())
     assert get_claim(harness.store.state, DOMAIN, "shop") is None
     await harness.stop()
+
+
+async def test_deleting_a_served_claim_wakes_the_claim_that_waits_for_its_domain() -> None:
+    harness = WatcherHarness("eu")
+    watcher = harness.watchers["eu"]
+    harness.dns["eu"].findings = {"shop": PROVEN, "blog": PROVEN}
+    for app_id, state in (("shop", ClaimState.ACTIVE), ("blog", ClaimState.PROVEN)):
+        await harness.claim(app_id)
+        await harness.stop()  # no background checks, which could hide the delay
+        assert await harness.run_checks(app_id=app_id) is state
+    deleted, waiting = (domain_key(DOMAIN, app_id) for app_id in ("shop", "blog"))
+    assert watcher.next_check_at(waiting) != harness.now
+    await harness.store.delete(deleted)
+    watcher.apply(harness.store.state, StateDiff({DOMAINS: frozenset((deleted,))}))
+    assert watcher.next_check_at(waiting) == harness.now
+    assert await harness.run_checks(app_id="blog") is ClaimState.ACTIVE
 
 
 async def test_unproven_claim_keeps_its_reason() -> None:
