@@ -146,7 +146,7 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
     call(cluster, "/api/v3/apps/shop", "PUT", tenant)
     moved = call(cluster, path_of("blog", domain), "PUT", source)
     assert moved["state"] == "active"
-    assert expected(moved, "cname") == expected(claim, "cname")
+    assert expected(moved, "cname") == expected(claim, "cname") | {"verified": True}
     assert call(cluster, path_of("shop", domain))["records"] == []
     assert call(cluster, f"{path_of('blog', domain)}/check", "POST")["state"] == "active"
     assert call(cluster, path_of("blog", domain), "PUT", source)["state"] == "active"
