@@ -290,10 +290,18 @@ def is_settled(membership: Membership, layout: Layout, seen: Observation) -> boo
     if not layout.committed or seen.cluster is None or seen.streams is None:
         return False
     replicas = replica_count(len(staying))
-    return seen.cluster.members == staying and all(
-        stream.is_replicated(replicas) and stream.group.members <= staying
-        for stream in seen.streams
-    )
+    running = seen.cluster.online
+
+    def is_complete(stream: Stream) -> bool:
+        group = stream.group
+        is_placed = stream.is_replicated(replicas) and group.members <= staying
+        # A new replica looks offline to its stream until it has a vote, although its server runs.
+        has_caught_up = group.members & running <= group.current
+        # A change may never finish while one of the servers is down.
+        is_finishing = stream.changing and group.members <= running
+        return is_placed and has_caught_up and not is_finishing
+
+    return seen.cluster.members == staying and all(map(is_complete, seen.streams))
 
 
 def settled_progress(membership: Membership) -> str:

@@ -28,6 +28,7 @@ from smartgw.features.gateways.nats_plan import (
     StepDown,
     Stream,
     decide,
+    is_settled,
     membership_settled,
     peer_id,
     replica_count,
@@ -188,6 +189,23 @@ def test_nothing_else_changes_while_a_replica_moves(machines: str) -> None:
     moving = replace(seen.streams[0], name="OTHER", changing=True)
     seen = replace(seen, streams=(*seen.streams, moving))
     assert next_action(machines, "a", CLUSTERED, seen) is None
+
+
+@pytest.mark.parametrize(
+    ("changing", "down", "settled"), [(False, "", True), (True, "", False), (True, "b", True)]
+)
+def test_a_join_waits_for_a_change_of_replicas_that_can_finish(
+    changing: bool, down: str, settled: bool
+) -> None:
+    seen = running("abc", down=down)
+    assert seen.streams is not None
+    seen = replace(seen, streams=(replace(seen.streams[0], changing=changing),))
+    assert is_settled(members("a b c+"), CLUSTERED, seen) is settled
+
+
+def test_a_join_waits_for_a_running_server_that_its_stream_has_not_heard_from() -> None:
+    seen = replace(running("abc"), streams=running("abc", down="c").streams)
+    assert not is_settled(members("a b c+"), CLUSTERED, seen)
 
 
 def test_any_placement_ends_up_surviving_the_loss_of_a_minority_cluster() -> None:
