@@ -211,6 +211,8 @@ def test_leaving_names_the_apps_that_lose_their_only_host(tmp_path: Path) -> Non
         # The local server of blog is down, so a response shows that its other host is connected.
         first.init(f"--app=shop={upstream.address}", "--app=blog=http://127.0.0.1:9")
         second.set_up("join", first.invite())
+        # `leave` first reads the list of machines that the local supervisor has saved.
+        wait_until(lambda: (saved := first.directory.load()) and len(saved[1].active) == 2)
         with serving(first, "blog"):
             wait_until(lambda: first.api.get("/api/v3/apps/shop")["status"]["live"])
             code, _, errors = first.run("gateways", "leave")

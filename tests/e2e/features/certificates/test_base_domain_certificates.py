@@ -56,6 +56,8 @@ class Site:
                     "resolvers": [f"127.0.0.1:{self.dns.port}"],
                 },
                 "encryption": {"key_file": str(seed_file(folder / "encryption.seed", "shared"))},
+                # Each default directory lists one cluster, which would not wait for the other.
+                "peers": {"file": None},
                 "log": {"audit": str(folder / "audit.jsonl")},
             }
             gateway = Gateway(cluster, changes)

@@ -122,6 +122,8 @@ class Site:
                     "resolvers": ["{}:{}".format(*self.resolver.address)],
                 },
                 "encryption": {"key_file": str(self.encryption_key_file)},
+                # Each default directory lists one cluster, which would not wait for the other.
+                "peers": {"file": None},
                 "state": {"dir": str(folder / f"state-{number}")},
                 "log": {
                     "access": str(folder / f"access-{number}.log"),
@@ -299,11 +301,13 @@ def test_another_gateway_takes_over_from_a_frozen_gateway(site: Site) -> None:
     other = second if holder is first else first
     holder.freeze()
     site.pebble.thaw()
-    wait_until(
-        lambda: site.certificate_status(name, other)["gateway"] == _id(other),
-        timeout=2 * WAIT_TIMEOUT,
-    )
-    holder.thaw()
+    try:
+        wait_until(
+            lambda: site.certificate_status(name, other)["gateway"] == _id(other),
+            timeout=2 * WAIT_TIMEOUT,
+        )
+    finally:
+        holder.thaw()
     site.wait_until_valid(name)
     shown = site.served_certificate(site.ports[0], name)
     assert shown is not None

@@ -298,7 +298,7 @@ def test_only_a_visitor_without_a_session_gets_another_worker(
     url = site.app(site.policy(exempt=["/public"]))
     app_id = urlsplit(url).netloc.partition(".")[0]
     replacement = client.send(f"{url}sw.js", *WORKER)
-    assert (replacement.status, replacement.header("cache-control")) == (200, "no-store")
+    assert (replacement.status, replacement.header("cache-control")) == (200, "private, no-store")
     assert b"skipWaiting" in replacement.body
     assert b"raw_target" in client.send(f"{url}public/sw.js", *WORKER).body
     sign_in(client, url)
