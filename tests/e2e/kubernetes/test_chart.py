@@ -75,13 +75,7 @@ def test_replacing_gateways_and_agents_fails_no_request(release: Release) -> Non
 
 def test_the_installation_survives_new_addresses_for_all_gateways(release: Release) -> None:
     before = {pod["status"]["podIP"] for pod in release.pods(GATEWAYS)}
-    deleted = {pod["metadata"]["uid"] for pod in release.pods(GATEWAYS)}
-    # The new pods have the same names, so only their UIDs show that the old ones are gone.
-    release.node.kubectl(f"delete pods {GATEWAYS} --wait=false")
-    wait_until(
-        lambda: deleted.isdisjoint(pod["metadata"]["uid"] for pod in release.pods(GATEWAYS)),
-        timeout=TIMEOUT,
-    )
+    release.restart_gateways()
     release.wait_for_machines(3)
     assert before.isdisjoint(pod["status"]["podIP"] for pod in release.pods(GATEWAYS))
     release.wait_until_served("shop")

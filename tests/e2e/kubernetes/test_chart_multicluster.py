@@ -161,7 +161,7 @@ def test_each_cluster_serves_without_the_other(main: Cluster, west: Cluster) -> 
 
 def test_gateways_follow_new_load_balancers(main: Cluster, west: Cluster) -> None:
     main.provide_load_balancers(20)
-    west.node.kubectl(f"delete pods {GATEWAYS}")  # established connections would keep working
+    west.restart_gateways()  # established connections would keep working
     west.wait_for_machines(2 * REPLICAS)
     west.expect("POST", APP, '"pod": "main-')
 

@@ -82,6 +82,17 @@ class Release:
     def pods(self, selector: str) -> list[Any]:
         return list(self.node.get(f"pods {selector}")["items"])
 
+    def restart_gateways(self) -> None:
+        """Delete all gateway pods at once, and wait until they are gone."""
+
+        def pod_ids() -> set[str]:
+            return {pod["metadata"]["uid"] for pod in self.pods(GATEWAYS)}
+
+        old = pod_ids()
+        # kubectl's own wait can mistake a new pod for the old one (kubernetes#135562).
+        self.node.kubectl(f"delete pods {GATEWAYS} --wait=false")
+        wait_until(lambda: old.isdisjoint(pod_ids()), timeout=TIMEOUT, description=self.logs)
+
     def fetch(self, app: str, address: str) -> str:
         """Return the pod that answers an HTTPS request, or an empty string if none does."""
         hostname = f"{app}.{DOMAIN}"
