@@ -134,6 +134,7 @@ async def capture_first_app() -> None:
         Chromium() as chromium,
     ):
         machine.set_up("init", "--domain=apps.localhost", f"--app=shop={url}")
+        wait_until(lambda: machine.api.get("/api/v3/apps/shop")["status"]["live"])
         _, output, _ = machine.run("dashboard", "--json")
         async with open_url(chromium, json.loads(output)["link"]) as dashboard:
             await dashboard.go("apps/shop")
