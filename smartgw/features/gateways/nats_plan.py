@@ -291,12 +291,14 @@ def is_settled(membership: Membership, layout: Layout, seen: Observation) -> boo
         return False
     replicas = replica_count(len(staying))
     running = seen.cluster.online
+    joining = {peer_of(machine) for machine in membership.staying if machine.state == "joining"}
 
     def is_complete(stream: Stream) -> bool:
         group = stream.group
         is_placed = stream.is_replicated(replicas) and group.members <= staying
-        # A new replica looks offline to its stream until it has a vote, although its server runs.
-        has_caught_up = group.members & running <= group.current
+        # A new replica looks offline to its stream until it has a vote. So does a broken replica on
+        # any other machine, which must not block the change.
+        has_caught_up = group.members & joining <= group.current
         # A change may never finish while one of the servers is down.
         is_finishing = stream.changing and group.members <= running
         return is_placed and has_caught_up and not is_finishing

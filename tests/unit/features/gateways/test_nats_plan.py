@@ -203,9 +203,10 @@ def test_a_join_waits_for_a_change_of_replicas_that_can_finish(
     assert is_settled(members("a b c+"), CLUSTERED, seen) is settled
 
 
-def test_a_join_waits_for_a_running_server_that_its_stream_has_not_heard_from() -> None:
-    seen = replace(running("abc"), streams=running("abc", down="c").streams)
-    assert not is_settled(members("a b c+"), CLUSTERED, seen)
+@pytest.mark.parametrize(("silent", "settled"), [("c", False), ("b", True)])
+def test_a_join_waits_only_for_its_own_silent_replica(silent: str, settled: bool) -> None:
+    seen = replace(running("abc"), streams=running("abc", down=silent).streams)
+    assert is_settled(members("a b c+"), CLUSTERED, seen) is settled
 
 
 def test_any_placement_ends_up_surviving_the_loss_of_a_minority_cluster() -> None:
