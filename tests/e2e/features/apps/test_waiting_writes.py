@@ -51,6 +51,9 @@ def nats_relay(federation: Federation) -> Iterator[FaultyRelay]:
 
 def shut_down(gateway: Gateway) -> None:
     """Let a gateway save its hosts and report that it is leaving, however long that takes."""
+    # A gateway that starts from disk is ready before it has heard from every host, and saves no
+    # hosts until then. For just as long, it answers 503 instead of 404 for unknown hostnames.
+    wait_until(lambda: gateway.request("unknown.example").status == 404)
     os.kill(gateway.pid, signal.SIGTERM)
     wait_until(lambda: not gateway.running)
 
