@@ -78,4 +78,7 @@ def add_release(machine: SystemdMachine, path: str, fault: Fault | None = None) 
         "raise SystemExit(1)" if fault == "crash" else "",
     ]
     (folder / "django_settings.py").write_text("\n".join(settings))
-    machine.run(f"chmod +x {path}/venv/bin/gunicorn && chmod -R a+rX /srv")
+    # The rest of /srv may contain this checkout, which the machine mounts read-only.
+    releases = PurePath(path).parent
+    machine.run(f"chmod +x {path}/venv/bin/gunicorn && chmod a+rX /srv {releases}")
+    machine.run(f"chmod -R a+rX {path}")
