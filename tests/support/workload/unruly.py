@@ -22,6 +22,7 @@ _UNBUFFERED_BYTES = 80_000
 """More than a gateway buffers for a retry."""
 _MASKED_MESSAGE = b"\x81\x82\0\0\0\0hi"
 _ECHOED_MESSAGE = b"\x81\x02hi"
+_CLOSE_FRAME_START = b"\x88"
 
 
 class UnexpectedResponseError(Exception):
@@ -121,8 +122,8 @@ class Visitor:
                 received = b""
                 while _ECHOED_MESSAGE not in received:
                     data = await exchange.read()
-                    is_close_frame = data.startswith(b"\x88")
-                    if not data or is_close_frame:
+                    # The close frame can arrive in the same read as the last echo.
+                    if not data or _CLOSE_FRAME_START in data:
                         raise UnexpectedResponseError("closed")
                     received += data
                 self._record_activity()
