@@ -555,7 +555,9 @@ class BucketFollower(BackgroundService):
                 reader.advance_to(revision)
 
     async def _is_exhausted(self, reader: BucketConsumer) -> bool:
-        info = await self.kv.call(jetstream.consumer_info_subject(self._name, reader.name))
+        subject = jetstream.consumer_info_subject(self._name, reader.name)
+        # The watch replaces a consumer that is gone, so that is no reason to fail a change.
+        info = await self.kv.call(subject, tolerate=(jetstream.NO_CONSUMER,))
         delivered = info.get("delivered")
         count = delivered.get("consumer_seq") if isinstance(delivered, dict) else None
         return info.get("num_pending") == 0 and count == reader.count

@@ -109,6 +109,21 @@ async def test_deleted_consumers_are_recreated(gateways: StoreGroup) -> None:
     assert len(second_gateway.store.state.records) == 2
 
 
+async def test_a_change_outlasts_the_consumer_that_it_waits_for(gateways: StoreGroup) -> None:
+    """A consumer disappears when its server leaves the cluster."""
+    gateway = await gateways.add()
+    (name,) = (await gateways.jetstream_request(f"$JS.API.CONSUMER.NAMES.{STREAM}"))["consumers"]
+    drop_messages(gateway, {0})
+    await gateways.put(app_key("a"), b"{}")
+    # The write conflicts with the dropped one, and waits for the consumer to deliver it.
+    writing = asyncio.create_task(gateway.store.write(register(app_id="a", limit=5)))
+    await asyncio.sleep(0.05)
+    await gateways.jetstream_request(jetstream.consumer_delete_subject(BUCKET, name))
+    stored = await writing
+    assert gateway.store.state.records.get(app_key("a")) == stored
+    assert problem_lines(gateway.store.findings()) == []
+
+
 def misroute_pulls(monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
     """Send the first pulls for each consumer to a subject without subscribers.
 
