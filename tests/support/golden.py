@@ -22,6 +22,7 @@ from typing import Any
 from smartgw.app import load_kinds
 from smartgw.features.changes.backup.archive import Backup, read_backup
 from smartgw.features.gateways.local.backup_key import BackupKey
+from smartgw.machine.supervisor.main import load_machine
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine, static_site
 from tests.support.paths import REPO
@@ -160,6 +161,8 @@ def _record(target: Path, scratch: Path) -> None:
             directory = f"--dir={machine.directory.root}"
             rotation = Program([*SMARTGW, "gateways", "rotate", "cluster-key", directory])
             assert rotation.wait(300) == 0, rotation.errors
+            # The command follows the shared state, and the machine's files trail it.
+            wait_until(lambda: not load_machine(machine.directory)[1].rotating)
         _run(machine, f"backup create {target / 'backup'}")
     ignored = shutil.ignore_patterns("logs", "run", "gateway", "valkey", "store-*")
     shutil.copytree(machine.directory.root, target / "machine", ignore=ignored)
