@@ -878,31 +878,39 @@ def _smartgw(environment: Path) -> list[str]:
 
 def _run(*command: str | Path, cwd: Path | None = None) -> str:
     """Run a program and return its output. Raises InstallError with the output if it fails."""
-    with tempfile.TemporaryDirectory() as scratch:
-        process = subprocess.Popen(
-            command,
-            cwd=cwd,
-            # The supervisor compiles later, so that the gateway can serve at once.
-            env={**os.environ, "SMARTGW_COMPILE": "0", "TMPDIR": scratch},
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
-        with process:
-            try:
-                output = process.communicate()[0].decode(errors="replace").strip()
-            except KeyboardInterrupt:
-                # Its children must not write to a directory that is about to be deleted.
-                if sys.platform != "win32":
-                    with suppress(ProcessLookupError):
-                        os.killpg(process.pid, signal.SIGKILL)
-                process.kill()
-                process.wait()
-                raise
+    with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
+        process = None
+        try:
+            # An interruption inside Popen would leave the program running, with its pid unknown.
+            with _defer_signals():
+                process = subprocess.Popen(
+                    command,
+                    cwd=cwd,
+                    # The supervisor compiles later, so that the gateway can serve at once.
+                    env={**os.environ, "SMARTGW_COMPILE": "0", "TMPDIR": scratch},
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    start_new_session=True,
+                )
+                stack.enter_context(process)
+            output = process.communicate()[0].decode(errors="replace").strip()
+        except KeyboardInterrupt:
+            if process:
+                _kill_group(process)
+            raise
     if process.returncode:
         raise InstallError(output[-3000:] or f"{command[0]} exited with {process.returncode}")
     return output
+
+
+def _kill_group(process: subprocess.Popen[bytes]) -> None:
+    """Kill a program and its children, which write to a directory that is about to be deleted."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+    process.kill()
+    process.wait()
 
 
 def _write(path: Path, text: str, *, mode: int) -> None:
@@ -929,6 +937,18 @@ def _on_signals(handle: Callable[[int], None]) -> Iterator[None]:
                 previous = signal.signal(number, lambda received, frame: handle(received))
                 restore.callback(signal.signal, number, previous)
         yield
+
+
+@contextmanager
+def _defer_signals() -> Iterator[None]:
+    """Handle the signals that would end this process only after the block."""
+    received: list[int] = []
+    try:
+        with _on_signals(received.append):
+            yield
+    finally:
+        for number in received:
+            signal.raise_signal(number)
 
 
 def _interrupt(number: int) -> None:

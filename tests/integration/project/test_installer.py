@@ -13,6 +13,7 @@ import tomllib
 import zipfile
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
@@ -170,6 +171,23 @@ def test_an_interrupted_or_failed_run_leaves_nothing(root: Path) -> None:
     assert not root.exists()
     assert "removed again" in run(script, "host", "--fail", code=7)
     assert not root.exists()
+
+
+def test_an_interruption_ends_a_program_that_is_just_starting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    popen = subprocess.Popen
+    started = []
+
+    def start_and_interrupt(*args: Any, **kwargs: Any) -> subprocess.Popen[bytes]:
+        started.append(popen(*args, **kwargs))
+        signal.raise_signal(signal.SIGTERM)
+        return started[0]
+
+    monkeypatch.setattr(subprocess, "Popen", start_and_interrupt)
+    with installer._on_signals(installer._interrupt), pytest.raises(KeyboardInterrupt):
+        installer._run(sys.executable, "-c", "import time; time.sleep(20)")
+    assert started[0].wait() == -signal.SIGKILL
 
 
 @pytest.mark.slow
