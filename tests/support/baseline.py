@@ -5,13 +5,12 @@ from pathlib import Path
 from infra.release.artifacts import call
 from tests.support.paths import REPO
 
+PREVIOUS_RELEASE = "42b05da7cd273a8c7fe0d1df4ed0b66a840d9eba"
+"""The commit of version 0.1.0. A clone may lack the tags."""
+
 
 def check_out_baseline(folder: Path) -> Path:
-    """Check out the newest release tag in `folder`, or the current commit if there is none."""
-    tags = call(
-        "git", "-C", REPO, "tag", "--merged=HEAD", "--sort=-version:refname", "--list", "v[0-9]*"
-    ).split()
-    commit = call("git", "-C", REPO, "rev-parse", tags[0] if tags else "HEAD")
+    """Check out the previous release in `folder`."""
     call("git", "clone", "--quiet", "--shared", "--no-checkout", REPO, folder)
-    call("git", "-C", folder, "checkout", "--quiet", commit)
+    call("git", "-C", folder, "checkout", "--quiet", PREVIOUS_RELEASE)
     return folder

@@ -1,9 +1,9 @@
 """Records what a real installation of this version stores, as the baseline for upgrades.
 
-    ./run python -m tests.support.golden
+    ./run python -m tests.support.golden [NAME]
 
-This replaces the folder of the current version in tests/data/golden, so never run it for a version
-that has been released. Caches and the files of NATS and Valkey themselves are left out.
+This adds a folder to tests/data/golden, named after the current version by default. It never
+replaces one. Caches and the files of NATS and Valkey themselves are left out.
 """
 
 import json
@@ -12,6 +12,7 @@ import shutil
 import signal
 import socket
 import ssl
+import sys
 import tempfile
 import tomllib
 from collections.abc import Iterator
@@ -178,13 +179,15 @@ def _record(target: Path, scratch: Path) -> None:
 def main() -> None:
     load_kinds()
     version = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]["version"]
+    recorded = GOLDEN / (sys.argv[1] if sys.argv[1:] else version)
+    if recorded.exists():
+        sys.exit(f"{recorded} is released data; pass a new name, such as {version}-2")
     with tempfile.TemporaryDirectory() as scratch:
-        target = Path(scratch, version)
+        target = Path(scratch, recorded.name)
         target.mkdir()
         _record(target, Path(scratch))
-        shutil.rmtree(GOLDEN / version, ignore_errors=True)
-        shutil.copytree(target, GOLDEN / version)
-    print(GOLDEN / version)
+        shutil.copytree(target, recorded)
+    print(recorded)
 
 
 if __name__ == "__main__":

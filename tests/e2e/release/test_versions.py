@@ -1,9 +1,10 @@
-"""Upgrades three clusters from the newest release and rolls them back, under load.
+"""Upgrades three clusters from the previous release and rolls them back, under load.
 
 The clusters share one state and each has a host of both versions. Clients on every gateway read,
 write and hold WebSockets to apps in every cluster while services change records, and no request is
 retried. Finally, a gateway of each version with no local snapshot must load the same records.
-The new version has an additional app field, so the two differ even before the first release.
+The new version has an additional app field, so that there is always a record that the old one
+cannot read.
 """
 
 import asyncio
