@@ -83,11 +83,11 @@ class BudgetGateway:
         self.put(host.app, **{"protocol": "llm", **record})
         return host
 
-    def put(self, app: str, **record: Any) -> None:
+    def put(self, app: str, query: str = "", **record: Any) -> None:
         """Write an app's record and wait until the gateways have applied it."""
         marker = self.cluster.new_app("mark")
         app_fields = {**record, "hostnames": [f"{marker}.example"]}
-        status, body = self.gateway.internal(f"/api/v3/apps/{app}", "PUT", app_fields)
+        status, body = self.gateway.internal(f"/api/v3/apps/{app}{query}", "PUT", app_fields)
         assert status in (200, 201), body
         path = f"/api/v3/explain?host={marker}.example"
 

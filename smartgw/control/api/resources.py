@@ -42,7 +42,14 @@ from smartgw.control.api.responses import (
 from smartgw.control.api.services import ApiServices
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
-from smartgw.state.config_state import ConfigState, Skipped, StateChange, Stored, is_newer
+from smartgw.state.config_state import (
+    ConfigState,
+    Skipped,
+    StateChange,
+    Stored,
+    digest_part_of,
+    is_newer,
+)
 from smartgw.state.interface import (
     ChangePlan,
     Conflict,
@@ -228,7 +235,7 @@ class Records:
                 note_unchanged(store.state, (key,))
                 return self._write_reply(store, before, 200)
             try:
-                after = await store.write(record, 0 if current is None else current.revision)
+                after = await _write(store, record, 0 if current is None else current.revision)
             except Conflict as conflict:
                 await _await_conflicting_change(store, key, conflict, attempt)
                 continue
@@ -475,13 +482,40 @@ async def _await_conflicting_change(
         await asyncio.sleep(_CATCH_UP_SECONDS / 5)
 
 
+async def _write(store: StateStore, record: Record, expect: int) -> Stored:
+    """Like `StateStore.write`, but a move to another tenant is one change with all that it implies.
+
+    A rollback of the move can then restore what the move revoked.
+    """
+    key, state = key_of(record), store.state
+    old = state.record(key)
+    if old is None or state.tenants_of(old) == state.tenants_of(record):
+        return await store.write(record, expect)
+
+    def plan(latest: ConfigState) -> StateChange:
+        _check_revision(latest, key, expect)
+        return {key: record}
+
+    committed = await store.commit(plan)
+    revision = committed.generation - committed.before.generation_offset
+    stored = store.state.stored(key)
+    if stored is not None and stored.revision == revision:
+        return stored
+    # The record has already been overwritten, or has not been received yet.
+    return Stored(record, revision, time.time(), digest_part_of(key, revision, encode(record)))
+
+
+def _check_revision(state: ConfigState, key: str, expect: int) -> None:
+    found = state.records.get(key)
+    if found is None or found.revision != expect:
+        raise Conflict(0 if found is None else found.revision)
+
+
 async def _delete(store: StateStore, key: str, expect: int, cascade: ChangePlan) -> Stored | None:
     """Like `StateStore.delete`, but with a cascade. Only a cascade requires atomic batches."""
 
     def plan(state: ConfigState) -> StateChange:
-        found = state.records.get(key)
-        if found is None or found.revision != expect:
-            raise Conflict(0 if found is None else found.revision)
+        _check_revision(state, key, expect)
         return {**cascade(state), key: None}
 
     if cascade(store.state):

@@ -1,12 +1,22 @@
 """The keys of apps' claims on custom domains. The domains feature owns the records themselves."""
 
-from typing import Final
+from collections.abc import Iterator
+from typing import Final, Protocol, runtime_checkable
 
 from smartgw.features.apps.queries import app_of_claim
 from smartgw.features.apps.records import app_of_key
 from smartgw.state.config_state import ConfigState, StateChange
 
 DOMAINS: Final = "domains"
+
+
+@runtime_checkable
+class _Claim(Protocol):
+    @property
+    def domain(self) -> str: ...
+
+    @property
+    def has_ended(self) -> bool: ...
 
 
 def domain_key(domain: str, app_id: str) -> str:
@@ -24,6 +34,13 @@ def claim_of_key(key: str) -> tuple[str, str] | None:
     except ValueError:
         return None
     return domain, app_id
+
+
+def domains_of(state: ConfigState, app_id: str) -> Iterator[str]:
+    """Yield an app's verified and pending custom domains. O(n)."""
+    suffix = f".{app_id.encode().hex()}"
+    claims = (state.record(key) for key in state.listed(DOMAINS) if key.endswith(suffix))
+    return (claim.domain for claim in claims if isinstance(claim, _Claim) and not claim.has_ended)
 
 
 def without_claims(state: ConfigState, change: StateChange) -> StateChange:

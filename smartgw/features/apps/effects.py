@@ -7,6 +7,7 @@ from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.deleted import get_marker
+from smartgw.features.apps.domain_keys import domains_of
 from smartgw.features.apps.double_passwords import double_password_effects
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.queries import (
@@ -18,7 +19,7 @@ from smartgw.features.apps.queries import (
     policy_keys_of,
     providers_of,
 )
-from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.records import App, app_key, rules_key
 from smartgw.features.apps.rule_effects import (
     bypass_effect,
     cross_app_effects,
@@ -72,7 +73,10 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
         yield Effect(key, "exposed", f"app {new.app_id} {text}")
     for text in (*_lost_names(before, after, old, new), *_lost_settings(old, new)):
         yield Effect(key, "removed", f"app {new.app_id} {text}")
-    yield from _lost_callers(old, new)
+    if old.effective_tenant != new.effective_tenant:
+        yield _move_effect(after, old, new)
+    else:
+        yield from _lost_callers(old, new)
 
 
 def _policy_effects(before: ConfigState, after: ConfigState, app: App) -> Iterator[Effect]:
@@ -127,16 +131,28 @@ def _destinations(catalog: App) -> frozenset[str]:
     return deployments_of(catalog) | {provider.url for provider in providers_of(catalog)}
 
 
+def _move_effect(after: ConfigState, old: App, new: App) -> Effect:
+    """Require `force` for giving an app to another tenant, and name what goes with it."""
+    label, hostnames = app_names(after, new)
+    domains = [*domains_of(after, new.app_id)]
+    belongings = {
+        f"the label {label}": label is not None,
+        f"the hostnames {name_some(hostnames)}": bool(hostnames),
+        f"the domains {name_some(domains)}": bool(domains),
+        "its rules": rules_key(new.app_id) in after.records,
+    }
+    moving = " and ".join(text for text, exists in belongings.items() if exists)
+    message = (
+        f"app {new.app_id} moves to tenant {new.effective_tenant}{moving and ' with '}{moving}, "
+        f"so the credentials of tenant {old.effective_tenant} no longer work for it"
+    )
+    return Effect(app_key(new.app_id), "revoked", message, needs_force=True)
+
+
 def _lost_callers(old: App, new: App) -> Iterator[Effect]:
     key = app_key(new.app_id)
     old_access, new_access = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
-    if old.effective_tenant != new.effective_tenant:
-        message = (
-            f"app {new.app_id} moves to tenant {new.effective_tenant}, so the credentials of "
-            f"tenant {old.effective_tenant} no longer work for it"
-        )
-        yield Effect(key, "revoked", message)
-    elif old_access.keys and not (new_access.keys or new_access.anyone):
+    if old_access.keys and not (new_access.keys or new_access.anyone):
         yield Effect(key, "revoked", f"app {new.app_id} no longer accepts API keys")
 
 

@@ -27,7 +27,8 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.changes.managers import is_inventory
 from smartgw.features.domains.shared_target import SHARED_TARGETS
-from smartgw.features.hosts.records import ENROLLMENTS
+from smartgw.features.hosts.former_hosts import lost_grant
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeOwners,
@@ -185,7 +186,23 @@ async def past_change(durable: StateStore, generation: int) -> list[PastRecord] 
         records += await asyncio.gather(
             *(_past_record(durable, batch_revision) for batch_revision in batch)
         )
-    return [record for record in records if record is not None] or None
+    past = [record for record in records if record is not None]
+    moved = moved_apps(past)
+    return [
+        record
+        for record in past
+        if kind_of(record.key) != TOKENS or lost_grant(record.before, record.after, moved)
+    ] or None
+
+
+def moved_apps(past: Sequence[PastRecord]) -> set[str]:
+    """Return the apps that a past change moved to another tenant."""
+    return {
+        item.before.app_id
+        for item in past
+        if isinstance(item.before, App) and isinstance(item.after, App)
+        if item.before.effective_tenant != item.after.effective_tenant
+    }
 
 
 async def past_app(durable: StateStore, app_id: str, generation: int) -> App | None:
@@ -208,6 +225,12 @@ async def _past_record(durable: StateStore, revision: int) -> PastRecord | None:
     write = _require_write(await durable.past_write(revision))
     is_batch = write.position > 1 or not write.last
     kind = kind_of(write.key)
+    if kind == TOKENS and is_batch and write.replaces and write.value is not None:
+        # Only the rollback of a move restores a join token, and it can go ahead without one.
+        earlier = await durable.past_write(write.replaces)
+        if earlier is None:
+            return None
+        return PastRecord(write.key, _record(earlier), _record(write), write.time)
     # A shared target is restored only with its app.
     is_reversible = kind in _REVERSIBLE or (kind == SHARED_TARGETS and is_batch)
     if not is_reversible and not is_inventory(write.key):

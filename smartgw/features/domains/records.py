@@ -119,6 +119,11 @@ class DomainClaim:
         return self.state in SERVED
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the app no longer holds the domain or waits for it."""
+        return self.state in ENDED_STATES
+
+    @property
     def claims(self) -> tuple[str, ...]:
         """The names that this record holds exclusively."""
         return (self.domain,) if self.served else ()
@@ -181,7 +186,7 @@ def _below_wildcards(state: ConfigState, wildcards: Set[str]) -> Iterator[str]:
 
 def _claim_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
     old, new = before.get(key, DomainClaim), after.get(key, DomainClaim)
-    if old is None or old.state in ENDED_STATES:
+    if old is None or old.has_ended:
         return
     if get_app(after, old.app_id) is None:
         message = (

@@ -2,6 +2,9 @@
 
 A grant is an enrollment, a join token or an API key. It keeps the ID of a deleted app, so that a
 rollback finds it unchanged, and loses the ID when a new app takes it.
+
+When an app moves to another tenant, the join tokens for that app alone are suspended, and the other
+enrollments and join tokens lose its ID. A rollback of the move reverses both.
 """
 
 import json
@@ -9,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -27,7 +30,7 @@ from smartgw.features.apps.deleted import (
 from smartgw.features.apps.queries import DEPLOYED, app_tenant
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.records import (
-    app_tokens,
+    TOKENS,
     reserved_hosts,
     suspended_tokens,
     token_key,
@@ -48,15 +51,22 @@ _Grant = Enrollment | EnrollmentToken | ApiKey
 _KEEPS_ACCESS: Final[ContextVar[Callable[[str], bool]]] = ContextVar(
     "keeps_access", default=lambda _: False
 )
+_UNDONE_AT: Final = ContextVar("undone_at", default=0.0)
 
 
 @contextmanager
-def keeping_access(is_kept: Callable[[str], bool]) -> Iterator[None]:
-    """Exempt some apps and grants, by record key, when this block writes a tenant's deleted app."""
+def keeping_access(is_kept: Callable[[str], bool], undone_at: float = 0.0) -> Iterator[None]:
+    """Exempt some apps and grants, by record key, when this block returns an app to its tenant.
+
+    Args:
+        undone_at: For a rollback, the Unix time of the change that it undoes.
+    """
     token = _KEEPS_ACCESS.set(is_kept)
+    time_token = _UNDONE_AT.set(undone_at)
     try:
         yield
     finally:
+        _UNDONE_AT.reset(time_token)
         _KEEPS_ACCESS.reset(token)
 
 
@@ -80,7 +90,9 @@ def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange
 
     def is_revoked(grant: _Grant, app_id: str) -> bool:
         if app_id in moved and not isinstance(grant, ApiKey):
-            return True
+            if app_key(app_id) not in state.records:
+                return True
+            return not _can_be_suspended(grant) and not _predates_undone_change(state, grant)
         if (marker := replaced.get(app_id)) is None:
             return False
         if isinstance(grant, EnrollmentToken) and grant.token_id.startswith(AGENT_TOKEN_PREFIX):
@@ -90,6 +102,57 @@ def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange
         return _reaches(grant, marker.tenant) or _reaches(grant, apps[app_id].effective_tenant)
 
     return _without_patterns(state, change, is_revoked) if moved or replaced else {}
+
+
+def _can_be_suspended(grant: _Grant) -> bool:
+    """Return whether a grant is a join token that is of no use once it loses one app."""
+    if not isinstance(grant, EnrollmentToken) or grant.token_id.startswith(AGENT_TOKEN_PREFIX):
+        return False
+    return len(grant.apps) == 1 and ("*" not in grant.apps[0] or grant.app_id is not None)
+
+
+def _predates_undone_change(state: ConfigState, grant: _Grant) -> bool:
+    """Return whether a grant is older than the move that is being undone, and was left alone by it.
+
+    This applies to the platform's hosts, which keep serving an app that it hands to a tenant.
+    """
+    stored = state.stored(key_of(grant))
+    return stored is not None and stored.time < _UNDONE_AT.get()
+
+
+@dataclass(frozen=True, slots=True)
+class LostGrant:
+    """An enrollment or join token as it was before a move, and the apps that it lost by it."""
+
+    before: Enrollment | EnrollmentToken
+    apps: tuple[str, ...]
+    was_deleted: bool
+
+    def restored(self, state: ConfigState) -> StateChange:
+        """Return the grant with these apps again, unless it has been revoked or replaced since."""
+        key = key_of(self.before)
+        match self.before, state.record(key):
+            case Enrollment() as old, None if self.was_deleted:
+                return {key: old}
+            case Enrollment() as old, Enrollment() as current if current.key == old.key:
+                return {key: replace(current, apps=self._added_to(current.apps))}
+            case EnrollmentToken() as old, EnrollmentToken() as token if token.digest == old.digest:
+                if not token.suspended_for:
+                    return {key: replace(token, apps=self._added_to(token.apps))}
+        return {}
+
+    def _added_to(self, apps: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*apps, *self.apps)))
+
+
+def lost_grant(before: object, after: object, moved: Set[str]) -> LostGrant | None:
+    """Return what a record lost, if the only change to it was to remove the `moved` apps."""
+    if not isinstance(before, Enrollment | EnrollmentToken) or moved.isdisjoint(before.apps):
+        return None
+    kept = tuple(app for app in before.apps if app not in moved)
+    if after != (replace(before, apps=kept) if kept else None):
+        return None
+    return LostGrant(before, tuple(app for app in before.apps if app in moved), after is None)
 
 
 def record_later_grants(state: ConfigState, change: StateChange) -> StateChange:
@@ -166,8 +229,10 @@ def revoke_tenant_grants(state: ConfigState, change: StateChange, tenants: Set[s
     """Remove deleted tenants' wildcards and join tokens, so that no later tenant gets them."""
 
     def is_revoked(grant: _Grant, pattern: str) -> bool:
-        if isinstance(grant, EnrollmentToken) and token_tenant(state, grant) in tenants:
-            return True
+        if isinstance(grant, EnrollmentToken):
+            owner = grant.suspended_for or token_tenant(state, grant)
+            if owner in tenants:
+                return True
         return not isinstance(grant, ApiKey) and split_pattern(pattern)[1] in tenants
 
     return _without_patterns(state, change, is_revoked) if tenants else {}
@@ -234,7 +299,7 @@ def _moves(state: ConfigState, app: App) -> bool:
 
 
 def stop_app_tokens(state: ConfigState, change: StateChange) -> StateChange:
-    """Suspend the tokens of the apps that a change deletes, and revoke those of apps that it moves.
+    """Suspend the tokens of the apps that a change deletes or moves to another tenant.
 
     Otherwise the former owner's hosts would receive the requests of the next owner.
     """
@@ -244,23 +309,41 @@ def stop_app_tokens(state: ConfigState, change: StateChange) -> StateChange:
         if isinstance(before := state.record(key), App) and _loses_hosts(before, after)
     }
     stopped: dict[str, Record | None] = {}
-    for token in app_tokens(state) if lost else ():
-        if token.app_id is not None and token.app_id in lost:
-            key = token_key(token.token_id)
-            can_return = change[app_key(token.app_id)] is None and key not in change
-            stopped[key] = replace(token, suspended_for=lost[token.app_id]) if can_return else None
+    for token in state.listed_records(TOKENS, EnrollmentToken) if lost else ():
+        if not _can_be_suspended(token) or (app_id := token.apps[0]) not in lost:
+            continue
+        key = token_key(token.token_id)
+        is_deleted = change[app_key(app_id)] is None
+        if token.app_id is None and (is_deleted or key in change):
+            continue  # the platform's tokens outlast a deletion, and may be meant for the new owner
+        if is_deleted or not _predates_undone_change(state, token):
+            stopped[key] = None if key in change else replace(token, suspended_for=lost[app_id])
     return stopped
 
 
 def resume_app_tokens(state: ConfigState, change: StateChange) -> dict[str, EnrollmentToken | None]:
-    """Resume the suspended tokens of the apps that a rollback restores. A new app revokes them."""
+    """Resume the suspended tokens of the apps that a rollback restores or moves back.
+
+    A new app revokes them, and so does any other move back to their tenant.
+    """
     created = _created_apps(state, change)
+    moved = {
+        app.app_id: app
+        for key, app in change.items()
+        if isinstance(app, App) and (old := state.get(key, App))
+        if old.effective_tenant != app.effective_tenant
+    }
     tokens: dict[str, EnrollmentToken | None] = {}
-    for token in suspended_tokens(state) if created else ():
-        app = created.get(token.apps[0])
-        if app is not None and (key := token_key(token.token_id)) not in change:
+    for token in suspended_tokens(state) if created or moved else ():
+        if (key := token_key(token.token_id)) in change:
+            continue
+        if app := created.get(token.apps[0]):
             is_resumed = _is_restored(state, app) and token.suspended_for == app.effective_tenant
-            tokens[key] = replace(token, suspended_for=None) if is_resumed else None
+        elif (app := moved.get(token.apps[0])) and token.suspended_for == app.effective_tenant:
+            is_resumed = _KEEPS_ACCESS.get()(app_key(app.app_id))
+        else:
+            continue
+        tokens[key] = replace(token, suspended_for=None) if is_resumed else None
     return tokens
 
 

@@ -91,7 +91,8 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
             yield Effect(about, "notice", f"{name} and its hosts work again")
         return  # its hosts are already disconnected, and the ID may now be another tenant's
     if new is not None and new.suspended_for:
-        message = f"{name} and its hosts stop working, unless you roll back the deletion"
+        cause = "move" if app_key(old.apps[0]) in after.records else "deletion"
+        message = f"{name} and its hosts stop working, unless you roll back the {cause}"
         yield Effect(about, "revoked", message)
     lost = dict(old.hosts).keys() - dict(new.hosts if new else ()).keys()
     if lost:

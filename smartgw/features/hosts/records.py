@@ -33,7 +33,7 @@ TOKENS: Final = "tokens"
 UNFILLED_TOKENS: Final[Index[None]] = Index()
 """The keys of the join tokens that have uses left or no hosts."""
 SUSPENDED_TOKENS: Final[Index[None]] = Index()
-"""The keys of the join tokens that belong to deleted apps."""
+"""The keys of the join tokens of deleted and moved apps."""
 
 HostId = Annotated[str, Field(pattern=f"^{HOST_ID_PATTERN}$")]
 HostnamePatterns = list[
@@ -53,7 +53,7 @@ def unfilled_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
 
 
 def suspended_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
-    """Yield the join tokens of deleted apps, in arbitrary order."""
+    """Yield the join tokens of deleted and moved apps, in arbitrary order."""
     return filter(None, (state.get(key, EnrollmentToken) for key in state.index(SUSPENDED_TOKENS)))
 
 

@@ -57,8 +57,9 @@ class EnrollmentToken:
         last_used: when a host or a machine last joined, in Unix seconds.
         policy: the named policy for the apps that match a wildcard, or empty. An app that the
             token names got its policy when the token was created.
-        suspended_for: the tenant of the token's app while that app is deleted, or None. Such a
-            token is not listed and admits no host. It is kept only for a rollback.
+        suspended_for: the former tenant of the token's app while that app is deleted or belongs to
+            another tenant, or None. Such a token is not listed and admits no host. It is kept only
+            for a rollback.
     """
 
     token_id: str

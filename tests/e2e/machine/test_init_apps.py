@@ -297,7 +297,7 @@ def test_the_host_follows_upgrades_and_its_app(machine: Machine, tmp_path: Path)
         _succeed(tmp_path, "init", f"--domain={DOMAIN}", app)
         assert not _host_pids(tmp_path)
 
-        _succeed(tmp_path, "apps", "set", "shop", "--tenant=default")
+        _succeed(tmp_path, "apps", "set", "shop", "--tenant=default", "--force")
         _succeed(tmp_path, "init", f"--domain={DOMAIN}", app)
         wait_until(lambda: machine.served_certificate() is not None)
         assert MachineDirectory(tmp_path).token_sharing.exists()

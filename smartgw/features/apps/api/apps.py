@@ -195,8 +195,8 @@ class AppsApi(Endpoints, tag="apps"):
 
         Replaces the entire app, so omitted fields are reset to their defaults, except for `owner`,
         which only a move can change. Removing `callers`, internal `exposure`, `policy` or `tenant`
-        by omitting the field requires `force`. The change takes effect on every gateway within two
-        seconds.
+        by omitting the field requires `force`, and so does moving the app to another tenant. The
+        change takes effect on every gateway within two seconds.
         """
         app_id = call.path["app_id"]
         app = app_of(app_id, body)

@@ -70,6 +70,7 @@ from smartgw.features.changes.api.document import (
 from smartgw.features.changes.history import (
     Content,
     PastRecord,
+    moved_apps,
     past_app,
     past_change,
 )
@@ -84,7 +85,7 @@ from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.hosts.former_hosts import has_grants, keeping_access
+from smartgw.features.hosts.former_hosts import LostGrant, has_grants, keeping_access, lost_grant
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
@@ -464,12 +465,19 @@ class ApplyApi(Endpoints, tag="changes"):
         if past is None:
             message = f"generation {body.generation} is not in the change history"
             raise ApiError(404, "unknown_change", message, pointer="/generation")
-        records = [item for item in past if not is_inventory(item.key)]
+        moved = moved_apps(past)
+        lost = {
+            item.key: grant
+            for item in past
+            if (grant := lost_grant(item.before, item.after, moved))
+        }
+        records = [item for item in past if not is_inventory(item.key) and item.key not in lost]
         document = ChangeDocument(
             contents={item.key: item.before if is_live(item.before) else None for item in records},
             undone={item.key: item.after for item in records},
             undone_at=past[-1].time,
             sources=_sources_for_rollback(records),
+            lost_grants=await self._restorable_grants(lost, body.generation),
         )
         await self._warn_about_reused_ids(document, body.generation)
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
@@ -489,10 +497,25 @@ class ApplyApi(Endpoints, tag="changes"):
             warn = call.can_access(None) and may_have_changed_zones(past, inventories)
             return _ChangePlan(document, assignments, advice=[_ZONES_NOT_RESTORED] if warn else [])
 
-        outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
+        outcome = await self._commit(
+            call, body, resolve, dry_run=body.dry_run, undone_at=document.undone_at
+        )
         return await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
+
+    async def _restorable_grants(
+        self, lost: Mapping[str, LostGrant], generation: int
+    ) -> list[LostGrant]:
+        """Leave out a deleted grant that has been written since, as it may have been revoked."""
+        durable = store_of(self._gateway)
+        next_revision = generation - durable.state.generation_offset + 1
+        return [
+            replace(grant, was_deleted=False)
+            if grant.was_deleted and await durable.past_write(next_revision, key)
+            else grant
+            for key, grant in lost.items()
+        ]
 
     async def _warn_about_reused_ids(self, document: ChangeDocument, generation: int) -> None:
         """Require `force` if a rollback gives an app the hosts and keys of a later, deleted app."""
@@ -519,6 +542,7 @@ class ApplyApi(Endpoints, tag="changes"):
         resolve: Callable[[ConfigState], _ChangePlan],
         *,
         dry_run: bool,
+        undone_at: float = 0.0,
     ) -> _Outcome:
         """Store the change that `resolve` returns for the current state. Raises ApiError."""
         durable = store_of(self._gateway)
@@ -551,7 +575,7 @@ class ApplyApi(Endpoints, tag="changes"):
             author.review.forced = body.force
             author.assigns_managers = True
         try:
-            with keeping_access(keeps_access):
+            with keeping_access(keeps_access, undone_at):
                 if body.rollout is None:
                     committed = await durable.commit(plan, dry_run=dry_run)
                     rollout = None

@@ -69,6 +69,7 @@ from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.shared_target import SharedTarget
 from smartgw.features.hosts.api.enrollments import enrollment_of, with_creator
 from smartgw.features.hosts.api.models import EnrollmentWrite
+from smartgw.features.hosts.former_hosts import LostGrant
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
@@ -266,6 +267,7 @@ class ChangeDocument:
         undone: For a rollback, the content that the original change wrote. It is used to preserve
             later changes to state and access.
         undone_at: For a rollback, the Unix time of the original change.
+        lost_grants: For the rollback of a move, the grants that the move took its apps from.
     """
 
     contents: dict[str, Content] = field(default_factory=dict)
@@ -277,6 +279,7 @@ class ChangeDocument:
     app_tenants: dict[str, str | None] = field(default_factory=dict)
     undone: dict[str, Content] = field(default_factory=dict)
     undone_at: float = 0.0
+    lost_grants: list[LostGrant] = field(default_factory=list)
     sources: dict[str, str] = field(default_factory=dict)
     expected: dict[str, str | None] = field(default_factory=dict)
     zones: dict[bytes, ZoneFile] = field(default_factory=dict)
@@ -306,13 +309,17 @@ class ChangeDocument:
         if errors := [*self.errors, *self._dangling_references(desired)]:
             raise BadBody(*errors, limit=MAX_CHANGE)
         change: dict[str, Record | None] = {}
+        for grant in self.lost_grants:
+            change |= grant.restored(desired)
         # Order deletions first, so that the generation equals the revision of a live record.
         for key, content in sorted(self.contents.items(), key=lambda pair: pair[1] is not None):
             if claim_of_key(key) is not None:
                 change |= self._claims(desired, key, content)
             elif isinstance(content, SharedTarget):
                 # An existing app may be another app with the same ID, which must not inherit it.
-                if app_key(content.app_id) not in desired.records:
+                if app_key(content.app_id) not in desired.records or self._moves_back(
+                    desired, content.app_id
+                ):
                     change[key] = content
             elif key == SETTINGS_KEY and self.settings:
                 change[key] = updated_settings(desired, self.settings)
@@ -346,6 +353,14 @@ class ChangeDocument:
             if isinstance(app := change.get(key), App):
                 change[key] = self._place_rolled_back(desired, app)
         return change
+
+    def _moves_back(self, desired: ConfigState, app_id: str) -> bool:
+        app, current = self.contents.get(app_key(app_id)), get_app(desired, app_id)
+        return (
+            isinstance(app, App)
+            and current is not None
+            and app.effective_tenant != current.effective_tenant
+        )
 
     def _place_rolled_back(self, desired: ConfigState, app: App) -> App:
         """Place an app, and name its owner if it returns to an ID that has been moved since."""

@@ -164,7 +164,7 @@ def test_a_former_owners_host_does_not_serve_the_next_owner(site: Site) -> None:
     with site.host(site.invite(*apps), *apps):
         wait_until(lambda: [*map(site.status, apps)] == [200] * 3)
         site.apply(delete=["apps/reused"])
-        site.apply(apps={"moved": {"tenant": "rival"}, "reused": {"tenant": "rival"}})
+        site.apply(apps={"moved": {"tenant": "rival"}, "reused": {"tenant": "rival"}}, force=True)
         assert [*map(site.status, apps)] == [503, 503, 200]
 
 
@@ -196,7 +196,7 @@ def test_a_verifiers_approval_ends_when_the_app_changes_owner(site: Site) -> Non
         configured = site.apply(settings={"tunnels": {"verifier_url": verifier.address}})
         with site.host(token, *apps) as host:
             wait_until(lambda: site.status("sold") == 200, description=lambda: host.errors)
-            site.apply(apps={"sold": {"tenant": "rival"}})
+            site.apply(apps={"sold": {"tenant": "rival"}}, force=True)
             wait_until(lambda: [*map(site.status, apps)] == [503, 200])
             wait_until(lambda: site.api.get("/api/v3/hosts?app=unsold")["hosts"])
             hosts = site.api.get("/api/v3/hosts?app=unsold")["hosts"]

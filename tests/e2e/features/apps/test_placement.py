@@ -296,7 +296,7 @@ def test_apps_set_chooses_the_owner_only_at_creation(federation: Federation, run
     assert "Known clusters: east, north, west" in run("apps", "create", app, "--owner=esat")[2]
     assert "pinned to north" in run("apps", "create", app, "--owner=north")[1]
     run("tenants", "create", "acme")
-    assert run("apps", "set", app, "--tenant=acme")[0] == 0
+    assert run("apps", "set", app, "--tenant=acme", "--force")[0] == 0
     assert f"apps move {app} --to east" in run("apps", "set", app, "--owner=east")[2]
     assert placement(federation, app) == ("north", 0)
 

@@ -268,7 +268,7 @@ def test_policies_belong_to_one_tenant(platform: Platform) -> None:
     assert platform.call("PUT", "apps/moved", moved).outcome == (409, "unknown_policy")
     put(platform, "policies/own", OFFICE, rival)
     expect(platform.gateway, "moved", 200)
-    put(platform, "apps/moved", moved)
+    put(platform, "apps/moved?force=true", moved)
     expect(platform.gateway, "moved", 403)
     platform.call_ok("DELETE", "tenants/one?force=true")
     assert platform.call("GET", "policies/own?tenant=one").status == 404

@@ -264,9 +264,8 @@ def test_two_revocations_in_one_change_both_apply(site: Site) -> None:
     site.ok("POST", "changes", {"tenants": {"seller": {}}, "apps": {"sold": {"tenant": "seller"}}})
     path = "enrollments/east/seller"
     site.ok("PUT", path, enrollment("sold", "*@seller", "kept"))
-    site.ok(
-        "POST", "changes", {"apps": {"sold": {"tenant": "buyer"}}, "delete": ["tenants/seller"]}
-    )
+    sale = {"apps": {"sold": {"tenant": "buyer"}}, "delete": ["tenants/seller"]}
+    site.ok("POST", "changes", {**sale, "force": True})
     assert site.ok("GET", path)["apps"] == ["kept"]
 
 

@@ -174,7 +174,7 @@ def test_a_catalog_leaves_its_media_behind_when_it_changes_tenant(
     assert post(metered, app, with_media_ids("scan-1")).status == 200
     before = received_media_ids(host)
     models = {"small": [{"id": "gpu", "app": host.app}]}
-    metered.put(app, catalog={"models": models, "default": "small"}, tenant="acme")
+    metered.put(app, "?force=true", catalog={"models": models, "default": "small"}, tenant="acme")
     assert post(metered, app, with_media_ids("scan-1")).status == 200
     assert received_media_ids(host) != before
 

@@ -340,7 +340,7 @@ def test_an_upload_is_replaced_when_the_app_changes_hands(world: World, tmp_path
     pair = pem_pair(tmp_path, domain)
     platform.call_ok("PUT", f"certificates/{domain}", pair, former)
     wait_until(lambda: world.served_certificate(domain) == der(pair))
-    platform.call_ok("PUT", "apps/moved", {"tenant": "successor"})
+    platform.call_ok("PUT", "apps/moved?force=true", {"tenant": "successor"})
     wait_until(lambda: world.served_certificate(domain) != der(pair))
 
 

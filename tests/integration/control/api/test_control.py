@@ -597,7 +597,7 @@ async def test_rules_are_replaced_as_a_whole(call: Caller) -> None:
     await call("PUT", "/api/v3/apps/checkout", {"tenant": "t2"})
     rejected = await call("PUT", path, RULES)
     assert (rejected.status, rejected.error["pointer"]) == (400, "/upstreams/pay/app")
-    await call("PUT", "/api/v3/apps/checkout", {"tenant": "t1"})
+    await call("PUT", "/api/v3/apps/checkout?force=true", {"tenant": "t1"})
     written = await call("PUT", path, RULES)
     assert written.status == 201
     assert [(warning["route"], warning["hidden_by"]) for warning in written.body["advice"]] == [
