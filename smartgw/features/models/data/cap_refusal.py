@@ -1,4 +1,4 @@
-"""Recognizes a model server's refusal of the output cap that the gateway added.
+"""Recognizes a model server's refusal of the output cap that the gateway added or moved.
 
 The gateway cannot tokenize a prompt, so only the server knows how much of the context is left. A
 corrected cap is never higher than the refused one, so the reservation remains an upper bound
@@ -86,8 +86,12 @@ def reported_limits(error: bytes) -> ReportedLimits:
 
 
 def with_newer_field(plan: CallPlan) -> CallPlan:
-    """Return a plan that sends the gateway's cap as `max_completion_tokens`."""
+    """Return a plan that sends the cap as `max_completion_tokens`."""
+    if plan.cap_field != "max_tokens":
+        return plan
     changes = {name: value for name, value in plan.changes.items() if name != plan.cap_field}
+    if plan.moved_from:
+        return replace(plan, changes=changes, cap_field="", moved_from="")
     changes["max_completion_tokens"] = plan.cap
     return replace(plan, changes=changes, cap_field="max_completion_tokens")
 
@@ -98,7 +102,7 @@ def corrected_plan(plan: CallPlan, error: bytes, corrections: int) -> CallPlan |
     The messages are those of vLLM, SGLang, TGI, OpenAI and Groq.
 
     Args:
-        plan: the refused plan, whose cap is the gateway's.
+        plan: the refused plan, whose cap the gateway has added or moved.
         error: the body of the server's response.
         corrections: how often this call has been corrected already.
     """
@@ -107,6 +111,8 @@ def corrected_plan(plan: CallPlan, error: bytes, corrections: int) -> CallPlan |
     limits = reported_limits(error)
     if plan.cap_field == "max_tokens" and limits.newer_field:
         return with_newer_field(plan)
+    if not plan.adds_cap:
+        return None
     text = error.decode(errors="replace").lower()
     # Without exact numbers, reduce the cap more sharply each time to keep the retries few.
     guess = max(plan.min_cap, plan.cap >> (corrections + 1))
@@ -207,7 +213,7 @@ def fit_limits(
     """Return a plan whose cap the server is expected to accept. The cap is never raised.
 
     Args:
-        plan: a plan with the gateway's cap.
+        plan: a plan whose cap the gateway has added or moved. A client's cap keeps its value.
         fingerprint: identifies a call that is sent at most once, None for other calls.
         has_history: the server adds earlier turns to the prompt.
         is_chat: the call's format has both `max_tokens` and `max_completion_tokens`.
@@ -217,6 +223,8 @@ def fit_limits(
     reported = known.reported
     if reported.newer_field and is_chat:
         plan = with_newer_field(plan)
+    if not plan.adds_cap:
+        return plan
     cap = min(cap, reported.output or cap)
     if fingerprint is not None and fingerprint == known.fingerprint:
         cap = min(cap, known.cap)

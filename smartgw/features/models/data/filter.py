@@ -425,7 +425,7 @@ class CallMeter(CallHandler):
         call.llm = llm
         if call.format is not None:
             planned = plan(call.format, body, llm, call.max_units)
-            call.cap_key = _cap_key(exchange, call, llm) if planned.adds_cap else None
+            call.cap_key = _cap_key(exchange, call, llm) if planned.cap_field else None
             call.plan = self._fit_server(call, planned, llm)
             call.units = call.plan.reserved
             deployed = exchange.deployed
@@ -781,8 +781,8 @@ def _estimator(call: MeteredCall) -> StreamEstimator | None:
 
 
 def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -> bool:
-    """Return whether a local host may be refusing the output cap that the gateway added."""
-    if call.plan is None or not call.plan.adds_cap or head.status not in STATUSES:
+    """Return whether a local host may be refusing the output cap that the gateway has set."""
+    if call.plan is None or not call.plan.cap_field or head.status not in STATUSES:
         return False
     waiting = exchange.response_state is ResponseState.WAITING
     return waiting and exchange.to_peer is None and call.body is not None
@@ -833,8 +833,10 @@ def _isolate_caches(exchange: Exchange, call: MeteredCall, body: HeldBody) -> No
 
 def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
     changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
+    without = ""
     if call.plan is not None:
         changes.update(call.plan.changes)
+        without = call.plan.moved_from
         if call.format is not None and call.format.name == "api/chat":
             # Some versions of llama.cpp serve this path as an OpenAI call, and ignore `options`.
             changes["max_tokens"] = call.plan.cap
@@ -842,7 +844,7 @@ def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[byt
         if not changes:
             return with_model(body, call.renamed, add=takes_model(target))
         changes["model"] = call.renamed
-    return body.with_fields(changes)
+    return body.with_fields(changes, without=without)
 
 
 def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> CapKey:

@@ -198,13 +198,15 @@ class HeldBody:
             (found, json.dumps(derive(found.text)).encode()) for found in self._reader.media_ids
         ]
 
-    def with_fields(self, fields: Mapping[str, object]) -> list[bytes]:
+    def with_fields(self, fields: Mapping[str, object], *, without: str = "") -> list[bytes]:
         """Return the body with new values for some fields, and with any replaced media IDs.
 
-        Fields that are not in the body are appended at the end. All other bytes are unchanged.
+        Fields that are not in the body are appended at the end. The field named by `without`, which
+        must be in the body, is left out. All other bytes are unchanged.
         """
         known = self._reader.spans
-        edits: list[tuple[int, int, bytes]] = []
+        edits = [(*self._extent(without.encode()), b"")] if without else []
+        kept_fields = len(known) - len(edits)
         added: list[str] = []
         for name, value in fields.items():
             span = known.get(name.encode())
@@ -213,13 +215,25 @@ class HeldBody:
             else:
                 edits.append((span[0], span[1], _to_json(value).encode()))
         if added:
-            text = (", " if known else "") + ", ".join(added)
+            text = (", " if kept_fields else "") + ", ".join(added)
             edits.append((self._reader.end, self._reader.end, text.encode()))
         for found, new_id in self._new_media_ids:
             is_field_kept = found.field in known and found.field.decode() not in fields
             if is_field_kept:
                 edits.append((found.start, found.end, new_id))
         return self.spliced(sorted(edits)) if edits else self.parts
+
+    def _extent(self, name: bytes) -> tuple[int, int]:
+        """Return the byte range of a top-level field with its name and one adjacent comma."""
+        spans = self._reader.spans
+        start, end = spans[name]
+        earlier_ends = [other for _, other in spans.values() if other <= start]
+        if earlier_ends:
+            return max(earlier_ends), end
+        later_starts = [other for other, _ in spans.values() if other >= end]
+        if later_starts:
+            end += b"".join(self._slice(end, min(later_starts))).index(b",") + 1
+        return b"".join(self._slice(0, start)).index(b"{") + 1, end
 
     def spliced(self, edits: list[tuple[int, int, bytes]]) -> list[bytes]:
         """Return the body with some byte ranges replaced, in a single pass over its chunks.

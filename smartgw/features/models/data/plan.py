@@ -50,7 +50,8 @@ class CallPlan:
         hides_usage: whether the gateway requested usage that the client did not ask for.
         prompts: the number of prompts or inputs.
         answers: the number of completions that the host generates across all prompts.
-        cap_field: the field that holds the gateway's cap, or empty if the client set the cap.
+        cap_field: the field in which the gateway sends the cap, or empty if the client's is used.
+        moved_from: the client's field, which is left out because `cap_field` has its value.
         min_cap: the lowest value to which the gateway may reduce its cap.
     """
 
@@ -64,6 +65,7 @@ class CallPlan:
     answers: int = 1
     cap_field: str = ""
     min_cap: int = 1
+    moved_from: str = ""
 
 
 def cost(weights: TokenWeights, prompt: int, cached: int, output: int) -> int:
@@ -92,7 +94,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
         return CallPlan(
             prompt, cap=None, reserved=cost(weights, prompt, 0, 0), changes=changes, prompts=inputs
         )
-    caps: list[int] = []
+    caps: dict[str, int] = {}
     # An engine may ignore limits meant for other engines, so those limits can only raise the
     # reservation.
     other_limit = 0
@@ -109,15 +111,14 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
         if name in ANSWER_COUNTS:
             per_input = max(per_input, number)
         elif path in call.caps:
-            caps.append(number)
+            caps[path] = number
         else:
             other_limit = max(other_limit, number)
     # The format's own cap is replaced below, and stays in the body for the next deployment's plan.
     _remove_fields(body, changes, [path for path in unlimited if path != call.cap])
     answers = inputs * per_input
-    cap_field = ""
-    if any(caps):
-        cap = max(*caps, other_limit)
+    if any(caps.values()):
+        cap = max(*caps.values(), other_limit)
     else:
         # Ollama treats a cap of 0 as unlimited, so reserve the app's default output in that case.
         cap = terms.output
@@ -126,9 +127,17 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
         if max_units is not None:
             cap = _affordable_cap(weights, prompt, answers, cap, max_units)
         cap = max(1, cap, other_limit)
+    cap_field = call.cap or terms.cap
+    moved_from = ""
     if not caps:
-        cap_field = call.cap or terms.cap
         changes = _with_field(changes, cap_field, cap)
+    elif cap_field in caps:
+        cap_field = ""
+    else:
+        # A server may ignore the format's other field, as Ollama does with max_completion_tokens.
+        # OpenAI rejects a call that has both.
+        (moved_from,) = caps
+        changes[cap_field] = caps[moved_from]
     reserved = cost(weights, prompt, 0, cap * answers)
     return CallPlan(
         prompt,
@@ -141,6 +150,7 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
         answers=answers,
         cap_field=cap_field,
         min_cap=max(1, other_limit),
+        moved_from=moved_from,
     )
 
 

@@ -422,6 +422,31 @@ def test_a_stored_call_is_not_sent_again_to_correct_its_cap(
 
 
 @pytest.mark.parametrize("host", ["a", "far"])
+def test_a_clients_cap_returns_to_its_field_if_the_server_asks(models: Models, host: str) -> None:
+    """Ollama reads only max_tokens, and OpenAI's reasoning models reject that field."""
+
+    def reasoning_model(connection: Connection) -> None:
+        if "max_tokens" in models.received[-1][1]:
+            error = b"Unsupported parameter: 'max_tokens'. Use 'max_completion_tokens' instead."
+            connection.reply(error, "400 Bad Request")
+        else:
+            connection.reply(b"{}", "200 OK", "Content-Type: application/json")
+
+    def last_caps() -> tuple[int | None, int | None]:
+        body = models.received[-1][1]
+        return body.get("max_tokens"), body.get("max_completion_tokens")
+
+    hostname = models.catalog(host)
+    assert models.route(hostname, max_completion_tokens=50) == (200, [host])
+    assert last_caps() == (50, None)
+    models.failing[host] = reasoning_model
+    assert models.route(hostname, max_completion_tokens=50) == (200, [host, host])
+    assert last_caps() == (None, 50)
+    assert models.route(hostname, max_completion_tokens=60) == (200, [host])
+    assert last_caps() == (None, 60)
+
+
+@pytest.mark.parametrize("host", ["a", "far"])
 def test_a_conversation_fits_a_small_context(models: Models, host: str) -> None:
     hostname = models.catalog(host)
     models.failing[host] = small_context(models, history=300)

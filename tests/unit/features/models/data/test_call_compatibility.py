@@ -13,9 +13,10 @@ from smartgw.features.models.data.body_reader import FILE_TOKENS, BadCall
 from smartgw.features.models.data.cap_refusal import MAX_CORRECTIONS, corrected_plan
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.plan import fit_remaining
+from smartgw.features.models.data.plan import plan as make_plan
 from smartgw.features.models.data.requested_model import requested_model, with_model
-from smartgw.routing.access_config import TokenWeights
-from tests.unit.features.models.data.test_call_costs import BASE64, CHAT, URL, plan_call
+from smartgw.routing.access_config import LlmConfig, TokenWeights
+from tests.unit.features.models.data.test_call_costs import BASE64, CHAT, URL, format_of, plan_call
 
 VLLM = "This model's maximum context length is 4096 tokens"
 
@@ -67,6 +68,41 @@ def test_the_cap_moves_to_the_field_that_the_server_names() -> None:
     assert moved is not None
     assert moved.changes == {"max_completion_tokens": 4096}
     assert corrected_plan(moved, error, 1) is None
+
+
+@pytest.mark.parametrize("field", ["max_tokens", "max_completion_tokens"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"CAP": 50}',
+        ' {\n"CAP" : 50 , "a": [1, {"b": ","}] }',
+        '{"a": "{", "CAP": 50}',
+        '{"a": 1, "CAP": 50, "b": 2}',
+        '{"FIELD": null, "CAP": 50}',
+        '{"CAP": 50, "FIELD": null}',
+        '{"FIELD": -1, "CAP": 50, "a": 1}',
+        '{"n_predict": -1, "CAP": 50}',
+        '{"CAP": 50, "n_predict": -1, "a": 1}',
+    ],
+)
+def test_a_clients_cap_is_sent_only_in_the_field_that_the_server_reads(
+    text: str, field: str
+) -> None:
+    (other,) = {"max_tokens", "max_completion_tokens"} - {field}
+    text = text.replace("CAP", other).replace("FIELD", field)
+    body = HeldBody(layout=format_of(CHAT).layout)
+    body.feed(text.encode())
+    body.finish()
+    planned = make_plan(format_of(CHAT), body, LlmConfig(cap=field), None)
+    sent = json.loads(b"".join(body.with_fields(planned.changes, without=planned.moved_from)))
+    rest = {name: value for name, value in json.loads(text).items() if len(name) == 1}
+    assert sent == {**rest, field: 50}
+    assert (planned.cap, planned.adds_cap) == (50, False)
+
+
+def test_a_clients_cap_is_never_lowered() -> None:
+    moved = plan_call(CHAT, {"max_completion_tokens": 4_096})
+    assert corrected_plan(moved, b"context_length_exceeded", 0) is None
 
 
 def test_an_error_that_quotes_the_call_cannot_move_the_cap() -> None:
