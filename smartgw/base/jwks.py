@@ -86,11 +86,14 @@ NO_KEYS: Final = KeySet({}, ())
 
 
 def parse_keys(data: bytes) -> KeySet:
-    """Parse a JWK set, ignoring keys that are too weak or not meant for signatures.
+    """Parse a JWK set, ignoring the keys that cannot be used (RFC 7517 5).
+
+    Those are malformed, too weak or not meant for signatures, or share an id with a different key,
+    so that a token could mean either.
 
     Raises:
-        InvalidKeySet: The set is too large, is not JSON, contains a private or unsafe key or a
-            duplicate key id, or has no usable key.
+        InvalidKeySet: The set is too large, is not JSON, contains a private key, or has no usable
+            key.
     """
     if len(data) > MAX_JWKS_BYTES:
         raise InvalidKeySet(f"is larger than {MAX_JWKS_BYTES} bytes")
@@ -102,28 +105,37 @@ def parse_keys(data: bytes) -> KeySet:
         raise InvalidKeySet('is not a JWK set: expected {"keys": [...]}')
     if len(keys) > _MAX_KEYS:
         raise InvalidKeySet(f"has more than {_MAX_KEYS} keys")
-    named: dict[str, IssuerKey] = {}
+    by_id: dict[str, list[IssuerKey]] = {}
     unnamed: list[IssuerKey] = []
+    errors: list[str] = []
     for number, jwk in enumerate(keys, 1):
         if {"d", "k", "p", "q"} & jwk.keys():
             raise InvalidKeySet(f"key {number} is a private key; publish only public keys")
         try:
             key = _parse_key(jwk)
         except ValueError as error:
-            raise InvalidKeySet(f"key {number}: {error}") from None
+            errors.append(f"key {number}: {error}")
+            continue
         kid = jwk.get("kid")
         if key is None:
             continue
         if kid is None:
             unnamed.append(key)
-        elif not isinstance(kid, str) or not 1 <= len(kid) <= MAX_NAME:
-            raise InvalidKeySet(f"key {number}: kid must be a string of 1 to {MAX_NAME} characters")
-        elif kid in named:
-            raise InvalidKeySet(f"key {number} has the same kid as another key")
+        elif isinstance(kid, str) and 1 <= len(kid) <= MAX_NAME:
+            by_id.setdefault(kid, []).append(key)
         else:
-            named[kid] = key
+            errors.append(f"key {number}: kid must be a string of 1 to {MAX_NAME} characters")
+    named: dict[str, IssuerKey] = {}
+    for kid, (first, *others) in by_id.items():
+        if all(other.public_key == first.public_key for other in others):
+            # An issuer may list one key once for each algorithm.
+            algorithms = first.algorithms.union(*(other.algorithms for other in others))
+            named[kid] = replace(first, algorithms=algorithms)
+        else:
+            errors.append("a key has the same kid as another key")
     if not named and not unnamed:
-        raise InvalidKeySet("contains no usable signing key")
+        reason = f" ({errors[0]})" if errors else ""
+        raise InvalidKeySet(f"contains no usable signing key{reason}")
     return KeySet(named, tuple(unnamed))
 
 
@@ -160,7 +172,8 @@ def _bytes(jwk: Mapping[str, object], name: str) -> bytes:
     value = jwk.get(name)
     if not isinstance(value, str):
         raise ValueError(f"{name} is missing")
-    return decode64(value)
+    # Some issuers use padding or the standard alphabet. Unlike a token, a key may have two forms.
+    return decode64(value.rstrip("=").replace("+", "-").replace("/", "_"))
 
 
 def _number(jwk: Mapping[str, object], name: str) -> int:

@@ -133,9 +133,14 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         form = self.rfile.read(int(self.headers["Content-Length"])).decode()
-        self.server.posts.append((self.headers.get("Authorization", ""), dict(parse_qsl(form))))
+        authorization, fields = self.headers.get("Authorization", ""), dict(parse_qsl(form))
+        self.server.posts.append((authorization, fields))
         self.server.responsive.wait()
-        self.do_GET()
+        # Like Okta, require the client's ID in exactly one place.
+        if bool(authorization) == ("client_id" in fields):
+            self.send_error(401)
+        else:
+            self.do_GET()
 
     def log_message(self, format: str, *args: Any) -> None:
         pass

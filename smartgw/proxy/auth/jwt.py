@@ -38,7 +38,8 @@ from smartgw.routing.consumer import (
 from smartgw_hosts.protocol.identity import Identity, PublicKey, decode64, encode64
 from smartgw_hosts.protocol.strict_json import parse_object
 
-MAX_TOKEN_BYTES: Final = 8_192
+MAX_TOKEN_BYTES: Final = 16_384
+"""The default limit of one header. With its maximum of 200 groups, an Entra token has 12 KiB."""
 _MAX_AUDIENCES: Final = 32
 _MAX_JSON_VALUES: Final = 512
 """Maximum number of JSON values in the header and in the claims."""

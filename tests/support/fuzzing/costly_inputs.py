@@ -507,7 +507,7 @@ def routed() -> Iterator[Input]:
 
 # ---- credentials ----
 
-TOKEN_BYTES = 8_192
+TOKEN_BYTES = 16_384
 _SIGNATURE = b"." + b"A" * 85 + b"Q"
 
 

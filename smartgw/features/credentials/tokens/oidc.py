@@ -211,15 +211,17 @@ class OidcProvider:
             self._discover_at = time.monotonic() + _RETRY_SECONDS
 
     async def _request_tokens(self, metadata: Metadata, form: Mapping[str, str]) -> Claims:
-        credentials = {"client_id": self.client_id}
+        # The client identifies itself in only one place (RFC 6749 2.3), which Okta enforces.
+        credentials = {}
         headers = {}
-        if (secret := self._client_secret) is not None:
-            if metadata.accepts_basic_auth:
-                # RFC 6749 2.3.1: both parts are form-encoded first.
-                pair = f"{quote_plus(self.client_id)}:{quote_plus(secret)}"
-                headers["Authorization"] = f"Basic {base64.b64encode(pair.encode()).decode()}"
-            else:
-                credentials["client_secret"] = secret
+        if (secret := self._client_secret) is None:
+            credentials = {"client_id": self.client_id}
+        elif metadata.accepts_basic_auth:
+            # RFC 6749 2.3.1: both parts are form-encoded first.
+            pair = f"{quote_plus(self.client_id)}:{quote_plus(secret)}"
+            headers["Authorization"] = f"Basic {base64.b64encode(pair.encode()).decode()}"
+        else:
+            credentials = {"client_id": self.client_id, "client_secret": secret}
         url = metadata.token_endpoint
         status, content = await self._fetch(url, form={**form, **credentials}, headers=headers)
         if status == 200:

@@ -237,7 +237,7 @@ def test_ambiguous_token_is_rejected() -> None:
         ["a.b.c"],
         ["Bearer a.b.c", "Bearer a.b.c"],
         ["Bearer a.b.c, Bearer a.b.c"],
-        [f"Bearer a.b.{'c' * 8200}"],
+        [f"Bearer a.b.{'c' * 16_400}"],
         ["Bearer a.b.ü"],
         [""],
     ],
@@ -299,6 +299,38 @@ def test_unsupported_keys_are_skipped() -> None:
     assert set(found.named) == {"a"}
 
 
+@pytest.mark.parametrize(
+    "others",
+    [
+        [jwk(OTHER_KEY, kid="b", x="AAAA")],
+        [jwk(OTHER_KEY, kid="b", x=b64(bytes(32)))],
+        [jwk(OTHER_KEY, kid=1)],
+        [jwk(kid="b"), jwk(OTHER_KEY, kid="b"), jwk(kid="b")],
+        [jwk()],
+    ],
+)
+def test_an_unusable_key_does_not_disable_the_others(others: list[dict[str, object]]) -> None:
+    keys = jwks(*others, jwk())
+    assert set(parse_keys(keys).named) == {"k1"}
+    assert isinstance(verify_token(token(), issuers(keys=keys), now=NOW, skew=SKEW), Caller)
+
+
+@pytest.mark.parametrize("encode", [base64.urlsafe_b64encode, base64.b64encode])
+def test_a_key_may_have_padding(encode: Any) -> None:
+    known = issuers(keys=jwks(jwk(x=encode(raw(KEY)).decode())))
+    assert isinstance(verify_token(token(), known, now=NOW, skew=SKEW), Caller)
+
+
+def test_a_token_may_have_as_many_groups_as_entra_sends() -> None:
+    groups = [f"{number:08x}-0000-4000-8000-000000000000" for number in range(200)]
+    text = token(roles=groups, other_claims="x" * 2_000)
+    caller = verify_token(extract_bearer_token([f"Bearer {text}"]), issuers(), now=NOW, skew=SKEW)
+    assert isinstance(caller, Caller)
+    assert caller.roles == set(groups)
+    too_long = token(padding="x" * tokens.MAX_TOKEN_BYTES)
+    assert verify_token(too_long, issuers(), now=NOW, skew=SKEW) is CredentialRefusal.MALFORMED
+
+
 def test_both_keys_work_during_rotation() -> None:
     """An issuer rotates its keys by having both for a while."""
     known = issuers(keys=jwks(jwk(kid="old"), jwk(OTHER_KEY, kid="new")))
@@ -326,7 +358,7 @@ def test_both_keys_work_during_rotation() -> None:
         (jwks({"kty": "oct", "k": "AAAA"}), "private"),
         (jwks(jwk(x=b64(bytes(32)))), "prime-order"),
         (jwks(jwk(x=b64(b"\1" + bytes(31)))), "prime-order"),
-        (jwks(jwk(x=b64(raw(KEY)) + "=")), "canonical"),
+        (jwks(jwk(x=b64(raw(KEY)) + "!")), "base64"),
         (jwks(jwk(x="AAAA")), "32 bytes"),
         (jwks(jwk(x=None)), "missing"),
         (jwks(jwk(kid="")), "kid must be"),
@@ -334,6 +366,6 @@ def test_both_keys_work_during_rotation() -> None:
     ],
 )
 def test_invalid_key_set_is_rejected(data: bytes, message: str) -> None:
-    """A key set is applied atomically, and weak keys are never accepted."""
+    """The error says why the only key is unusable, and weak keys are never accepted."""
     with pytest.raises(InvalidKeySet, match=message):
         parse_keys(data)
