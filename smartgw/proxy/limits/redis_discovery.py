@@ -8,7 +8,8 @@ import asyncio
 import importlib
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeVar
@@ -50,6 +51,7 @@ class RedisTarget:
         tls: None for unencrypted connections.
         database: the database number, for a standalone server or Sentinel primary.
         resolver: resolves server hostnames, including those reported by other servers.
+        preferred: the Sentinel or node that led to the last connection, if there was one.
     """
 
     kind: Literal["standalone", "sentinel", "cluster"]
@@ -60,27 +62,69 @@ class RedisTarget:
     tls: ssl.SSLContext | None = None
     database: int = 0
     resolver: CachingResolver = field(default_factory=CachingResolver, compare=False)
+    preferred: list[RedisAddress] = field(default_factory=list, compare=False)
 
 
-async def connect(target: RedisTarget, tag: str) -> RedisConnection:
+async def connect(target: RedisTarget, tag: str, seconds: float) -> RedisConnection:
     """Connect to the server that holds the keys with this hash tag.
+
+    Each server gets `seconds` of its own, so that a silent one cannot use up the others' time. The
+    Sentinel or node that leads to a connection is queried first from then on.
 
     Raises:
         StoreError: no server is usable.
     """
     if target.kind == "standalone":
-        return await _connect_and_authenticate(target, target.addresses[0], target.database)
-    if target.kind == "sentinel":
-        connection = await _connect_and_authenticate(
-            target, await _find_primary(target), target.database
-        )
+        return await _connect_to_owner(target, target.addresses[0], seconds)
+    query_errors: list[StoreError] = []
+    owner_errors: dict[RedisAddress, StoreError] = {}
+    for address in sorted(target.addresses, key=lambda address: address not in target.preferred):
         try:
-            await _require_primary(connection)
+            owner = await _find_owner(target, address, tag, seconds)
+        except StoreError as error:
+            query_errors.append(error)
+            continue
+        if owner in owner_errors:
+            continue
+        try:
+            connection = await _connect_to_owner(target, owner, seconds)
+        except StoreError as error:
+            # This server may be cut off from the others, and may have missed a failover.
+            owner_errors[owner] = error
+            continue
+        target.preferred[:] = [address]
+        return connection
+    # A lost machine must not hide what the others report, such as a wrong password.
+    errors = list(owner_errors.values()) or query_errors[::-1]
+    raise min(errors, key=lambda error: error.fault is StoreFault.TIMEOUT)
+
+
+@asynccontextmanager
+async def _time_limit(address: RedisAddress, seconds: float) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError:
+        raise StoreError(StoreFault.TIMEOUT, f"{address}: timed out") from None
+
+
+async def _connect_to_owner(
+    target: RedisTarget, address: RedisAddress, seconds: float
+) -> RedisConnection:
+    async with _time_limit(address, seconds):
+        _, connection = await _dial(target, address, RedisConnection)
+        try:
+            if target.password is not None:
+                user = () if target.username is None else (target.username,)
+                await connection.call("AUTH", *user, target.password)
+            if target.database and target.kind != "cluster":
+                await connection.call("SELECT", target.database)
+            if target.kind == "sentinel":
+                await _require_primary(connection)
         except BaseException:
             connection.close()
             raise
-        return connection
-    return await _connect_and_authenticate(target, await _find_slot_owner(target, tag), 0)
+    return connection
 
 
 async def _require_primary(connection: RedisConnection) -> None:
@@ -102,17 +146,22 @@ def _client(target: RedisTarget, address: RedisAddress, *, authenticate: bool) -
     return RedisClient(dial)
 
 
-async def _find_primary(target: RedisTarget) -> RedisAddress:
-    error = StoreError(StoreFault.REFUSED, "no Sentinel knows the primary")
-    for address in target.addresses:
-        try:
-            primary = await _query_sentinel(target, address)
-        except StoreError as failure:
-            error = failure
-            continue
-        if primary:
-            return _parse_address(primary, address)
-    raise error
+async def _find_owner(
+    target: RedisTarget, address: RedisAddress, tag: str, seconds: float
+) -> RedisAddress:
+    """Ask one Sentinel or Redis Cluster node which server holds the keys."""
+    async with _time_limit(address, seconds):
+        if target.kind == "sentinel":
+            owner = await _query_sentinel(target, address)
+            unknown = StoreError(StoreFault.REFUSED, "no Sentinel knows the primary")
+        else:
+            async with _client(target, address, authenticate=True) as node:
+                owner = await node.slot_owner(tag)
+            text = f"no Redis Cluster node serves the slot of {{{tag}}}"
+            unknown = StoreError(StoreFault.MOVED, text)
+    if not owner:
+        raise unknown
+    return _parse_address(owner, address)
 
 
 async def _query_sentinel(target: RedisTarget, address: RedisAddress) -> object:
@@ -128,21 +177,6 @@ async def _query_sentinel(target: RedisTarget, address: RedisAddress) -> object:
         return await sentinel.execute_command(*command)
 
 
-async def _find_slot_owner(target: RedisTarget, tag: str) -> RedisAddress:
-    error = StoreError(StoreFault.REFUSED, "no Redis Cluster node is reachable")
-    for address in target.addresses:
-        try:
-            async with _client(target, address, authenticate=True) as node:
-                owner = await node.slot_owner(tag)
-        except StoreError as failure:
-            error = failure
-            continue
-        if owner is not None:
-            return _parse_address(owner, address)
-        error = StoreError(StoreFault.MOVED, f"no Redis Cluster node serves the slot of {{{tag}}}")
-    raise error
-
-
 def _parse_address(reply: object, queried_address: RedisAddress) -> RedisAddress:
     """Validate an address in a reply. An empty hostname means the server that was queried."""
     match reply:
@@ -150,22 +184,6 @@ def _parse_address(reply: object, queried_address: RedisAddress) -> RedisAddress
             name = host.decode() if isinstance(host, bytes) else host
             return RedisAddress(name or queried_address.host, port)
     raise StoreError(StoreFault.BAD_REPLY, f"{queried_address}: replied with an invalid address")
-
-
-async def _connect_and_authenticate(
-    target: RedisTarget, address: RedisAddress, database: int
-) -> RedisConnection:
-    _, connection = await _dial(target, address, RedisConnection)
-    try:
-        if target.password is not None:
-            user = () if target.username is None else (target.username,)
-            await connection.call("AUTH", *user, target.password)
-        if database:
-            await connection.call("SELECT", database)
-    except BaseException:
-        connection.close()
-        raise
-    return connection
 
 
 async def _dial(

@@ -321,8 +321,9 @@ class SharedCounters:
         breaker = self.breaker
         while True:
             try:
-                async with asyncio.timeout(self._connect_timeout):
-                    connection = await redis_discovery.connect(self._target, self._tag)
+                connection = await redis_discovery.connect(
+                    self._target, self._tag, self._connect_timeout
+                )
                 try:
                     await self._probe(connection)
                 except BaseException:

@@ -35,6 +35,7 @@ from tests.support.state_stores import until
 from tests.support.tcp_servers import listening
 
 SLOT = key_slot(b"c1")
+TIMEOUT = 30.0
 
 
 class ClusterNode(Valkey):
@@ -77,6 +78,51 @@ async def test_sentinels_name_the_primary_and_its_successor() -> None:
                 assert "app x 2" in replica.request("KEYS", "*")
 
 
+@pytest.mark.parametrize("kind", ["sentinel", "cluster"])
+async def test_a_silent_server_does_not_hide_the_others(
+    kind: Literal["sentinel", "cluster"],
+) -> None:
+    """A machine that has lost power refuses nothing. It is not queried first again."""
+    queries = []
+
+    async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        queries.append(await reader.read())
+        writer.close()
+
+    with ClusterNode() if kind == "cluster" else Valkey() as server, Sentinel(server) as sentinel:
+        if kind == "cluster":
+            server.request("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
+            await until(lambda: "cluster_state:ok" in server.request("CLUSTER", "INFO"))
+        async with listening(ignore) as silent:
+            ports = (silent, sentinel.port if kind == "sentinel" else server.port)
+            addresses = tuple(RedisAddress("127.0.0.1", port) for port in ports)
+            target = RedisTarget(kind, addresses, primary="counters")
+            async with counters_client(target) as client:
+                await until(lambda: client.up and queries)
+            queries.clear()
+            (await redis_discovery.connect(target, "c1", TIMEOUT)).close()
+        assert not queries
+
+
+async def test_a_sentinel_that_names_a_lost_primary_does_not_hide_the_others() -> None:
+    async def name_silent_server(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        await reader.read(1000)
+        writer.write(pack(["127.0.0.1", str(silent.getsockname()[1])]))
+        writer.close()
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        Valkey() as primary,
+        Sentinel(primary) as sentinel,
+    ):
+        async with listening(name_silent_server) as outdated:
+            addresses = tuple(RedisAddress("127.0.0.1", port) for port in (outdated, sentinel.port))
+            async with counters_client(RedisTarget("sentinel", addresses, "counters")) as client:
+                await until(lambda: client.up)
+
+
 async def test_a_name_that_no_sentinel_knows() -> None:
     """The error says that no Sentinel knows the primary."""
     with Valkey() as primary, Sentinel(primary) as sentinel:
@@ -84,7 +130,7 @@ async def test_a_name_that_no_sentinel_knows() -> None:
             "sentinel", (RedisAddress("127.0.0.1", sentinel.port),), primary="other"
         )
         with pytest.raises(StoreError) as raised:
-            await redis_discovery.connect(endpoints, "c1")
+            await redis_discovery.connect(endpoints, "c1", TIMEOUT)
         assert raised.value.fault is StoreFault.REFUSED
 
 
@@ -94,7 +140,7 @@ async def test_a_primary_that_refuses_to_name_its_role_keeps_no_connection() -> 
         address = RedisAddress("127.0.0.1", sentinel.port)
         target = RedisTarget("sentinel", (address,), primary="counters")
         with pytest.raises(StoreError, match="NOPERM"):
-            await redis_discovery.connect(target, "c1")
+            await redis_discovery.connect(target, "c1", TIMEOUT)
         await until(lambda: "cmd=role" not in primary.request("CLIENT", "LIST"))
 
 
@@ -216,7 +262,7 @@ async def test_tls_with_a_private_ca(tmp_path: Path) -> None:
         ):
             with pytest.raises(StoreError) as raised:
                 await redis_discovery.connect(
-                    RedisTarget("standalone", (RedisAddress(host, port),), tls=tls), "c1"
+                    RedisTarget("standalone", (RedisAddress(host, port),), tls=tls), "c1", TIMEOUT
                 )
             assert raised.value.fault is StoreFault.TLS
         await stop_listening(tls_server)
@@ -240,7 +286,7 @@ async def test_discovery_verifies_tls(kind: Literal["sentinel", "cluster"], tmp_
         async def failure(host: str, tls: ssl.SSLContext) -> StoreError:
             target = RedisTarget(kind, (RedisAddress(host, port),), primary="other", tls=tls)
             with pytest.raises(StoreError) as raised:
-                await redis_discovery.connect(target, "c1")
+                await redis_discovery.connect(target, "c1", TIMEOUT)
             return raised.value
 
         # The server answers, although it knows no such primary and no owner of the slot.
@@ -257,10 +303,10 @@ async def test_a_sentinel_that_requires_a_password() -> None:
             server.request("ACL", "SETUSER", "default", ">secret")
         address = RedisAddress("127.0.0.1", sentinel.port)
         target = RedisTarget("sentinel", (address,), primary="counters", password="secret")
-        (await redis_discovery.connect(target, "c1")).close()
+        (await redis_discovery.connect(target, "c1", TIMEOUT)).close()
         for password in (None, "wrong"):
             with pytest.raises(StoreError) as raised:
-                await redis_discovery.connect(replace(target, password=password), "c1")
+                await redis_discovery.connect(replace(target, password=password), "c1", TIMEOUT)
             assert raised.value.fault is StoreFault.AUTH
 
 
@@ -286,7 +332,7 @@ async def test_discovery_neither_retries_nor_quotes_the_server(answer: bytes, me
     async with listening(respond) as port:
         target = RedisTarget("cluster", (RedisAddress("127.0.0.1", port),), password="secret")
         with pytest.raises(StoreError) as raised:
-            await redis_discovery.connect(target, "c1")
+            await redis_discovery.connect(target, "c1", TIMEOUT)
     assert str(raised.value) == message
     assert commands == [pack(["AUTH", "secret"])]
 
@@ -359,7 +405,7 @@ async def test_a_standalone_server_needs_no_redis_package(monkeypatch: pytest.Mo
     monkeypatch.setitem(sys.modules, "smartgw.proxy.limits.redis_client", None)
     with Valkey() as server:
         target = RedisTarget("standalone", (RedisAddress("127.0.0.1", server.port),))
-        (await redis_discovery.connect(target, "c1")).close()
+        (await redis_discovery.connect(target, "c1", TIMEOUT)).close()
 
 
 async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
@@ -405,4 +451,4 @@ async def test_an_invalid_address_reply_is_an_error(answer: bytes) -> None:
             RedisTarget("cluster", (address,)),
         ):
             with pytest.raises(StoreError):
-                await redis_discovery.connect(endpoints, "c1")
+                await redis_discovery.connect(endpoints, "c1", TIMEOUT)
