@@ -19,9 +19,8 @@ Compiling is optional. It greatly reduces the CPU time that requests and host me
 always compile for production. The compiled modules are stored in the current Python environment,
 and new processes use them as long as the source is unchanged. Release wheels are already
 compiled, and a gateway from `smartgw init` or `join` compiles itself in the background. Compiling
-requires a C compiler and the Python headers:
-
-  apt-get install -y gcc python3-dev
+requires a C compiler and the Python headers. If either is missing, the error message has the
+command that installs them on this system.
 
 examples:
   smartgw compile    takes a minute or two; run once per version

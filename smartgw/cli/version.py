@@ -6,6 +6,8 @@ import platform
 from importlib.metadata import version
 
 from smartgw.base.build import native, record
+from smartgw.base.build.extras import installed_role
+from smartgw.cli.self_check import find_failure
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import find_build
 from smartgw.client.output import print_result
@@ -65,6 +67,8 @@ def run(args: argparse.Namespace) -> int:
     print_result(args, result, "\n".join(lines))
     if differences:
         raise CommandError("the installed files differ from the build record; reinstall the wheel")
+    if args.verify and (role := installed_role()) and (failure := find_failure(role)):
+        raise CommandError(f"this installation cannot run a {role}: {failure}")
     return 0
 
 
@@ -74,7 +78,7 @@ COMMAND = Command(
         argument(
             "--verify",
             action="store_true",
-            help="check the installed files against the build record",
+            help="check the files against the build record, and that the dependencies load",
         ),
         argument("--json", action="store_true", help="print JSON instead of text"),
     ),

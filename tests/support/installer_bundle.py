@@ -12,8 +12,9 @@ WHEEL_MIB = 1
 FILES = {
     # The real installer needs a package index; see test_pasted_lines.py.
     installer.SCRIPT: (
-        f"def main(argv, fetch): print(len(fetch({WHEEL!r})) >> 20, *argv)".encode()
-    ),
+        "def is_supported_python(version): return True\n"
+        f"def main(argv, fetch): print(len(fetch({WHEEL!r})) >> 20, *argv)"
+    ).encode(),
     WHEEL: bytes(WHEEL_MIB << 20),
 }
 WHEEL_PATH = PATH + sha256(FILES[WHEEL]).hexdigest()

@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from smartgw.base.build import native
-from smartgw.base.build.extras import install_command
+from smartgw.base.build.extras import build_tools_command, install_command
 from smartgw.base.os.resources import has_memory_to_compile
 
 _MYPYC_SCRIPT = """
@@ -106,10 +106,10 @@ def missing_prerequisite() -> str | None:
         except ValueError as error:
             return f"cannot parse {variable} ({error}); use shell quoting rules"
     if shutil.which(_cc()[0]) is None:
-        return "no C compiler found; on Debian and Ubuntu: apt-get install -y gcc python3-dev"
+        return f"no C compiler found; run as root: {build_tools_command()}"
     header = Path(sysconfig.get_path("include")) / "Python.h"
     if not header.exists():
-        return f"{header} is missing; on Debian and Ubuntu: apt-get install -y python3-dev"
+        return f"{header} is missing; run as root: {build_tools_command()}"
     return None
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import platform
 import subprocess
 import sys
 import types
@@ -116,7 +117,7 @@ def main(manifest: str) -> None:
     sys.modules[installer.__name__] = installer
     exec(compile(source, "installer.py", "exec"), vars(installer))
     digest, _, builds = checksum.partition("_")
-    is_too_old = sys.version_info < (3, 11)
+    is_too_old = not installer.is_supported_python(platform.python_version())
     if is_too_old and (python := installer.newer_python()):
         # Python does not keep the text of `-c`, so this script has to be downloaded again.
         try:

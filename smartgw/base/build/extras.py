@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,12 +10,36 @@ from pathlib import Path
 _HOST_EXTRAS = {"tunnel", "containers", "kubernetes", "terminal"}
 
 
+def role_for(extras: str) -> str:
+    """Return the smallest of the installer's roles that has `extras`."""
+    return "host" if set(filter(None, extras.split(","))) <= _HOST_EXTRAS else "gateway"
+
+
+def installed_role() -> str | None:
+    """Return the role that the installer created this environment for, or None if it did not."""
+    # Every command imports this module, and the installer is slow to load.
+    from smartgw.base.build.installer import BUNDLE
+
+    environment = Path(sys.prefix)
+    return environment.name.rpartition("-")[2] if (environment / BUNDLE).is_dir() else None
+
+
+def build_tools_command() -> str:
+    """Return the command that installs a C compiler and the headers of this Python.
+
+    The unversioned packages have the headers of the system's default Python, which may be older.
+    """
+    python = f"python3.{sys.version_info.minor}"
+    if shutil.which("dnf") and not shutil.which("apt-get"):
+        return f"dnf install -y gcc {python}-devel"
+    return f"apt-get update && apt-get install -y gcc {python}-dev"
+
+
 def install_command(extras: str) -> str:
     """Return the command that installs `extras`, such as "gateway,embedded"."""
     if command := _pip_command(extras):
         return subprocess.list2cmdline(command) if sys.platform == "win32" else shlex.join(command)
-    role = "host" if set(extras.split(",")) <= _HOST_EXTRAS else "gateway"
-    return f"./install --role {role} (in a clone or a release)"
+    return f"./install --role {role_for(extras)} (in a clone or a release)"
 
 
 def _pip_command(extras: str) -> list[str] | None:
@@ -27,10 +52,7 @@ def _pip_command(extras: str) -> list[str] | None:
     from urllib.parse import urlsplit
     from urllib.request import url2pathname
 
-    from smartgw.base.build.installer import BUNDLE
-
-    managed_by_installer = Path(sys.prefix, BUNDLE).is_dir()
-    if managed_by_installer:
+    if installed_role() is not None:
         return None
     try:
         distribution = metadata.distribution("smart-gateway")

@@ -75,6 +75,13 @@ from smartgw.__main__ import main
 raise SystemExit(main())
 """
 _PYTHON_REMOVED = "smartgw: the Python that it was installed with has been removed. To repair it: "
+PYTHON_ADVICE = """\
+Install one next to it as root, and run this again.
+On Ubuntu 22.04, whose own python3.11 is a release candidate:
+  apt-get update && apt-get install -y software-properties-common
+  add-apt-repository -y ppa:deadsnakes/ppa && apt-get install -y python3.12-venv
+On RHEL 9:
+  dnf install -y python3.12"""
 _EXAMPLES = f"""\
 examples:
   sudo ./install init --domain apps.example.com   install, and create the first gateway
@@ -147,12 +154,25 @@ def _numbers(text: str) -> list[int]:
     return [int(digits) for digits in re.findall(r"\d+", text)]
 
 
+def is_supported_python(version: str) -> bool:
+    """Return whether a version of Python can run Smart Gateway.
+
+    The pre-releases of 3.11 cannot: they lack the limit on the digits of an integer, and their pip
+    silently skips every dependency that is restricted to some versions of Python.
+    """
+    return not is_older(version, "3.11.0")
+
+
 def newer_python() -> str | None:
     """Return the oldest supported `python3.N` on the path that works, if there is one."""
     for minor in range(11, 30):
         python = shutil.which(f"python3.{minor}")
+        if python is None:
+            continue
+        script = "import platform; print(platform.python_version())"
+        result = subprocess.run([python, "-Ic", script], capture_output=True, text=True)
         # A version manager's shim is on the path even if its version is not selected.
-        if python and subprocess.run([python, "-V"], capture_output=True).returncode == 0:
+        if result.returncode == 0 and is_supported_python(result.stdout.strip()):
             return python
     return None
 
@@ -249,9 +269,12 @@ def _create_environment(environment: Path, *locks: Path) -> None:
         _check_disk_full(error, environment)
         if "ensurepip is not" not in str(error):  # Debian's message
             raise
-        fix = f"sudo apt-get update && sudo apt-get install -y python3.{sys.version_info[1]}-venv"
+        # A minimal Debian has no sudo.
+        sudo = "sudo " if os.geteuid() or "SUDO_USER" in os.environ else ""
+        package = f"python3.{sys.version_info[1]}-venv"
         raise InstallError(
-            f"Python's venv package is missing. Run this, and try again:\n  {fix}"
+            "Python's venv package is missing. Run this, and try again:\n"
+            f"  {sudo}apt-get update && {sudo}apt-get install -y {package}"
         ) from None
     # An isolated build would download a build backend without checking its hash.
     sources = ("--only-binary=:all:", f"--no-binary={_SOURCE_ONLY}", "--no-build-isolation")
@@ -300,13 +323,29 @@ def _populate(environment: Path, bundle: _Bundle, role: str) -> None:
     tools = r"site-packages.(pip|setuptools|hatchling|mypyc?)\b"
     with suppress(InstallError):  # a package may contain files for other versions of Python
         _run(python, "-Im", "compileall", "-qq", "-x", tools, environment / "lib")
-    _run(python, "-Im", "smartgw", "version", "--verify")
+    _verify(environment, fix="Fix the error above, or run the installer with another Python.")
     if sys.platform != "win32":
         _write_scripts(environment, is_root=os.geteuid() == 0)
     if sys.platform == "linux":
         # uv copies the permissions that a file had when it entered the cache.
         _run("chmod", "-R", "a+rX,go-w", environment)
         _run("sync", "-f", environment)
+
+
+def _verify(environment: Path, *, fix: str) -> None:
+    """Raise InstallError unless an environment is intact, and can load what its role needs."""
+    try:
+        _run(_program(environment, "python"), "-Im", "smartgw", "version", "--verify")
+    except InstallError as error:
+        raise InstallError(
+            f"{error}\n{environment} failed its check, so nothing was switched to it.\n{fix}"
+        ) from None
+
+
+def _verify_existing(environment: Path) -> None:
+    """Like `_verify`, for an environment that an earlier run has created."""
+    folder = shlex.quote(str(environment))
+    _verify(environment, fix=f"Delete {folder}, and run ./install again in a clone or a release.")
 
 
 def _write_scripts(environment: Path, *, is_root: bool) -> None:
@@ -697,6 +736,7 @@ def _prepare(installation: _Installation, role: str, bundle: _Bundle | None) -> 
         for candidate in ("gateway", role):  # a gateway has everything that a host needs
             environment = installation.versions / bundle.environment_name(candidate)
             if (environment / _COMPLETE).exists() and _program(environment, "python").exists():
+                _verify_existing(environment)
                 break
         else:
             shutil.rmtree(environment, ignore_errors=True)
@@ -841,6 +881,7 @@ def _roll_back(
             environment = _prepare(installation, role, _Bundle(fetch) if fetch else None)
         elif len(history) == 2 and _is_gateway(history[0]) == _is_gateway(history[1]):
             environment = _rebuild_if_broken(installation, history[1])
+            _verify_existing(environment)
         else:
             raise InstallError(
                 f"{installation.root} has no previous version; run ./install --rollback in the "
@@ -1000,15 +1041,11 @@ def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> in
         fetch: Returns a file of the bundle by name, or raises OSError or InstallError. It must
             authenticate the manifest. The default is the release or clone that has this script.
     """
-    if sys.version_info < (3, 11):  # noqa: UP036 - must also run on older versions
+    if not is_supported_python(platform.python_version()):
         if fetch is None and (python := newer_python()):
             os.execv(python, [python, "-I", __file__, *argv])
         _say(f"install: needs Python 3.11 or newer, but this is {platform.python_version()}")
-        _say(
-            "Install one next to it, and run this again:\n"
-            "  Ubuntu 22.04: apt-get install python3.11-venv\n"
-            "  RHEL 9:       dnf install python3.11"
-        )
+        _say(PYTHON_ADVICE)
         return 1
     args = _parse(argv)
     installation = _Installation()

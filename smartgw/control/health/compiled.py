@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.build import native
+from smartgw.base.build.extras import build_tools_command
 from smartgw.base.os import locks
 from smartgw.control.health.problems import NOT_COMPILED
 from smartgw.settings.sections.listen import ListenConfig
@@ -65,7 +66,7 @@ def compilation_findings(
     if disabled:
         fix = "Remove SMARTGW_NATIVE=off from the gateway's environment"
     else:
-        fix = "Install gcc and python3-dev (in a manual setup, also run `smartgw compile`)"
+        fix = f"Run `{build_tools_command()}` (in a manual setup, also `smartgw compile`)"
     yield Finding(NOT_COMPILED, {"fix": fix})
 
 

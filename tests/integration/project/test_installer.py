@@ -5,6 +5,7 @@ tests/e2e/guides/test_upgrade_and_backup.py runs it with the real package under 
 
 import os
 import platform
+import runpy
 import shlex
 import signal
 import subprocess
@@ -21,16 +22,19 @@ from packaging.utils import canonicalize_name
 
 from infra.release import artifacts
 from smartgw.base.build import installer
+from smartgw.base.build.extras import build_tools_command
 from smartgw.client.systemd import unit_file
 from tests.support.gateway import wait_until
 from tests.support.lock_files import pins
 from tests.support.paths import REPO
 
 PROGRAM = """
-import sys
+import os, sys
 
 def main():
     print(VERSION, flush=True)
+    if "--verify" in sys.argv and os.environ.get("BROKEN_VERSION") == VERSION:
+        sys.exit("cannot load a dependency")
     if "--wait" in sys.argv:
         sys.stdin.read()
     sys.exit(7 if {"--fail", "upgrade"} & set(sys.argv) else 0)
@@ -196,6 +200,47 @@ def test_a_failed_command_keeps_the_version_for_a_rollback(root: Path) -> None:
     run(release(root, "2"))
     run(release(root, "3"), "host", "--fail", code=7)
     assert (current(root), kept(root)) == ("2", ["1", "2"])
+
+
+@pytest.mark.slow
+def test_nothing_is_switched_to_an_environment_that_cannot_run(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = release(root, "1"), release(root, "2")
+    run(first, "--role=host")
+    monkeypatch.setenv("BROKEN_VERSION", "2")
+    assert "cannot load a dependency" in run(second, code=1)
+    assert (current(root), kept(root)) == ("1", ["1"])
+    monkeypatch.setenv("BROKEN_VERSION", "1")
+    run(second)
+    for script in (first, root / "install"):
+        assert "failed its check" in run(script, "--rollback", code=1)
+        assert current(root) == "2"
+
+
+@pytest.mark.parametrize(
+    ("version", "is_supported"),
+    [
+        *((version, False) for version in ("3.9.21", "3.10.12", "3.11.0b5", "3.11.0rc1")),
+        *((version, True) for version in ("3.11.0", "3.11.2+", "3.12.3", "3.15.0rc1")),
+    ],
+)
+def test_python_must_be_3_11_0_or_newer(version: str, is_supported: bool) -> None:
+    assert installer.is_supported_python(version) == is_supported
+    assert runpy.run_path(str(REPO / "run"))["is_supported_python"](version) == is_supported
+
+
+@pytest.mark.parametrize(
+    ("manager", "suffix"),
+    [("apt-get", "dev"), ("dnf", "devel")],
+)
+def test_the_headers_to_install_are_those_of_this_python(
+    manager: str, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / manager).symlink_to("/bin/true")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    expected = f"{manager} install -y gcc python3.{sys.version_info.minor}-{suffix}"
+    assert build_tools_command().endswith(expected)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from smartgw.base.build.installer import PYTHON_ADVICE
 from tests.support.lock_files import pins
 from tests.support.paths import REPO
 
@@ -251,11 +252,14 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["run", "install"])
-def test_an_older_python_starts_a_newer_one_or_says_how(script: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("old", ["3.9.2", "3.11.0rc1"])
+def test_an_older_python_starts_a_newer_one_or_says_how(
+    script: str, old: str, tmp_path: Path
+) -> None:
     # The build details stay, because the platform module parses them.
-    version = "3.9.2 " + sys.version.partition(" ")[2]
+    version = f"{old} " + sys.version.partition(" ")[2]
     program = (
-        f"import runpy, sys\nsys.version_info = (3, 9, 2); sys.version = {version!r}\n"
+        f"import runpy, sys\nsys.version = {version!r}\n"
         f"runpy.run_path('{script}', run_name='__main__')"
     )
 
@@ -270,7 +274,11 @@ def test_an_older_python_starts_a_newer_one_or_says_how(script: str, tmp_path: P
     result = start()
     assert result.returncode == 1
     assert "needs Python 3.11 or newer" in result.stderr
-    assert "apt-get install python3.11-venv" in result.stderr
+    assert PYTHON_ADVICE in result.stderr
 
-    (tmp_path / "python3.12").symlink_to(sys.executable)
+    (tmp_path / "python3.12").write_text("#!/bin/sh\necho 3.11.0rc1\n")
+    (tmp_path / "python3.12").chmod(0o755)
+    assert PYTHON_ADVICE in start().stderr
+
+    (tmp_path / "python3.13").symlink_to(sys.executable)
     assert start().stdout.startswith("usage: ")

@@ -261,7 +261,7 @@ def test_an_old_python_hands_over_to_a_newer_one(tmp_path: Path) -> None:
     downloads = load_downloads(tmp_path / "bundle", None)
     old = tmp_path / "python3"
     old.write_text(
-        f"#!{sys.executable}\nimport sys\nsys.version_info = (3, 10, 0)\n"
+        f"#!{sys.executable}\nimport platform, sys\nplatform.python_version = lambda: '3.10.0'\n"
         "del sys.argv[:2]\nexec(sys.argv[0])\n"
     )
     old.chmod(0o755)
