@@ -13,7 +13,6 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
 from smartgw.features.sign_in.data.service_worker import replacement_worker
 from smartgw.features.sign_in.data.sessions import (
-    RENEWAL_SECONDS,
     Redirect,
     Session,
     Sessions,
@@ -31,7 +30,7 @@ from smartgw.features.sign_in.data.tickets import (
     SIGNED_IN_PATH,
 )
 from smartgw.proxy.plugins.basic_auth import withhold_password
-from smartgw.proxy.plugins.caching import made_private, made_uncacheable
+from smartgw.proxy.plugins.caching import made_uncacheable
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.passwords import password_refusal
 from smartgw.proxy.plugins.platform_passwords import without_platform_password
@@ -122,7 +121,6 @@ class GateVisit:
         self._cookies = cookies
         self._verified: dict[str, Session] = {}
         self._new_cookies: list[str] = []
-        self._due_for_renewal: tuple[Session, ...] = ()
         self._ends_at = math.inf
         self._replaces_worker = False
 
@@ -133,9 +131,6 @@ class GateVisit:
             return made_uncacheable(lines)
         for cookie in self._new_cookies:
             lines.append(b"Set-Cookie: " + cookie.encode())
-        for session in self._due_for_renewal:
-            if cookie := self._sessions.renew(session, time.time()):
-                lines = [*made_private(lines), b"Set-Cookie: " + cookie.encode()]
         return lines
 
     def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
@@ -164,7 +159,8 @@ class GateVisit:
             account = cookie_name.removeprefix(browser.ACCOUNT_PREFIX).removesuffix(rule.realm)
             session = self._session(exchange, cookie_name) if account in rule.accounts else None
             if session is not None and session.ticket.account and session.passes(rule, now):
-                self._track(session, rule, now)
+                ends_at = session.ticket.signed_in // 1000 + rule.session_seconds
+                self._ends_at = min(self._ends_at, ends_at)
                 return self._admit(exchange, routed, session)
         name, password = _received_credentials(routed)
         if name is None and _has_key(exchange):
@@ -177,13 +173,6 @@ class GateVisit:
         if _is_forged(exchange) or _is_embedded_in_other_site(exchange):
             return _CROSS_ORIGIN
         return rule.passwords.check(name, password)
-
-    def _track(self, session: Session, rule: SignInPlugin, now: float) -> None:
-        """Note when the rule ends a password session, and whether its cookie needs renewing."""
-        ticket = session.ticket
-        self._ends_at = min(self._ends_at, ticket.signed_in // 1000 + rule.session_seconds)
-        if now >= ticket.renewed + RENEWAL_SECONDS and session not in self._due_for_renewal:
-            self._due_for_renewal += (session,)
 
     def on_password_checked(
         self, rule: SignInPlugin, exchange: Exchange, routed: Routed, result: object
@@ -246,7 +235,6 @@ class GateVisit:
 
     def _admit(self, exchange: Exchange, routed: Routed, session: Session) -> Outcome:
         if _is_forged(exchange):
-            self._due_for_renewal = ()
             return _CROSS_ORIGIN
         change_request(exchange, routed, HeaderChanges(_IDENTITY, [], session.lines))
         routed.user = session.user
@@ -305,7 +293,7 @@ class GateVisit:
         return _page(200, "You are signed out", "You have left this app:", address + _SIGN_IN_LINK)
 
     def _all_sessions(self, exchange: Exchange, now: float) -> list[Session]:
-        """Return the browser's sessions at this hostname, including stale ones."""
+        """Return the browser's sessions at this hostname."""
         names = (browser.SESSION_COOKIE, browser.ACCOUNT_PREFIX)
         cookies = (value for name, value in self._cookies.items() if name.startswith(names))
         sessions = (self._sessions.verify(exchange, cookie, now) for cookie in cookies)
@@ -314,7 +302,7 @@ class GateVisit:
     def _is_signed_in(self, exchange: Exchange) -> bool:
         """Return whether any entry of the app admits one of the browser's sessions."""
         now = time.time()
-        sessions = [each for each in self._all_sessions(exchange, now) if not each.is_stale(now)]
+        sessions = self._all_sessions(exchange, now)
         rules = self._sessions.rules(exchange)
         return any(session.passes(rule, now) for session in sessions for rule in rules)
 
@@ -351,11 +339,8 @@ class GateVisit:
         now = time.time()
         # Open streams are checked often, and there may be more of them than the cache holds.
         if cookie and (session is None or not self._sessions.is_valid(session, now)):
-            is_new_request = session is None
             session = self._sessions.verify(exchange, cookie, now)
             if session is not None:
-                if is_new_request and session.is_stale(now):
-                    return None
                 self._verified[cookie_name] = session
         return session
 

@@ -11,7 +11,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.certificates.settings import CertsConfig
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data import browser
-from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut
+from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.features.sign_in.data.tickets import (
     API_SIGN_OUT_PATH,
     ATTEMPT_SECONDS,
@@ -33,8 +33,6 @@ from smartgw.transport.exchange import Exchange
 from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.identity import decode64, encode64
 
-RENEWAL_SECONDS: Final = 3600
-"""The age at which a response renews the cookie of a password session."""
 _MAX_TARGET_BYTES: Final = 2_500
 _MAX_FORM_TARGET_BYTES: Final = 1_000
 _MAX_HINTS: Final = 200
@@ -88,8 +86,6 @@ class Session:
         lines: the identity headers for the app.
         opened_by: what decrypted the cookie. New settings replace it.
         sign_out_keys: the keys of the records that can end the session.
-        renewal: when the cookie was last renewed, and the Set-Cookie value. It saves encrypting
-            one for each request of a client that keeps the old cookie.
     """
 
     __slots__ = (
@@ -97,7 +93,6 @@ class Session:
         "is_denial_audited",
         "lines",
         "opened_by",
-        "renewal",
         "sign_out_keys",
         "ticket",
         "user",
@@ -108,7 +103,6 @@ class Session:
         self.is_denial_audited = False
         self.opened_by = opened_by
         self.sign_out_keys = ticket.sign_out_keys()
-        self.renewal = 0.0, ""
         self.user = ticket.user.encode()
         self.groups = frozenset(ticket.groups)
         self.lines = [b"Remote-User: " + self.user]
@@ -117,10 +111,6 @@ class Session:
         if ticket.groups:
             names = (name.replace("%", "%25").replace(",", "%2C") for name in ticket.groups)
             self.lines.append(b"Remote-Groups: " + ",".join(names).encode().strip())
-
-    def is_stale(self, now: float) -> bool:
-        """Return whether the cookie is too old for new requests. Open streams outlast it."""
-        return self.ticket.account != "" and now >= self.ticket.renewed + SESSION_SECONDS
 
     def passes(self, rule: SignInPlugin, now: float) -> bool:
         """Return whether an entry admits the session."""
@@ -189,14 +179,6 @@ class Sessions(Extension):
         if not (ticket.account or any(rule.allows(ticket.email, session.groups) for rule in rules)):
             return True
         return await self._plane.control.call(SIGN_OUT, ticket.sign_out())
-
-    def renew(self, session: Session, now: float) -> str:
-        """Return the Set-Cookie value that renews a password session, or "" if it has ended."""
-        if not self.is_valid(session, now):
-            return ""
-        if now >= session.renewal[0] + RENEWAL_SECONDS:
-            session.renewal = now, self._cookie(replace(session.ticket, renewed=int(now)), now)
-        return session.renewal[1]
 
     def sign_out_url(self, exchange: Exchange, now: float) -> str:
         """Return the page that checks for logins of the app's password entries, or "" if none."""
@@ -336,8 +318,7 @@ class Sessions(Extension):
     def _cookie(self, session: Ticket, now: float) -> str:
         assert self._tickets is not None
         sealed = self._tickets.seal(Purpose.SESSION, session)
-        seconds = min(SESSION_SECONDS, session.expires - int(now))
-        return browser.set_cookie(cookie_name_of(session), sealed, seconds)
+        return browser.set_cookie(cookie_name_of(session), sealed, session.expires - int(now))
 
     def _api_origin(self, origin: str) -> str:
         """Return where a visitor who is at an app's origin reaches the API hostname."""

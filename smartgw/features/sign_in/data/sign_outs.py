@@ -16,7 +16,7 @@ from smartgw.proxy.plugins.sign_in import MAX_SESSION_SECONDS
 
 SIGN_OUTS: Final = "sign_outs"
 SESSION_SECONDS: Final = 12 * 3600
-"""How long an app's cookie lasts. It is renewed only if the visitor has entered a password."""
+"""How long a session from the identity provider lasts."""
 MAX_SESSIONS: Final = 20
 """The sessions that one record lists individually."""
 MAX_PEOPLE: Final = 10_000

@@ -65,7 +65,8 @@ class Ticket:
         account: the `account_id` of a visitor who has entered a password.
         signed_in: when the visitor was identified, in Unix milliseconds.
         lifetime: how many seconds after `signed_in` the session ends.
-        renewed: when an app's cookie for a password session was issued, in Unix seconds.
+        renewed: when an app's cookie for a password session was issued, in Unix seconds. During
+            an upgrade, gateways of version 0.1.0 reject a cookie without it.
         user, email, groups: the visitor. `email` is empty unless it is verified.
         has_groups, groups_omitted: whether the provider sent any group, or said that it left them
             out. These only explain a denial.

@@ -118,7 +118,7 @@ async def test_one_password_opens_three_apps_for_a_month(site: PrivateSite, tab:
     await visit(tab, urls[2], "data 200")
 
     site.advance(13 * HOUR)
-    assert await tab.page.evaluate("fetch('/data').then((response) => response.status)") == 401
+    assert await tab.page.evaluate("fetch('/data').then((response) => response.status)") == 200
     for url in urls:
         await visit(tab, url, "data 200")
 
@@ -179,9 +179,7 @@ async def check_installable_app(site: PrivateSite, tab: Dashboard, files: dict[s
     await open_from_cache(tab, url)
 
     site.advance(13 * HOUR)
-    await visit(tab, f"{url}#/notes/7", "data 200")
-    assert await tab.page.evaluate("location.href") == f"{url}#/notes/7"
-    await wait_for_the_apps_worker(tab, url)
+    await open_from_cache(tab, url)
 
     await visit(tab, f"{API}/sign-out", "Sign out?")
     await tab.click("Sign out")
@@ -191,8 +189,9 @@ async def check_installable_app(site: PrivateSite, tab: Dashboard, files: dict[s
     await wait_for_the_apps_worker(tab, url)
 
     site.advance(31 * DAY)
-    await visit(tab, url, FORM_TEXT)
+    await visit(tab, f"{url}#/notes/7", FORM_TEXT)
     await enter_password(tab, "data 200")
+    assert await tab.page.evaluate("location.href") == f"{url}#/notes/7"
     kept = "caches.has('notes').then((has) => has && localStorage.draft)"
     assert await tab.page.evaluate(kept) == "kept"
 
@@ -209,7 +208,7 @@ async def test_a_check_in_the_background_keeps_the_worker(
     await enter_password(tab, "data 200")
     await tab.page.evaluate("navigator.serviceWorker.ready.then(() => 0)")
     await visit(tab, "about:blank", "")
-    site.advance(13 * HOUR)
+    site.advance(31 * DAY)
     statuses: dict[int, str] = {}
 
     def record(event: str, parameters: dict[str, Any]) -> None:

@@ -21,7 +21,7 @@ from tests.support.private_site import (
     run_private_site,
 )
 from tests.support.raw_http import Downstream
-from tests.support.upstreams import Connection, respond_raw
+from tests.support.upstreams import Connection
 
 pytestmark = pytest.mark.slow
 
@@ -150,31 +150,18 @@ def test_only_a_navigation_skips_the_form(site: PrivateSite, client: CookieClien
     assert b"You are signed in" in client.open(form.url).response.body
 
 
-def test_use_renews_a_cookie_until_the_session_ends(
-    site: PrivateSite, client: CookieClient
-) -> None:
-    shared = b"HTTP/1.1 200 OK\r\nCache-Control: public, s-maxage=60\r\nContent-Length: 0\r\n\r\n"
-    url = site.app(site.policy(session_seconds=DAY), respond_raw(shared))
+def test_a_cookie_lasts_as_long_as_its_session(site: PrivateSite, client: CookieClient) -> None:
+    url = site.app(site.policy(session_seconds=7 * DAY))
     sign_in(client, url)
-    assert not client.send(url).header("set-cookie")
-    thief = CookieClient(*site.gateways)
-    thief.cookies.update(client.copy_cookies())
-    for seconds_left in (rb"43200", rb"7\d\d\d"):
-        site.advance(11 * HOUR)
-        response = client.send(url)
-        assert (response.status, response.header("cache-control")) == (200, "private")
-        (cookie,) = response.header_values("set-cookie")
-        flags = rb"; Max-Age=%s; Path=/; Secure; HttpOnly; SameSite=Lax" % seconds_left
-        assert re.fullmatch(rb"__Host-[^;]+" + flags, cookie)
-    assert thief.send(url).status == 401
-    site.advance(2 * HOUR)
+    site.advance(6 * DAY)
+    response = client.send(url)
+    assert (response.status, response.header("set-cookie")) == (200, "")
+    site.advance(DAY + HOUR)
     assert client.send(url).status == 401
     assert not opens(client, url)
 
 
-def test_a_stream_outlasts_its_cookie_but_not_the_session(
-    site: PrivateSite, client: CookieClient
-) -> None:
+def test_a_stream_ends_with_its_session(site: PrivateSite, client: CookieClient) -> None:
     def stream(connection: Connection) -> None:
         while connection.head().raw_target != b"/events":
             connection.reply()
