@@ -19,6 +19,7 @@ from smartgw.base.hostnames import is_localhost
 from smartgw.control.api.anonymous import anonymous_allowance
 from smartgw.control.api.cross_origin import CrossOrigin
 from smartgw.control.api.health import HealthApi, ProblemsApi
+from smartgw.control.api.masking import hide_hashes_from_readers
 from smartgw.control.api.openapi import document
 from smartgw.control.api.operations import (
     MAX_BODY,
@@ -192,7 +193,13 @@ def application(
     """
     meter = metering.middleware(internal=guard.internal)
     app = web.Application(
-        middlewares=[handle_errors, meter, *checks, refuse_methods(routes, guard)],
+        middlewares=[
+            hide_hashes_from_readers,
+            handle_errors,
+            meter,
+            *checks,
+            refuse_methods(routes, guard),
+        ],
         client_max_size=MAX_BODY,
     )
     app[IS_INTERNAL] = guard.internal

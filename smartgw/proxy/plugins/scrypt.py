@@ -20,6 +20,12 @@ _BCRYPT: Final = re.compile(r"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-
 _BCRYPT_BYTES: Final = 72
 """bcrypt uses only this many bytes of a password, so longer passwords are truncated."""
 _MIN_SAFE_LENGTH: Final = 12
+MASK_PREFIX: Final = "hidden:"
+"""Starts the text that stands in for a hash."""
+# This also finds a hash that a message has cut short.
+_HASH_IN_TEXT: Final = re.compile(
+    rb"\$scrypt\$ln=14,r=8,p=1\$[A-Za-z0-9+/$]{22,66}|\$2[aby]\$[0-9]{2}\$[./A-Za-z0-9]{22,53}"
+)
 
 
 def password_warning(password: str) -> str:
@@ -39,6 +45,16 @@ def is_hash(text: str) -> bool:
     """Return whether text is a `hash_password` hash or a bcrypt hash of bounded cost."""
     is_bcrypt = _MIN_BCRYPT_COST <= _bcrypt_cost(text) <= MAX_BCRYPT_COST
     return is_bcrypt or _HASH.match(text) is not None
+
+
+def mask_hashes(text: bytes) -> bytes:
+    """Replace each hash in a text with a digest, so that a diff still shows which ones differ.
+
+    A digest cannot be used to test a password, because the random salt stays hidden.
+    """
+    return _HASH_IN_TEXT.sub(
+        lambda match: (MASK_PREFIX + hashlib.sha256(match[0]).hexdigest()[:12]).encode(), text
+    )
 
 
 def _bcrypt_cost(text: str) -> int:

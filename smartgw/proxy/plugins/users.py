@@ -6,7 +6,7 @@ from typing import Final
 
 from smartgw.base.secrets import split_secret_reference
 from smartgw.proxy.plugins.plugin import PluginSettings
-from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, is_hash
+from smartgw.proxy.plugins.scrypt import MASK_PREFIX, MAX_BCRYPT_COST, is_hash
 
 _MAX_USERS: Final = 100
 _MAX_TEXT: Final = 200
@@ -22,7 +22,13 @@ def read_users(settings: PluginSettings) -> dict[bytes, str]:
         is_secret_reference = (
             hashed is raw_value and split_secret_reference(raw_value)[1] is not None
         )
-        if not is_secret_reference and not is_hash(hashed):
+        if hashed.startswith(MASK_PREFIX):
+            users.refuse(
+                name,
+                "is the placeholder that readers see instead of the hash; read the document again "
+                "with a token that has the write permission",
+            )
+        elif not is_secret_reference and not is_hash(hashed):
             users.refuse(
                 name,
                 "must be a hash from `smartgw secrets hash-password`, or a bcrypt hash "
