@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from smartgw.control.api.application import Api
     from smartgw.control.credential_use import CredentialUse
     from smartgw.control.extensions import Extensions
+    from smartgw.control.staleness import StalenessWatcher
 
 
 class Context(ApiServices):
@@ -20,11 +21,22 @@ class Context(ApiServices):
     """
 
     credential_use: CredentialUse
+    staleness: StalenessWatcher
 
     # Available once all features have been created.
     api: Api
     extensions: Extensions
     """What the optional features provide."""
+
+    def machines(self) -> dict[str, str]:
+        """Return the ID of each machine, running or not, by its name `cluster/gateway`."""
+        listed = self.view.clusters
+        clusters = {
+            self.settings.cluster,
+            *(each.id for each in (listed.clusters if listed else ())),
+        }
+        members_of = self.extensions.members_of
+        return {f"{name}/{member}": member for name in clusters for member in members_of(name)}
 
     def is_member(self, cluster: str, gateway: str | None = None) -> bool:
         """Return whether a cluster, or one of its gateways, is part of the installation now.

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -28,6 +28,7 @@ from smartgw.control.readiness import ReadinessTracker
 from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.services import AppLookup, ClusterSource, HostSource
 from smartgw.control.settings import SettingsResolver
+from smartgw.control.staleness import StalenessWatcher
 from smartgw.control.status import GatewayHealth
 from smartgw.control.sync.acks import AckTracker
 from smartgw.control.sync.applier import ChangeApplier
@@ -117,6 +118,7 @@ class Core(Context):
         )
         self.applier = ChangeApplier(self, self._apply, self.audit.event)
         self.applier.rejected_settings = lambda: self.resolver.rejected
+        self.staleness = StalenessWatcher(self)
         self.recovery = MemoryRecovery(settings.state.dir, self.applier.end_probation)
         self.readiness = ReadinessTracker(self, lambda: self.health.findings())
         self.nats = NatsMonitor(settings)
@@ -139,6 +141,7 @@ class Core(Context):
             revision=lambda: self.state.revision,
         )
         self.acks = AckTracker(self.heartbeat, self.applier, self.store, settings.state.bucket)
+        self.acks.registered = self._registered_gateways
         self.health = GatewayHealth(self, self.readiness, lambda: self.credentials.findings())
         self.monitor = HealthMonitor(
             self,
@@ -165,6 +168,7 @@ class Core(Context):
             partial(load_gateway_identity, settings),
             verify_api_token=features.verify_api_token,
             is_tenant_deleted=features.is_tenant_deleted,
+            stale_since=lambda: self.staleness.stale_since,
         )
         self.api = Api(
             self,
@@ -181,6 +185,12 @@ class Core(Context):
         )
         self.handover = Handover(self, self.api_listeners, self.features)
         self.api.collect_routes()
+
+    def _registered_gateways(self) -> dict[str, Collection[str]]:
+        return {
+            **dict.fromkeys(self.machines(), ()),
+            **self.extensions.remote_gateways.registered(),
+        }
 
     def lost_quorum(self) -> LostQuorum | None:
         return self.extensions.lost_quorum() or super().lost_quorum()
@@ -227,6 +237,7 @@ class Core(Context):
         self.nats.start(self.nats_client, self.store)
         await self.heartbeat.start()
         await self.shared.start()
+        await self.staleness.start()
         self.credential_use.start()
         await self.data_plane.start()
         self.monitor.start()
@@ -286,6 +297,7 @@ class Core(Context):
         """Send the last report to the other gateways, and stop the workers."""
         await cancel_and_wait(self._reloader)
         await self.applier.stop()
+        await self.staleness.stop()
         self.readiness.stop()
         if self._refuse_timer is not None:
             self._refuse_timer.cancel()

@@ -112,7 +112,7 @@ class ReadinessTracker:
 
     def _pending(self) -> Sequence[str]:
         context = self._context
-        if missing := context.shared.missing():
+        if missing := context.shared.missing() or context.staleness.missing():
             return missing
         if not context.data_plane.loaded:
             return ("state: still loading the registered apps",)

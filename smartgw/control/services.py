@@ -94,6 +94,14 @@ class ClusterSource(Protocol):
         """Return the seconds since the list was confirmed at its origin, or None without a list."""
 
 
+class StalenessHealth(Protocol):
+    """What a stale state means for health and readiness. See `StalenessWatcher`."""
+
+    def missing(self) -> Sequence[str]: ...
+    def findings(self) -> Iterable[Finding]: ...
+    def with_deadline(self, findings: Iterable[Finding]) -> Iterable[Finding]: ...
+
+
 class HealthHooks(Protocol):
     """How a `Feature` reports its health and readiness."""
 
@@ -123,6 +131,8 @@ class Services:
     """The store for writing the shared state, or None on a remote gateway."""
     applier: ChangeApplier
     """Applies the shared state and acknowledges changes."""
+    staleness: StalenessHealth
+    """Decides when the shared state is too stale to admit anyone by."""
     heartbeat: Heartbeat
     """Exchanges reports and queries with the other gateways."""
     recovery: MemoryRecovery

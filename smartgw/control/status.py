@@ -53,7 +53,8 @@ class GatewayHealth:
         """Yield the current findings, except for those that only `Feature.check` produces."""
         context = self._context
         counters = context.data_plane.counters()
-        yield from context.nats.findings()
+        yield from context.staleness.findings()
+        yield from context.staleness.with_deadline(context.nats.findings())
         yield from self._issuer_findings()
         yield from context.data_plane.findings()
         yield from context.recovery.findings(time.time())
@@ -74,7 +75,8 @@ class GatewayHealth:
             yield Finding(PYTHON_CHANGED, {"machines": f"gateway {context.settings.gateway}"})
         for feature in context.features:
             yield from feature.findings()
-        yield from bucket_findings(context.nats_client, context.shared.findings())
+        state_findings = bucket_findings(context.nats_client, context.shared.findings())
+        yield from context.staleness.with_deadline(state_findings)
 
     async def status(self) -> dict[str, Any]:
         """Return the status as JSON values, by section."""

@@ -158,7 +158,7 @@ class Filters:
 
     def _configuration(self) -> object:
         """Return a value that changes whenever requests in progress must be authorized again."""
-        return [self._targets.snapshot, self.platform, self.select_variant]
+        return [self._targets.snapshot, self.platform, self.select_variant, self.callers.stale]
 
     def add(self, entry: Filter, *, before: str | None = None) -> None:
         """Add a filter before the filter with the name `before`, or else at the end of the table.
@@ -608,7 +608,12 @@ class Filters:
         is_open = access is None and exchange.forward_token is None and exchange.routed is None
         result: Reason | FilterAction | None = None
         # A credential is handled even on an open app, so that it does not reach the host.
-        if not is_open or headers.CREDENTIAL in exchange.request.captured:
+        # With a stale state, an open app may have been closed since.
+        if (
+            not is_open
+            or headers.CREDENTIAL in exchange.request.captured
+            or self.callers.stale is not None
+        ):
             if is_open and exchange.vhost is self._targets.own_vhost:
                 return None  # API tokens look like API keys, and the API verifies them itself.
             result = self.callers.authenticate(exchange, access)

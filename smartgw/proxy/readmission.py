@@ -66,6 +66,8 @@ class AdmittedRequest:
         assert exchange.vhost is not None
         if not exchange.vhost.app_id:
             return None  # the gateway's API ends its own streams
+        if (stale := filters.callers.stale_refusal(exchange)) is not None:
+            return stale
         if exchange.forward_token is not None:
             # The gateway that the client connected to checks everything else.
             target = targets.snapshot.app(exchange.forward_token.app_id)

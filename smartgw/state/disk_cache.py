@@ -57,7 +57,7 @@ _YIELD_EVERY: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """A state loaded from disk, and the Unix time at which it was active."""
+    """A state loaded from disk, and the Unix time at which it was known to be current."""
 
     state: ConfigState
     time: float
@@ -179,7 +179,11 @@ def _record(key: str, line: bytes, values: RecordValues) -> Stored | Skipped:
 
 
 class StateFileWriter(BundleWriter[SavedState]):
-    """Persists the state that a callback returns. The state is immutable and thread-safe."""
+    """Persists the state that a callback returns. The state is immutable and thread-safe.
+
+    `age` returns the seconds since the state was last known to be current. The files are dated back
+    by that much, or a restart would make a stale state count as fresh.
+    """
 
     def __init__(
         self,
@@ -187,8 +191,10 @@ class StateFileWriter(BundleWriter[SavedState]):
         scope: BundleScope,
         seed_file: Path | None,
         state: Callable[[], ConfigState],
+        age: Callable[[], float | None] = lambda: None,
     ) -> None:
         super().__init__(folder, seed_file)
+        self._age = age
         self._scope = scope
         self._get_state = state
         self._saved: ConfigState | None = None
@@ -224,13 +230,15 @@ class StateFileWriter(BundleWriter[SavedState]):
         self._files.record_generation(HighestSeen(state.generation), now)
 
     def _write_state(self, state: ConfigState, now: float) -> None:
-        files, stamp = self._files, Stamp(self._scope.cluster, state.generation, now)
+        files = self._files
+        current_at = now - (self._age() or 0.0)
+        stamp = Stamp(self._scope.cluster, state.generation, current_at)
         files.lock()
         # After a failed write, the journal's tail is unknown, so the next write must start over.
         before, self._saved = self._saved, None
         identity = files.identity()
         if before is None or self._journal_bytes_left < 0 or state.generation < before.generation:
-            bundle = bundle_of(state, self._scope, now, identity)
+            bundle = bundle_of(state, self._scope, current_at, identity)
             if state.generation < files.highest_seen().generation:
                 files.record_generation(
                     HighestSeen(state.generation), now

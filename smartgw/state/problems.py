@@ -65,6 +65,16 @@ CHANGES_BLOCKED = ProblemType(
     caused_by=(NATS_DOWN,),
     symptom=True,
 )
+STATE_STALE = ProblemType(
+    id="state_stale",
+    severity=Severity.CRITICAL,
+    message="{gateway} refuses passwords, keys and tokens, because {why}.",
+    effect="{effect}",
+    next=(
+        "Restore its access to the shared state. On its machine, this names the cause: smartgw "
+        "status --context local"
+    ),
+)
 CHANGE_NOT_APPLIED = ProblemType(
     id="change_not_applied",
     severity=Severity.WARNING,

@@ -6,8 +6,9 @@ from typing import Final, get_args
 
 from smartgw.base.permissions import Permissions
 from smartgw.state.config_state import ConfigState, StateChange, links_at
+from smartgw.state.credentials import credential_of
 from smartgw.state.effects import Effect, EffectCode
-from smartgw.state.kinds import kind_at, path_of
+from smartgw.state.kinds import Record, kind_at, path_of
 
 MAX_WARNINGS: Final = 100
 
@@ -21,6 +22,16 @@ def is_visible(effect: Effect, permissions: Permissions, *states: ConfigState) -
     return all(map(permissions.can_access, tenants)) if tenants else permissions.can_access(None)
 
 
+def _ends_credential(old_record: Record | None, new_record: Record | None) -> bool:
+    """Return whether a write removes a credential, or one of its secrets or tenants."""
+    if (old := credential_of(old_record)) is None:
+        return False
+    new = credential_of(new_record)
+    if new is None or new.id != old.id:
+        return True
+    return not {*old.digests, *old.tenants} <= {*new.digests, *new.tenants}
+
+
 @dataclass(slots=True)
 class Review:
     """Collects the effects of one API call.
@@ -28,11 +39,13 @@ class Review:
     Attributes:
         forced: Whether effects that need confirmation are allowed.
         stops: Whether the call ends before its first write.
+        revokes: Whether a change takes someone's access away. See also `is_revocation`.
         by_cause: The effects, by the key of the changed record. A retry replaces its entries.
     """
 
     forced: bool = True
     stops: bool = False
+    revokes: bool = False
     by_cause: dict[str, list[Effect]] = field(default_factory=dict)
 
     @property
@@ -49,8 +62,14 @@ class Review:
             by_message.setdefault(effect.message, effect)
         return list(by_message.values())
 
+    @property
+    def is_revocation(self) -> bool:
+        """Whether the caller must learn of the gateways that have not applied the change."""
+        return self.revokes or any(effect.code == "revoked" for effect in self.effects)
+
     def add(self, permissions: Permissions, before: ConfigState, change: StateChange) -> None:
         """Record those effects of a change that the caller may see."""
+        self.revokes |= any(_ends_credential(before.record(key), change[key]) for key in change)
         hooks = {key: hook for key in change if (hook := links_at(key).effects) is not None}
         if not hooks:
             return

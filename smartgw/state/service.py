@@ -202,6 +202,7 @@ class SharedState(SyncedState):
                 BundleScope(settings.cluster, settings.gateway, ALL_TENANTS),
                 settings.identity.seed_file,
                 lambda: self.store.state,
+                lambda: self.store.age,
             )
 
     async def load(self) -> ConfigState | None:

@@ -135,6 +135,7 @@ class JetStreamStore:
         self._write_error = ""
         self._has_probe_failed = self._is_storage_suspect = False
         self._leaderless_checks = 0
+        self._isolated_at: float | None = None
         self._is_disk_full = is_disk_full
         self._counters = dict.fromkeys(("conflicts", "write_failures"), 0)
 
@@ -195,11 +196,24 @@ class JetStreamStore:
 
     @property
     def age(self) -> float | None:
-        if self.live:
+        # A replica without a quorum keeps the watch alive, although it gets no more changes.
+        is_isolated = self._isolated_at is not None and (not self.live or self.lost_quorum)
+        if self.live and not is_isolated:
             return 0.0
-        if self._follower.lost_at is not None:
-            return time.monotonic() - self._follower.lost_at
+        lost_at = self._isolated_at if is_isolated else self._follower.lost_at
+        if lost_at is not None:
+            return time.monotonic() - lost_at
         return None if self._restored_at is None else max(0.0, time.time() - self._restored_at)
+
+    @property
+    def may_be_behind(self) -> bool:
+        """Whether changes may fail to arrive, even if it is too early to report a problem."""
+        return bool(self.fault) or self._has_probe_failed
+
+    @property
+    def received_revision(self) -> int:
+        """How far the bucket has been read, including entries that are not applied yet."""
+        return self._view.received_revision
 
     @property
     def counters(self) -> dict[str, int]:
@@ -265,10 +279,10 @@ class JetStreamStore:
         """
         if not self.fault:
             await self._probe()
-        if (self.fault or self._has_probe_failed) and await self._is_leaderless():
-            self._leaderless_checks += 1
-        else:
-            self._leaderless_checks = 0
+        is_leaderless = self.may_be_behind and await self._is_leaderless()
+        self._leaderless_checks = self._leaderless_checks + 1 if is_leaderless else 0
+        if self.live:
+            self._isolated_at = (self._isolated_at or time.monotonic()) if is_leaderless else None
 
     async def _is_leaderless(self) -> bool:
         """Return whether the bucket lacks a majority, as opposed to a connection or permission."""

@@ -134,6 +134,7 @@ class Finding:
         tenant_apps: The apps whose tenants see the problem, unless the subject is itself an app.
         cause: The problem under which this one is shown, if both are active.
         repeats_cause: The problem adds nothing to its `cause`, and so does not begin.
+        effect_note: A sentence that follows the effect of the problem type.
     """
 
     type: ProblemType
@@ -146,6 +147,7 @@ class Finding:
     tenant_apps: Sequence[str] = ()
     cause: ProblemKey | None = None
     repeats_cause: bool = False
+    effect_note: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +192,7 @@ def render_finding(finding: Finding, gateway: Subject, runtime: Runtime | None =
         subject=gateway if finding.subject is None else finding.subject,
         severity=finding.severity or finding.type.severity,
         message=_format_text(finding.type.message, facts),
-        effect=_format_text(finding.type.effect, facts),
+        effect=f"{_format_text(finding.type.effect, facts)} {finding.effect_note}".rstrip(),
         next=_format_text(advice, facts),
         requests=finding.requests,
         tenant_apps=finding.tenant_apps,

@@ -19,6 +19,7 @@ from smartgw.base.client_ip import pack_ipv4, parse_client_ip
 from smartgw.base.hostnames import hostname_of
 from smartgw.routing.clusters import peer_hello
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, ForwardToken, Keyring, verify
+from smartgw.routing.clusters.recent_changes import NO_RECENT_CHANGES, RecentChanges
 from smartgw.routing.clusters.recent_moves import NO_RECENT_MOVES, RecentMoves
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.labels import TokenFault
@@ -278,10 +279,15 @@ class ForwardVerifier:
         self._counters = counters
         self._offset = time.time() - loop.time()
         self._recent_moves = NO_RECENT_MOVES
+        self._recent_changes = NO_RECENT_CHANGES
 
     def set_recent_moves(self, moves: RecentMoves) -> None:
         """Set the moves that a gateway can ask for in its handshake."""
         self._recent_moves = moves
+
+    def set_recent_changes(self, changes: RecentChanges) -> None:
+        """Set the changes that a gateway can ask about in its handshake."""
+        self._recent_changes = changes
 
     def open(
         self, request: RequestHead, hello: bytes, idle_timeout: float
@@ -311,6 +317,7 @@ class ForwardVerifier:
             now_ms=self._now_ms(),
             idle_timeout=idle_timeout,
             recent_moves=self._recent_moves,
+            recent_changes=self._recent_changes,
         )
         if isinstance(answer, TokenFault):
             self._counters.peer_connections_rejected[answer] += 1

@@ -32,7 +32,7 @@ DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
     smartgw.base: allowance backlog build certificate_keys encryption http_client os slices
     smartgw.control: api core credential_use handover limit_table monitor readiness recovery
-        settings status workers
+        settings staleness status workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
     smartgw.control.sync: acks applier
     smartgw.features.*: api cli data feature service settings

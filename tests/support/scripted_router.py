@@ -236,7 +236,7 @@ class Script:
             exchanges=lambda: [self.exchange],
             relays=self.relays,
             overload=SimpleNamespace(table_changed=_ignore),
-            token_verifier=SimpleNamespace(set_recent_moves=_ignore),
+            token_verifier=SimpleNamespace(set_recent_moves=_ignore, set_recent_changes=_ignore),
         )
         updater = TableUpdater(_SETTINGS, proxy, server, self._handlers)
         config = AppConfig(owner=self.scenario.owner)

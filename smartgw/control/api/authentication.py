@@ -37,6 +37,7 @@ from smartgw.base.http_client import fetch
 from smartgw.base.jwks import MAX_JWKS_BYTES, NO_KEYS, InvalidKeySet, KeySet, parse_keys
 from smartgw.base.permissions import ALL_PERMISSIONS, Permission, Permissions
 from smartgw.client.operator_proof import FILE_NAME, proof
+from smartgw.control.api.responses import ApiError
 from smartgw.control.health.problems import ISSUER_DOWN
 from smartgw.proxy.auth.jwt import (
     Caller,
@@ -172,6 +173,12 @@ class DashboardSignIn:
         issuer, subject, *denied = claims
         permissions = Permissions(granted=ALL_PERMISSIONS.difference(denied, [Permission.ADMIN]))
         return Caller(Role.SERVICE, issuer, subject, subject, permissions=permissions)
+
+    def issued_at(self, header: str) -> float:
+        """Return when the token in a header that `caller` accepts was issued."""
+        match = _DASHBOARD_TOKEN.fullmatch(header)
+        assert match is not None
+        return int(match[2]) - TOKEN_SECONDS
 
     def _proof(self, text: str) -> str:
         return hmac.new(self._key, text.encode(), "sha256").hexdigest()
@@ -336,7 +343,8 @@ class Credentials:
 
     `operator` holds the operator token, which is accepted as a service on the internal listener.
     `identity` returns the key that signs dashboard tokens, or None. `refused` counts rejections by
-    reason. `verify_api_token` and `is_tenant_deleted` consult the shared state.
+    reason. `verify_api_token` and `is_tenant_deleted` consult the shared state. `stale_since`
+    returns the Unix time since which that is too stale to admit anyone but the operator, or None.
     """
 
     def __init__(
@@ -349,7 +357,9 @@ class Credentials:
             CredentialRefusal.UNKNOWN_KEY
         ),
         is_tenant_deleted: Callable[[str], bool] = lambda _: False,
+        stale_since: Callable[[], float | None] = lambda: None,
     ) -> None:
+        self._stale_since = stale_since
         self.operator = operator
         self.verify_api_token = verify_api_token
         self.is_tenant_deleted = is_tenant_deleted
@@ -407,7 +417,26 @@ class Credentials:
         """Return the caller for a dashboard token, or None for any other credential."""
         if len(headers) != 1 or not headers[0].startswith("Bearer smartgw-dashboard-"):
             return None
-        return self.page.caller(headers[0], time.time())
+        caller = self.page.caller(headers[0], time.time())
+        since = self._stale_since()
+        # Since then, only the operator has been able to get a sign-in link here.
+        if (
+            caller is not None
+            and since is not None
+            and self.page.issued_at(headers[0]) < int(since)
+        ):
+            self.refuse_if_stale()
+        return caller
+
+    def refuse_if_stale(self) -> None:
+        """Raise ApiError if any credential may have been revoked without this gateway knowing."""
+        if self._stale_since() is not None:
+            raise ApiError(
+                503,
+                "state_stale",
+                "this gateway's copy of the shared state is too stale to check tokens; use "
+                "another gateway, or run the command on its machine with --context local",
+            )
 
     async def service(
         self,
@@ -439,12 +468,16 @@ class Credentials:
         Args:
             before_reload: Called before waiting for an issuer's keys, which anyone can cause with
                 an unknown key id. It may raise an error to reject the request.
+
+        Raises:
+            ApiError: See `refuse_if_stale`.
         """
         verdict = self._api_token_verdict(headers)
         if isinstance(verdict, CredentialRefusal):
             self._refuse(verdict, API_TOKEN_ISSUER)
             return None
         if verdict is not None:
+            self.refuse_if_stale()
             return verdict
         token = extract_bearer_token(headers)
         verdict = self._verify(token)
@@ -457,6 +490,7 @@ class Credentials:
             if await self._renew(token):
                 verdict = self._verify(token)
         if isinstance(verdict, Caller):
+            self.refuse_if_stale()
             return verdict
         claims = token if isinstance(token, CredentialRefusal) else peek_claims(token)
         issuer = "" if isinstance(claims, CredentialRefusal) else claims.issuer

@@ -22,7 +22,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.relay import ReadCall
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.api.services import ApiServices, problem_types
 from smartgw.control.health.heartbeat import (
     SharedProblem,
@@ -215,7 +215,10 @@ class HealthApi(Endpoints, tag="health"):
         readiness = self._gateway.readiness.check()
         headers = call.request.headers.getall("Authorization", ())
         credentials = self._gateway.credentials
-        caller = await credentials.service(headers, internal=True) if headers else None
+        try:
+            caller = await credentials.service(headers, internal=True) if headers else None
+        except ApiError:
+            caller = None  # a stale state refuses the token, which must not decide the readiness
         if (
             caller is None
             or not caller.permissions.can_access(None)

@@ -14,7 +14,9 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import MAX_WAIT_SECONDS, WARNINGS_HEADER
 from smartgw.control.api.operations import ApiRequest, BoundOperation, Reply
 from smartgw.control.api.responses import bad_parameter
+from smartgw.control.api.revocation import unapplied_effect
 from smartgw.control.api.services import ApiServices
+from smartgw.control.sync.acks import AckResults
 from smartgw.state.disk.bundle import GENERATION_HEADER
 from smartgw.state.interface import AUTHORSHIP, Authorship, DryRunComplete
 from smartgw.state.review import Review
@@ -29,6 +31,8 @@ _MAX_HEADER_BYTES: Final = 3_000
 ROUTING_TIMEOUT: Final = 2.0
 """Seconds that a write waits for this gateway's own routing table and disk cache. The change is
 stored either way, so a frozen worker or very large rules must not hold up the response."""
+REVOCATION_TIMEOUT: Final = 3
+"""Seconds that a revocation without `wait` waits before it names the gateways that lack it."""
 
 
 class WriteWaiter:
@@ -83,10 +87,17 @@ class WriteWaiter:
                         await self._gateway.reloaded.wait()
                         await self._gateway.data_plane.wait_applied()
                         await self._gateway.shared.wait_until_saved(retry=False)
+                if author.generation and review.is_revocation:
+                    answers = await self._gateway.acks.wait(
+                        generation, REVOCATION_TIMEOUT, (), author.tenants
+                    )
+                    self._name_lagging_gateways(author, answers)
                 return _add_warnings(reply, review)
             answers = await self._gateway.acks.wait(
                 generation, seconds, author.unchanged_generations, author.tenants
             )
+            if author.generation and review.is_revocation:
+                self._name_lagging_gateways(author, answers)
             if not call.can_access(None):
                 remote = [
                     report for report, _ in self._gateway.heartbeat.state_peers() if report.tenants
@@ -101,6 +112,11 @@ class WriteWaiter:
             return _add_warnings(reply, review)
 
         return operation, write
+
+    def _name_lagging_gateways(self, author: Authorship, answers: AckResults) -> None:
+        lagging = self._gateway.acks.lagging(answers, author.tenants)
+        if (effect := unapplied_effect(lagging, author.permissions)) is not None:
+            author.review.by_cause.setdefault("", []).append(effect)
 
     def _audit_outcome(self, author: Authorship) -> None:
         """Record each gateway's result for a change in the audit log."""

@@ -8,6 +8,7 @@ from smartgw.state.problems import (
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
     NATS_DOWN,
+    STATE_STALE,
 )
 from smartgw.telemetry.problem import (
     ProblemKey,
@@ -197,6 +198,7 @@ CORE_PROBLEMS = (
     RESTART_REQUIRED,
     ROTATION_UNFINISHED,
     SETTING_MISSING,
+    STATE_STALE,
     PROCESS_FAILING,
     PROCESS_REPLACED,
 )

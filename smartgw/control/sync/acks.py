@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -157,7 +157,12 @@ def _may_name(permissions: Permissions, report: GatewayReport) -> bool:
 
 
 class AckTracker:
-    """Reports the changes that this gateway applied, and waits for other gateways' results."""
+    """Reports the changes that this gateway applied, and waits for other gateways' results.
+
+    Attributes:
+        registered: Returns the gateways that the shared state lists, whether they report or not:
+            the machines as `cluster/gateway`, and the remote gateways by ID, with their tenants.
+    """
 
     def __init__(
         self,
@@ -166,6 +171,7 @@ class AckTracker:
         store: JetStreamStore | None,
         bucket: str,
     ) -> None:
+        self.registered: Callable[[], Mapping[str, Collection[str]]] = dict
         self._applier = applier
         self._store = store
         self._bucket = bucket
@@ -212,6 +218,27 @@ class AckTracker:
         finally:
             self._awaited.remove(generation)
         return current_results()
+
+    def lagging(
+        self, results: AckResults, tenants: Collection[str | None]
+    ) -> dict[str, Collection[str]]:
+        """Return the other gateways that lack a change, with the tenants of the remote ones.
+
+        Unlike `results`, this includes the gateways that have stopped, or were never heard from.
+        """
+        reports = {report.name: report for report, _ in self._heartbeat.state_peers()}
+        lagging: dict[str, Collection[str]] = {
+            name: reports[name].tenants
+            for name in (*results.silent, *results.refused)
+            if name in reports
+        }
+        heard = {report.gateway if report.tenants else name for name, report in reports.items()}
+        for name, served in self.registered().items():
+            is_affected = not (served and tenants) or not {None, *served}.isdisjoint(tenants)
+            if is_affected and name not in heard:
+                lagging[name] = served
+        lagging.pop(self._heartbeat.name, None)
+        return lagging
 
     def _check_change(self, state: ConfigState, change: StateChange) -> None:
         reports = self._heartbeat.state_peers

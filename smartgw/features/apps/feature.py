@@ -35,7 +35,7 @@ from smartgw.features.apps.queries import (
     routing_update,
 )
 from smartgw.features.apps.records import Policy, RulesHead
-from smartgw.proxy.worker import topics
+from smartgw.features.apps.restrictions import note_revocation, restricted_apps
 from smartgw.routing.rules.plugin_entry import POLICY_NAME
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
@@ -69,6 +69,7 @@ class AppsFeature(Feature):
         self._deletions = deletions
         self._monitor = BypassMonitor(context)
         self._executor = TenantExecutor()
+        self._applied: ConfigState | None = None
 
     async def load(self) -> None:
         context = self.context
@@ -81,6 +82,7 @@ class AppsFeature(Feature):
                 lambda state, change: check_policies(state, change, time.time())
             )
             context.store.checks.append(partial(check_loadable, self._load_encryptor))
+            context.store.checks.append(note_revocation)
             context.store.preparations.append(self._preparation)
             context.store.checks.append(
                 lambda state, change: check_catalogs(
@@ -111,16 +113,14 @@ class AppsFeature(Feature):
             changed_apps(changed),
             linked_apps(changed),
         )
+        before, self._applied = self._applied, state
+        restricted = None if before is None else restricted_apps(before, state, changed)
+        self.context.staleness.record_change(changed, restricted)
 
     async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]:
         return await asyncio.to_thread(_unreadable_rules, self.context.state, keys)
 
     async def check(self, now: float) -> Sequence[Finding]:
-        # Protected apps fail closed when the shared state is too stale to authorize callers.
-        context = self.context
-        age = context.shared.source.age
-        stale = age is not None and age > context.settings.access.max_staleness
-        context.data_plane.publish(topics.ACCESS_STALE, stale)
         return await self._monitor.check()
 
     def findings(self) -> Iterable[Finding]:

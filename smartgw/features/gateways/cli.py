@@ -143,7 +143,7 @@ def _remove(args: argparse.Namespace) -> int:
             "`smartgw gateways leave` or `smartgw gateways remove`"
         )
     api.result(response)
-    text = f"removed {args.gateway}; it keeps serving its last bundle until you stop it"
+    text = f"removed {args.gateway}; it stops serving within a minute of reaching a source"
     return print_result(args, {"removed": args.gateway}, [text])
 
 

@@ -184,8 +184,8 @@ class RegistrationsApi(Endpoints, tag="gateways"):
     async def delete_remote_gateway(self, call: ApiRequest) -> Reply:
         """Remove a remote gateway.
 
-        The gateway receives no more bundles, and changes no longer wait for it. It keeps serving
-        its last bundle until it is stopped.
+        The gateway receives no more bundles, and changes no longer wait for it. It stops serving
+        within a minute of its next contact with a source.
         """
         name = _gateway_id(call)
         return await self._records.delete(call, gateway_key(name), {"remote_gateway": name})
@@ -201,10 +201,12 @@ class RegistrationsApi(Endpoints, tag="gateways"):
 
 def check_gateway_id_free(gateway: Context, name: str) -> None:
     """Raise ApiError if a regular gateway has this ID, so that it cannot be impersonated."""
-    if any(
-        report.gateway == name and not report.tenants
-        for report, _ in gateway.heartbeat.state_peers()
-    ):
+    reports = (report for report, _ in gateway.heartbeat.state_peers())
+    stopped = (entry.report for entry in gateway.heartbeat.presence())
+    has_reported = any(
+        report.gateway == name and not report.tenants for report in (*reports, *stopped)
+    )
+    if has_reported or name in gateway.machines().values():
         message = f"{name} is already the ID of a regular gateway; choose a different ID"
         raise ApiError(409, "name_taken", message)
 
@@ -213,6 +215,9 @@ def _gateway_id(call: ApiRequest) -> str:
     return parameter(partial(check_id, "gateway id"), call.path["gateway"], "gateway")
 
 
+NOT_FOLLOWING: Final = (
+    "this gateway is not currently following the shared state; try another gateway"
+)
 _NO_KEY: Final = ResponseSpec(409, "This gateway has no key to sign bundles.")
 _DISCONNECT_CHECK_SECONDS: Final = 1.0
 """How often a long poll checks whether its client disconnected or this gateway is stopping."""
@@ -283,9 +288,7 @@ class BundlesApi(Endpoints, tag="gateways"):
             # Authenticate on every iteration, because the token or tenants may have changed.
             desired, caller = durable.state, remote_caller(self._gateway, call)
             if query.have and (durable.age or self._gateway.drain.phase is not Phase.SERVING):
-                raise unavailable(
-                    "this gateway is not currently following the shared state; try another gateway"
-                )
+                raise unavailable(NOT_FOLLOWING)
             is_final = loop.time() >= end or call.request.transport is None
             # The caller may have polled a gateway that is slightly ahead of this one.
             if is_final or (

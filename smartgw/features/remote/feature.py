@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from smartgw.control.api.operations import BoundOperation, Operation
+from smartgw.control.api.responses import unavailable
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions, RemoteGateways, RemoteMode
 from smartgw.control.feature import Feature, PathParameter
@@ -18,7 +19,7 @@ from smartgw.features.credentials.tokens.records import (
     gateway_key,
     tokens_in,
 )
-from smartgw.features.remote.api import BundlesApi, RegistrationsApi
+from smartgw.features.remote.api import NOT_FOLLOWING, BundlesApi, RegistrationsApi
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
@@ -85,7 +86,9 @@ class RemoteFeature(Feature, RemoteGateways):
         return tuple(key for key, tenants in self._pinned if owners.issubset(tenants))
 
     async def check(self, now: float) -> Sequence[Finding]:
-        """Forget the remote gateways that are no longer registered."""
+        """Forget the remote gateways that are no longer registered, or notice that this is one."""
+        if self._state is not None:
+            self.context.staleness.learn(self._state.missed)
         heartbeat = self.context.heartbeat
         state = self.context.state
         for report in [
@@ -102,7 +105,11 @@ class RemoteFeature(Feature, RemoteGateways):
             None if durable is None else calling_gateway(request, durable.state, terminators)
         )
         if registration is None:
+            # A remote gateway stops serving after a 401, so only a current state may cause one.
+            if durable is not None and durable.age != 0:
+                raise unavailable(NOT_FOLLOWING)
             return None
+        self.context.credentials.refuse_if_stale()
         self.context.credential_use.note(registration.id)
         return Caller(Role.SERVICE, "remote gateway", registration.name, registration.name)
 

@@ -10,6 +10,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,7 @@ from smartgw.features.credentials.remote.client import (
     SourceUnavailable,
 )
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
+from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.disk.bundle import DELTA_FORMAT, HighestSeen, SnapshotRefused, signer_of
@@ -133,6 +135,7 @@ class BundleFollower:
 
     Attributes:
         refusal: Why the last bundle was rejected, or None.
+        missed: What the sources' responses have shown to be missing since the last successful poll.
     """
 
     def __init__(
@@ -146,6 +149,7 @@ class BundleFollower:
         self.loaded = False
         self.fault = "no source has responded yet"
         self.refusal: ReportedRefusal | None = None
+        self.missed = MissedChanges()
         self.counters: Counter[str] = Counter()
         self._client = client
         self._recipient = recipient
@@ -202,6 +206,9 @@ class BundleFollower:
                 pause = _POLL_INTERVAL
             except SourceUnavailable as error:
                 pause = min(2 * pause, _MAX_RETRY_SECONDS)
+                if error.status == HTTPStatus.UNAUTHORIZED:
+                    # It has been deleted or has lost its token, so no change will ever reach it.
+                    self.missed = MissedChanges(self.state.generation + 1, all_apps=True)
                 self._failed(str(error))
             except SnapshotRefused as error:
                 # The next poll fetches a full bundle. Reset the backoff if the state has changed,
@@ -246,6 +253,7 @@ class BundleFollower:
                 reason=rejection.fault,
                 detail=rejection.detail[:256],
             )
+            self.missed = self.missed.merged_with(MissedChanges(response.generation))
             raise
         self._verified = verified
         self._seen = verified.seen
@@ -260,6 +268,7 @@ class BundleFollower:
 
     def _mark_synced(self, response: SourceResponse) -> None:
         self.fault = ""
+        self.missed = MissedChanges()
         self._synced_at = time.time() - response.age
         if self._cache is not None:
             self._cache.synced_at = self._synced_at
@@ -332,6 +341,11 @@ class RemoteState(SyncedState):
         await cancel_and_wait(*tasks)
         await super().stop()
         await self._client.close()
+
+    @property
+    def missed(self) -> MissedChanges:
+        """See `BundleFollower.missed`."""
+        return self._follower.missed
 
     def report(self, report: GatewayReport) -> None:
         """Send this gateway's report to a source soon."""

@@ -27,8 +27,10 @@ from smartgw.proxy.auth.api_keys import (
     verify_key,
 )
 from smartgw.proxy.auth.issued_tokens import IssuedTokens
+from smartgw.proxy.auth.staleness import needs_current_state
 from smartgw.proxy.plugins import consumers
 from smartgw.routing.access_config import AppAccessConfig
+from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.routing.consumer import (
     WRONG_KIND,
     CallerRefusal,
@@ -316,7 +318,7 @@ class Authenticator:
 
     Attributes:
         source: provides the issuers' signing keys, or None if there is no provider.
-        stale: whether the shared state is too old to make access decisions.
+        stale: the known missed changes if the state is too stale to admit anyone by, or None.
         watch: terminates open requests that are no longer allowed.
         on_key_used: receives the IDs of the API keys that are in use.
     """
@@ -341,14 +343,22 @@ class Authenticator:
         self._auth: AuthConfig | None = None
         self._issued = IssuedTokens(())
         self.source = source
-        self.stale = False
+        self.stale: MissedChanges | None = None
         self.on_key_used = on_key_used
         self._reported_keys: set[str] = set()
         self._report_timer: asyncio.TimerHandle | None = None
 
-    def set_stale(self, stale: bool) -> None:
-        """Record whether the shared state is too old to make access decisions."""
+    def set_stale(self, stale: MissedChanges | None) -> None:
+        """Set `stale`."""
         self.stale = stale
+
+    def stale_refusal(self, exchange: Exchange) -> CallerRefusal | None:
+        """Refuse a new or open request that the current shared state might no longer admit."""
+        stale, vhost, routed = self.stale, exchange.vhost, exchange.routed
+        if stale is None or vhost is None:
+            return None
+        target = exchange.request.target
+        return _STALE if needs_current_state(stale, vhost, routed, target) else None
 
     def configure(self, auth: "AuthConfig") -> None:
         """Apply settings to new requests."""
@@ -384,11 +394,12 @@ class Authenticator:
         self, exchange: Exchange, access: AppAccessConfig | None
     ) -> Reason | FilterAction | None:
         """Authenticate a request under the app's access config, which may be None."""
+        if self.stale is not None and self.stale_refusal(exchange) is not None:
+            self._strip_api_keys(exchange)
+            return Reason.ACCESS_POLICY_STALE
         if exchange.forward_token is not None:
             return self._record_result(exchange, self._check_forwarded_caller(exchange, access))
         if access is None or not access.checks_credentials:
-            if access is not None and self.stale and access.closed:
-                return Reason.ACCESS_POLICY_STALE
             if not requires_caller(exchange.routed) and not _has_key_for_sign_in(exchange):
                 self._strip_api_keys(exchange)
                 return None
@@ -442,8 +453,8 @@ class Authenticator:
     ) -> CallerRefusal | FilterAction | None:
         if presented.changed:
             exchange.request = headers.with_lines(exchange.request, presented.lines)
-        if self.stale and access.closed:
-            return _STALE
+        if self.stale is not None:
+            return None  # the credential is optional here, so the caller counts as anonymous
         if not presented.valid:
             return _UNAUTHORIZED
         credential = presented.credential
@@ -517,7 +528,7 @@ class Authenticator:
         presented = extract_credential(exchange.request.lines, self._cookies, keys_only=keys_only)
         credential = presented.cookie if presented.credential is None else presented.credential
         is_anonymous = credential is None and not key_id
-        if access is None or is_anonymous or not presented.valid or (self.stale and access.closed):
+        if access is None or is_anonymous or not presented.valid or self.stale is not None:
             # The real check has no credential to verify in these cases.
             reason = self.authenticate(exchange, config)
             return CallerRefusal(reason, exchange.detail) if isinstance(reason, Reason) else None
@@ -608,8 +619,6 @@ class Authenticator:
         """Check the caller identity forwarded by a peer against local records."""
         forward_token = exchange.forward_token
         assert forward_token is not None
-        if self.stale and access is not None and access.closed:
-            return _STALE
         consumer = forward_token.consumer
         if consumer is not None and consumer.kind is ConsumerKind.KEY:
             key, consumer = self._keys.get(consumer.name, (None, None))

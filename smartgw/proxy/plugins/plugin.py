@@ -113,10 +113,6 @@ class Plugin(PluginEntry):
         super().__init__(settings.name, settings.entry)
         self.handles_responses = type(self).response is not Plugin.response
 
-    def is_exempt(self, target: bytes) -> bool:
-        """Return whether a selective guard lets everyone request this target."""
-        return False
-
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         """Modify, respond to or reject a request."""
         return None

@@ -86,4 +86,6 @@ def read_plugin(
     if reader.errors:
         raise RulesRefused(*reader.errors)
     plugin.is_selective = plugin.admits_only_some()
+    admits = plugin.admits()
+    plugin.needs_credential = admits is not None and bool(admits.credential)
     return plugin

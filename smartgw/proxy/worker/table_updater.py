@@ -155,6 +155,7 @@ class TableUpdater:
         handlers.subscribe(topics.COMPLETE, self._set_complete)
         handlers.subscribe(topics.MISSED_MOVES, self._set_missed_moves)
         handlers.subscribe(topics.RECENT_MOVES, server.token_verifier.set_recent_moves)
+        handlers.subscribe(topics.RECENT_CHANGES, server.token_verifier.set_recent_changes)
         self._publish(self.table.snapshot)
 
     @property

@@ -18,6 +18,7 @@ from smartgw.proxy.worker.avoided_hosts import Avoidance
 from smartgw.proxy.worker.change_queue import Update
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.routing.clusters.placement import DrainedApp
+from smartgw.routing.clusters.recent_changes import MissedChanges, RecentChanges
 from smartgw.routing.clusters.recent_moves import MissedMoves, RecentMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
@@ -184,8 +185,8 @@ def _app_bytes(update: Update) -> int:
 
 # ---- from the control plane ----
 
-ACCESS_STALE: Final = Topic[bool]("access stale", Stage.IMMEDIATE)
-"""Whether the gateway's access configs are too stale to use."""
+ACCESS_STALE: Final = Topic[MissedChanges | None]("access stale", Stage.IMMEDIATE)
+"""What is known of the missed changes while the state is too stale to admit anyone by, or None."""
 HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 """Whether the cluster has other gateways."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
@@ -195,6 +196,8 @@ MISSED_MOVES: Final = Topic[MissedMoves]("missed moves", Stage.FIRST)
 """The apps whose writes wait, because the routing table may name a former owner."""
 RECENT_MOVES: Final = Topic[RecentMoves]("recent moves", Stage.FIRST)
 """What other gateways are told when they ask which moves they have missed."""
+RECENT_CHANGES: Final = Topic[RecentChanges]("recent changes", Stage.FIRST)
+"""What other gateways are told when they ask which changes they have missed."""
 HOSTS: Final = KeyedTopic[HostUpdate]("hosts", Stage.HOSTS, size=_host_bytes, acknowledged=True)
 BUDGET_GROUPS: Final = KeyedTopic[BudgetGroup]("budget groups", Stage.FIRST)
 """Budget groups by `BudgetGroup.id`. They are sent before the keys that name them."""

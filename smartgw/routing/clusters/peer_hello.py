@@ -2,8 +2,8 @@
 
 The sender proves possession of its key in the first request, and the receiver in the response. The
 response also carries the nonce for forward tokens on this connection. A sender without a NATS
-quorum adds its generation of the shared state, and the response then lists the moves since that.
-This module does no I/O.
+quorum adds its generation of the shared state, and the response then describes the moves or the
+changes since that. This module does no I/O.
 """
 
 import binascii
@@ -17,6 +17,12 @@ from smartgw.routing.clusters.forward_tokens import (
     Keyring,
     PairKey,
 )
+from smartgw.routing.clusters.recent_changes import (
+    NO_RECENT_CHANGES,
+    MissedChanges,
+    RecentChanges,
+    decode_missed_changes,
+)
 from smartgw.routing.clusters.recent_moves import (
     NO_RECENT_MOVES,
     MissedMoves,
@@ -29,6 +35,10 @@ PATH = b"/.well-known/smartgw/peer"
 PADDED_RESPONSE_BYTES = 1_400
 """With its head, a body of this size fills a packet. The handshake therefore fails on a path that
 drops large packets, where responses would get stuck without any sign at their receiver.
+"""
+ASKS_FOR_CHANGES = 1 << 63
+"""Added to a generation, this asks for changes instead of moves. A receiver that does not know the
+flag takes it for a generation in the future, and answers that nothing was missed.
 """
 
 _VERSION = 1
@@ -53,7 +63,7 @@ class HelloResult:
         nonce: the receiver's nonce for this connection.
         time_ms: the receiver's clock. Tokens use it, so neither wall clock has to be accurate.
         idle_timeout: seconds before the receiver closes the idle connection.
-        missed_moves: None unless the request had a generation.
+        missed_moves, missed_changes: None unless the request asked for them.
     """
 
     key: PairKey
@@ -61,6 +71,7 @@ class HelloResult:
     time_ms: int
     idle_timeout: int
     missed_moves: MissedMoves | None = None
+    missed_changes: MissedChanges | None = None
 
 
 def hello(ring: Keyring, peer: str, nonce: bytes, generation: int | None = None) -> bytes | None:
@@ -86,6 +97,7 @@ def accept(
     now_ms: int,
     idle_timeout: float,
     recent_moves: RecentMoves = NO_RECENT_MOVES,
+    recent_changes: RecentChanges = NO_RECENT_CHANGES,
 ) -> tuple[str, bytes] | TokenFault:
     """Verify the sender's message. Return its cluster and the response, or the error.
 
@@ -95,7 +107,7 @@ def accept(
         link_nonce: `NONCE_BYTES` random bytes for this connection.
         now_ms: this gateway's clock.
         idle_timeout: seconds before this gateway closes an idle connection.
-        recent_moves: answers a message that has a generation.
+        recent_moves, recent_changes: answer a message that has a generation.
     """
     raw = _decoded(value) or b""
     query = b""
@@ -115,28 +127,36 @@ def accept(
     parameters = _PARAMETERS.pack(
         link_nonce, now_ms, max(1, min(int(idle_timeout), _MAX_IDLE_SECONDS))
     )
-    moves = recent_moves.since(int.from_bytes(query)).encode() if query else b""
-    proof = key.handshake_tag(nonce, parameters + moves)
-    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof + moves)
+    generation = int.from_bytes(query)
+    if generation & ASKS_FOR_CHANGES:
+        answer = recent_changes.since(generation - ASKS_FOR_CHANGES).encode()
+    else:
+        answer = recent_moves.since(generation).encode() if query else b""
+    proof = key.handshake_tag(nonce, parameters + answer)
+    return key.sender, _encoded(bytes((_VERSION,)) + key.key_id + parameters + proof + answer)
 
 
-def finish(value: bytes, ring: Keyring, peer: str, nonce: bytes) -> HelloResult | TokenFault:
-    """Verify the receiver's response, using the `peer` and `nonce` of the request."""
+def finish(
+    value: bytes, ring: Keyring, peer: str, nonce: bytes, generation: int | None = None
+) -> HelloResult | TokenFault:
+    """Verify the receiver's response, using the `peer`, `nonce` and `generation` of the request."""
     raw = _decoded(value)
     if raw is None or len(raw) < _RESPONSE.size or raw[0] != _VERSION:
         return TokenFault.MALFORMED
-    moves = raw[_RESPONSE.size :]
-    missed_moves = decode_missed_moves(moves)
-    if moves and missed_moves is None:
+    answer = raw[_RESPONSE.size :]
+    has_changes = bool((generation or 0) & ASKS_FOR_CHANGES)
+    missed_moves = None if has_changes else decode_missed_moves(answer)
+    missed_changes = decode_missed_changes(answer) if has_changes else None
+    if answer and missed_moves is None and missed_changes is None:
         return TokenFault.MALFORMED
     _, name, link_nonce, time_ms, idle_timeout, tag = _RESPONSE.unpack_from(raw)
     key = ring.sending_key(peer, name)
     if key is None:
         return TokenFault.UNKNOWN_KEY
     parameters = _PARAMETERS.pack(link_nonce, time_ms, idle_timeout)
-    if not key.verify_handshake(nonce, parameters + moves, tag):
+    if not key.verify_handshake(nonce, parameters + answer, tag):
         return TokenFault.BAD_MAC
-    return HelloResult(key, link_nonce, time_ms, idle_timeout, missed_moves)
+    return HelloResult(key, link_nonce, time_ms, idle_timeout, missed_moves, missed_changes)
 
 
 def _encoded(raw: bytes) -> bytes:

@@ -70,6 +70,7 @@ class PluginEntry:
         rewrites: whether the plugin can change the request path.
         upstream: the only upstream whose requests the plugin applies to, or empty.
         is_selective: the result of `admits_only_some`, which is too slow to call for each request.
+        needs_credential: whether `admits` names a credential, which is also too slow to call.
         advice: a warning about a setting that is valid but probably unintended, or empty.
     """
 
@@ -81,6 +82,7 @@ class PluginEntry:
     rewrites: bool = False
     upstream: str = ""
     is_selective: bool = False
+    needs_credential: bool = False
     advice: str = ""
 
     def __init__(self, name: str, text: str) -> None:
@@ -96,6 +98,10 @@ class PluginEntry:
         if not self.guard:
             return None
         return Admits(anonymous_callers=f"the {self.name} plugin decides who gets in")
+
+    def is_exempt(self, target: bytes) -> bool:
+        """Return whether a selective guard lets everyone request this target."""
+        return False
 
     def admits_only_some(self) -> bool:
         """Return whether the plugin lets chosen visitors through, and keeps the public out."""

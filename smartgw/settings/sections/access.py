@@ -11,12 +11,13 @@ from smartgw.settings.values import (
 
 
 class AccessConfig(Section):
-    """Access control for restricted apps."""
+    """Access control while the shared state is unavailable."""
 
     max_staleness: Seconds = Field(
         default=86_400.0,
         description=(
-            "Seconds for which the last known keys and rules are used while the shared state is "
-            "unavailable. After that, restricted apps return 503 `access_policy_stale`."
+            "Seconds for which a gateway without the shared state accepts the passwords, sessions, "
+            "keys and tokens that it last knew. After that, requests that need one get 503, and "
+            "only the commands on its own machine can use its API. Public apps keep working."
         ),
     )

@@ -21,7 +21,8 @@ from smartgw.routing.clusters.forward_tokens import (
     Keyring,
     TokenSigner,
 )
-from smartgw.routing.clusters.peer_hello import PATH, HelloResult, finish, hello
+from smartgw.routing.clusters.peer_hello import ASKS_FOR_CHANGES, PATH, HelloResult, finish, hello
+from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.routing.clusters.recent_moves import MissedMoves
 from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
@@ -50,7 +51,7 @@ class PeerHandshake(ForwardSigner):
     Attributes:
         key: the id of the key that both sides proved, None before the handshake.
         idle_timeout: seconds that the connection may stay idle.
-        missed_moves: the peer's moves since `generation`, if that was given.
+        result: the peer's verified response, which answers `generation` if that was given.
     """
 
     __slots__ = (
@@ -66,7 +67,7 @@ class PeerHandshake(ForwardSigner):
         "_url",
         "idle_timeout",
         "key",
-        "missed_moves",
+        "result",
     )
 
     def __init__(
@@ -78,7 +79,7 @@ class PeerHandshake(ForwardSigner):
         generation: int | None = None,
     ) -> None:
         self._generation = generation
-        self.missed_moves: MissedMoves | None = None
+        self.result: HelloResult | None = None
         self._cluster = cluster
         self._gateway = gateway
         self._url = gateway.url
@@ -113,14 +114,16 @@ class PeerHandshake(ForwardSigner):
                 ": the peer does not list this cluster's key, or has not loaded the directory yet"
             )
             return Verdict(Proof.BAD_STATUS, f"status {status}{hint if status == 404 else ''}")
-        result = finish(body.strip(), self._keyring, self._cluster.id, self._nonce)
+        result = finish(
+            body.strip(), self._keyring, self._cluster.id, self._nonce, self._generation
+        )
         if not isinstance(result, HelloResult):
             return Verdict(
                 Proof.BAD_SIGNATURE,
                 f"the peer failed to prove that it holds its cluster's key: {result.value}",
             )
         self.key = result.key.key_id
-        self.missed_moves = result.missed_moves
+        self.result = result
         self._signer = TokenSigner(result.key, result.nonce)
         self.idle_timeout = result.idle_timeout * _IDLE_TIMEOUT_FRACTION
         self._offset_ms = result.time_ms - int(self._loop.time() * 1000)
@@ -569,6 +572,17 @@ class PeerPool(ExchangePool):
 
     async def missed_moves(self, gateway: GatewayAddress, generation: int) -> MissedMoves | None:
         """Return the moves that a gateway has applied after a generation, or None on failure."""
+        result = await self._query(gateway, generation)
+        return None if result is None else result.missed_moves
+
+    async def missed_changes(
+        self, gateway: GatewayAddress, generation: int
+    ) -> MissedChanges | None:
+        """Return what a gateway knows of the changes after a generation, or None on failure."""
+        result = await self._query(gateway, generation + ASKS_FOR_CHANGES)
+        return None if result is None else result.missed_changes
+
+    async def _query(self, gateway: GatewayAddress, generation: int) -> HelloResult | None:
         handshake = PeerHandshake(
             self._cluster, gateway, self._keyring, self.pools.loop, generation
         )
@@ -578,7 +592,7 @@ class PeerPool(ExchangePool):
         except ConnectFailed:
             return None
         connection.close()
-        return handshake.missed_moves
+        return handshake.result
 
     # ---- directory changes ----
 

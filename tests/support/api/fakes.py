@@ -219,6 +219,7 @@ class FakeGateway:
         return ConfigState() if self.store is None else self.store.state
 
     is_member = Context.is_member
+    machines = Context.machines
 
     def lost_quorum(self) -> None:
         return None
@@ -239,7 +240,10 @@ class FakeGateway:
         self.shared = SimpleNamespace(wait_until_saved=AsyncMock())
         self.listeners = SimpleNamespace(dns=(), pool_ports=[])
         self.nats = SimpleNamespace(buckets=[])
-        self.acks = SimpleNamespace(wait=AsyncMock(return_value=AckResults(["east/g1"])))
+        self.acks = SimpleNamespace(
+            wait=AsyncMock(return_value=AckResults(["east/g1"])), lagging=lambda *_: {}
+        )
+        self.staleness = Mock()
         self.applier = SimpleNamespace(staged_states=(), active_state=ConfigState())
         self.started_at = 0.0
         self.resolver = SettingsResolver(self.settings)

@@ -6,6 +6,7 @@ from typing import Any
 from smartgw.base.errors import Reason
 from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.hooks import ExplanationRecorder, Filter
+from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
@@ -47,7 +48,7 @@ async def test_a_filter_without_an_explanation_is_not_assumed_to_pass() -> None:
 async def test_explain_reports_a_stale_access_policy() -> None:
     gateway = InProcessProxy()
     gateway.put_app("shop", callers=["keys"])
-    gateway.authenticator.stale = True
+    gateway.authenticator.stale = MissedChanges()
     found = await explain(gateway, "shop")
     assert found["reason"] == await gateway.send("shop") == "access_policy_stale"
 

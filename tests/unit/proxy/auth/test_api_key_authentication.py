@@ -9,6 +9,7 @@ import pytest
 
 from smartgw.proxy.auth.api_keys import api_key_digest, format_api_key
 from smartgw.routing.clusters.forward_tokens import ForwardToken
+from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport.exchange import Exchange, FilterAction
@@ -134,7 +135,7 @@ async def test_stale_state_closes_only_apps_that_restrict_callers(proxy: InProce
     proxy.put_app("free", max_body=1_000)
     key = proxy.put_key("ann", "*")
     await warm(proxy, key)
-    proxy.authenticator.stale = True
+    proxy.authenticator.stale = MissedChanges()
     assert await proxy.send("shop", bearer(key)) == "access_policy_stale"
     assert await proxy.send("blog", bearer(key)) == ADMITTED
     assert await proxy.send("free") == ADMITTED
@@ -216,9 +217,9 @@ async def test_a_key_named_by_a_peer_is_checked_against_local_records(
     assert exchange.consumer is not None
     assert exchange.consumer.models == ("small",)
     assert not any(key.encode() in line for line in exchange.request.lines)
-    proxy.authenticator.stale = True
+    proxy.authenticator.stale = MissedChanges()
     assert settle(proxy, forwarded(proxy, consumer)) == "access_policy_stale"
-    proxy.authenticator.stale = False
+    proxy.authenticator.stale = None
     proxy.put_key("ann", "shop", revoked=1.0)
     assert settle(proxy, forwarded(proxy, consumer)) == "credential_revoked"
 
@@ -253,7 +254,7 @@ async def test_a_forwarded_request_does_not_take_a_key_to_an_open_app(
     policies: list[dict[str, Any]] = [{}, {"max_body": 1_000}]
     for access in policies:
         proxy.put_app("shop", **access)
-        proxy.authenticator.stale = True
+        proxy.authenticator.stale = MissedChanges()
         exchange = forwarded(proxy, None, key)
         assert settle(proxy, exchange) == ADMITTED
         assert not any(key.encode() in line for line in exchange.request.lines)
@@ -262,7 +263,7 @@ async def test_a_forwarded_request_does_not_take_a_key_to_an_open_app(
 async def test_stale_state_closes_an_internal_app(proxy: InProcessProxy) -> None:
     proxy.put_app("billing", exposure="internal")
     assert await proxy.send("billing", inside=True) == ADMITTED
-    proxy.authenticator.stale = True
+    proxy.authenticator.stale = MissedChanges()
     assert await proxy.send("billing", inside=True) == "access_policy_stale"
 
 

@@ -1,0 +1,33 @@
+"""Decides which requests a gateway refuses while its copy of the shared state is stale.
+
+`control/staleness.py` decides when that is.
+"""
+
+from smartgw.routing.clusters.recent_changes import MissedChanges
+from smartgw.routing.rules.document import AppUpstream
+from smartgw.routing.rules.routed import Routed
+from smartgw.routing.snapshot import VirtualHost
+
+
+def needs_current_state(
+    missed: MissedChanges, vhost: VirtualHost, routed: Routed | None, target: bytes
+) -> bool:
+    """Return whether a request needs a credential, or is for an app that has been restricted since.
+
+    Everything else was public when the gateway last heard, and stays so. Otherwise, the loss of
+    NATS would end all traffic.
+    """
+    if not vhost.app_id:
+        return False  # the gateway's API must still admit the operator, so it decides for itself
+    access = vhost.config.access
+    if (access is not None and access.closed) or missed.restricts(vhost.app_id):
+        return True
+    if routed is None:
+        return False
+    if any(plugin.needs_credential and not plugin.is_exempt(target) for plugin in routed.plugins):
+        return True
+    rules = vhost.config.rules
+    if rules is None or routed.found is None:
+        return False
+    upstreams = (rules.upstreams.get(name) for name, _ in routed.found.route.to)
+    return any(isinstance(to, AppUpstream) and missed.restricts(to.app_id) for to in upstreams)
