@@ -48,7 +48,8 @@ class Forwarder:
         self._resolver.nameservers = [
             dns.nameserver.Do53Nameserver(host, port) for host, port in resolvers
         ]
-        self._resolver.timeout = _PER_RESOLVER_TIMEOUT
+        # Silent resolvers must leave time for the last one.
+        self._resolver.timeout = min(_PER_RESOLVER_TIMEOUT, FORWARD_TIMEOUT / (len(resolvers) or 1))
         self._resolver.lifetime = FORWARD_TIMEOUT
         self._resolver.use_edns(0, 0, _PAYLOAD)
 

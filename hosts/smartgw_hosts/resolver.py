@@ -18,6 +18,8 @@ from typing import Final, TypeVar
 
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.race import race
+from smartgw_hosts.segments import adopt_socket, connect_socket
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -78,17 +80,25 @@ class _Name:
     answer: tuple[str, ...]
     resolved_at: float
     proven: str = ""
-    failed: set[str] = field(default_factory=set)
+    failed: list[str] = field(default_factory=list)
+    """The addresses whose last attempt failed, with the latest failure last."""
 
     def fresh(self, now: float, lifetime: float) -> bool:
         """Return whether the addresses can be used without another lookup."""
         return now < self.resolved_at + (RETRY_SECONDS if self.failed else lifetime)
 
     def addresses(self, *, proven: bool) -> tuple[str, ...]:
-        """Return the addresses, with recently failed addresses last."""
+        """Return the addresses, with the most recently failed address last."""
         include_proven = proven and self.proven and self.proven not in self.answer
         candidates = (*self.answer, self.proven) if include_proven else self.answer
-        return tuple(sorted(candidates, key=self.failed.__contains__))
+        if not self.failed:
+            return candidates
+        working = [ip for ip in candidates if ip not in self.failed]
+        return (*working, *(ip for ip in self.failed if ip in candidates))
+
+    def forget_failure(self, ip: str) -> None:
+        if ip in self.failed:
+            self.failed.remove(ip)
 
 
 @dataclass(slots=True, eq=False)
@@ -168,26 +178,33 @@ class CachingResolver:
         tls: ssl.SSLContext | None = None,
         server_name: str = "",
     ) -> tuple[asyncio.Transport, P]:
-        """Try each of a name's addresses until a connection succeeds. Raises OSError."""
-        loop = asyncio.get_running_loop()
+        """Connect to the first of a name's addresses that works. Raises OSError."""
+        untried = list(await self.resolve(name))
         failure: OSError | None = None
-        for ip in await self.resolve(name):
+        while untried:
+            # Only the winner gets a protocol, because creating one may have side effects.
+            attempted = list(untried)
+            sock = None
             try:
-                if tls is None:
-                    connection = await loop.create_connection(factory, ip, port)
-                else:
-                    protocol = factory()
-                    client = TlsClient(loop, FlushQueue(loop), tls, server_name or name, protocol)
-                    connection = await client.connect(ip, port), protocol
+                if len(untried) > 1:
+                    ip, sock = await _first_to_accept(untried, port)
+                    for slower in untried[: untried.index(ip)]:
+                        self.reject(name, slower)
+                    attempted = [ip]
+                connection = await _open(
+                    factory, (attempted[0], port), sock, tls, server_name or name
+                )
             except BaseException as error:  # includes cancellation by the caller's timeout
-                self.reject(name, ip)
+                for ip in attempted:
+                    self.reject(name, ip)
+                    untried.remove(ip)
                 if not isinstance(error, OSError):
                     raise
                 # A refusal at an unused address must not hide, for example, a bad certificate.
                 if not isinstance(failure, ssl.SSLError | ConnectionResetError):
                     failure = error
             else:
-                self.accept(name, ip)
+                self.accept(name, attempted[0])
                 return connection
         assert failure is not None, "a name has at least one address"
         raise failure
@@ -196,7 +213,7 @@ class CachingResolver:
         """Record a successful connection to an address. `proven`: the peer proved its key."""
         entry = self._cached(name, owner)
         if entry is not None:
-            entry.failed.discard(ip)
+            entry.forget_failure(ip)
             if proven:
                 entry.proven = ip
 
@@ -204,7 +221,8 @@ class CachingResolver:
         """Record a failure at an address, so that the name is resolved again."""
         entry = self._cached(name, owner)
         if entry is not None:
-            entry.failed.add(ip)
+            entry.forget_failure(ip)
+            entry.failed.append(ip)
             if entry.proven == ip:
                 entry.proven = ""
 
@@ -328,6 +346,47 @@ class CachingResolver:
             owner.names[name].resolved_at = time.monotonic()
         lookup.error = error
         lookup.done.set_result(None)
+
+
+async def _first_to_accept(ips: list[str], port: int) -> tuple[str, socket.socket]:
+    """Return an address with a connected socket. A silent address delays the next only briefly.
+
+    Raises:
+        OSError: Every address has failed. This is the error of the last.
+    """
+
+    async def connect(ip: str) -> tuple[str, socket.socket]:
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        # asyncio sets TCP_NODELAY only if the protocol is given.
+        sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        return ip, await connect_socket(sock, ip, port)
+
+    errors: dict[str, OSError] = {}
+    try:
+        return await race(ips, connect, lambda loser: loser[1].close(), errors)
+    except OSError:
+        raise errors[ips[-1]] from None
+
+
+async def _open(
+    factory: Callable[[], P],
+    address: tuple[str, int],
+    sock: socket.socket | None,
+    tls: ssl.SSLContext | None,
+    server_name: str,
+) -> tuple[asyncio.Transport, P]:
+    """Start a protocol on `sock` if it is already connected, or else on a new connection."""
+    loop = asyncio.get_running_loop()
+    if tls is None:
+        if sock is None:
+            return await loop.create_connection(factory, *address)
+        return await adopt_socket(factory, sock)
+    protocol = factory()
+    client = TlsClient(loop, FlushQueue(loop), tls, server_name, protocol)
+    if sock is None:
+        return await client.connect(*address), protocol
+    await adopt_socket(lambda: client, sock)
+    return await client.established(), protocol
 
 
 def is_address(name: str) -> bool:

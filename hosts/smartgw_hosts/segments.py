@@ -35,14 +35,27 @@ async def connect_with_small_segments(
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     if _is_this_machine(family, (ip, port)):
         return await loop.create_connection(factory, ip, port)
-    sock = _limited_socket(family)
+    sock = await connect_socket(_limited_socket(family), ip, port)
+    limit_packet_size(sock)  # macOS accepts the limit only now
+    return await adopt_socket(factory, sock)
+
+
+async def connect_socket(sock: socket.socket, ip: str, port: int) -> socket.socket:
+    """Connect a new socket and return it, or else close it. Raises OSError."""
     try:
         sock.setblocking(False)
-        await loop.sock_connect(sock, (ip, port))
+        await asyncio.get_running_loop().sock_connect(sock, (ip, port))
     except BaseException:
         sock.close()
         raise
-    limit_packet_size(sock)  # macOS accepts the limit only now
+    return sock
+
+
+async def adopt_socket(
+    factory: Callable[[], P], sock: socket.socket
+) -> tuple[asyncio.Transport, P]:
+    """Start a protocol on a connected socket, which then belongs to the transport."""
+    loop = asyncio.get_running_loop()
     # If uvloop is canceled while it adopts a socket, the descriptor can be closed twice.
     adopting = loop.create_task(loop.create_connection(factory, sock=sock), name="adopt socket")
     try:

@@ -17,12 +17,12 @@ from smartgw_hosts.nats_client.credentials import NKey
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.race import HEAD_START_SECONDS, STALL_SECONDS
 from smartgw_hosts.system import state_directory
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import KeyNotPinned, PinnedKeys
-from smartgw_hosts.tunnel.race import HEAD_START_SECONDS, STALL_SECONDS
 
 CONNECT_TIMEOUT: Final = 3.0
 """Short, so that a host finds another gateway before its lease expires."""

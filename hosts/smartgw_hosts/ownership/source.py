@@ -111,6 +111,7 @@ class ClustersSource:
             self._tls if address.scheme == "https" else None,
         )
         writer = asyncio.StreamWriter(transport, protocol, reader, loop)
+        peer = transport.get_extra_info("peername")
         try:
             writer.write(
                 f"GET {PATH} HTTP/1.1\r\nHost: {address.authority}\r\nAccept: application/json\r\n"
@@ -119,6 +120,11 @@ class ClustersSource:
             raw = await reader.readuntil(b"\r\n\r\n")
             head = parse_response(raw[:-4], _NAMES, _BOUNDS, b"GET")
             return head, await _read_body(reader, head.length)
+        except BaseException:  # includes the timeout
+            if peer:
+                # A frozen gateway still accepts connections, so prefer the name's other addresses.
+                self._resolver.reject(address.host, peer[0])
+            raise
         finally:
             writer.transport.abort()
 

@@ -22,6 +22,7 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.race import HandshakeTurns, race
 from smartgw_hosts.resolver import RETRY_SECONDS, CachingResolver
 from smartgw_hosts.segments import connect_with_small_segments
 from smartgw_hosts.tunnel.handshake import (
@@ -37,7 +38,6 @@ from smartgw_hosts.tunnel.handshake import (
 )
 from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from smartgw_hosts.tunnel.race import HandshakeTurns, race
 
 _BOUNDS: Final = HeadLimits(head=16_384)
 _MAX_BODY_BYTES: Final = 1 << 20

@@ -36,6 +36,8 @@ REFRESH_AFTER_SECONDS: Final = 5.0
 STALE_AFTER_SECONDS: Final = 30.0
 """Age at which requests wait for a refresh, because a key may have been revoked."""
 FETCH_TIMEOUT_SECONDS: Final = 3.0
+_ROLE_BYTES: Final = 100
+"""The memory of a role's string object and of its slot in a set, without the text."""
 _UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
 
 AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
@@ -230,7 +232,7 @@ class AppTokens:
             caller.ends, issuer=caller.issuer, kid=unverified.kid, signer=signer.material
         )
         verified = _VerifiedToken(caller, credential)
-        self._verified.put(digest, verified, 500 + len(token))
+        self._verified.put(digest, verified, 500 + len(token) + _ROLE_BYTES * len(caller.roles))
         return verified
 
     # ---- issuer keys ----

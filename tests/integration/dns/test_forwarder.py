@@ -1,6 +1,7 @@
 """Tests for forwarding queries to upstream resolvers, over real sockets."""
 
 import asyncio
+import socket
 from collections.abc import Iterator
 
 import dns.flags
@@ -68,6 +69,14 @@ async def test_an_unanswered_query_times_out(
     answers = await asyncio.gather(*(dns_forwarder.query(wire("x.test."), 1) for _ in range(5)))
     assert [answer.rcode() for answer in answers] == [dns.rcode.SERVFAIL] * 5
     assert dns_forwarder.counts == {"answered": 0, "failed": 2, "refused": 3}
+
+
+async def test_silent_resolvers_leave_time_for_the_last(resolver: Resolver) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        dns_forwarder = Forwarder([*[silent.getsockname()] * 3, resolver.address])
+        answer = await dns_forwarder.query(wire("www.elsewhere.test."), 1)
+    assert answer.rcode() == dns.rcode.NOERROR
 
 
 def answer_unless_slow(query: dns.message.Message) -> dns.message.Message | None:

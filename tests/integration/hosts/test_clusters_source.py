@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import socket
 
 import pytest
 
@@ -17,6 +18,8 @@ from smartgw_hosts.ownership.source import (
     NoListReason,
 )
 from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.directory_server import (
     ScriptedValidator,
     chunked,
@@ -54,6 +57,24 @@ async def fetch_error(source: ClustersSource) -> str:
     assert text.isprintable()
     assert len(text) < 400
     return text
+
+
+async def test_a_frozen_gateway_does_not_hide_the_others_of_its_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    resolver = CachingResolver(lookup=lambda name: ("127.0.0.2", "127.0.0.1"))
+    monkeypatch.setattr(source, "CachingResolver", lambda: resolver)
+    async with validator() as server:
+        gateways = ClustersSource(parse_address(f"http://gateways.test:{server.port}"))
+        with socket.create_server(("127.0.0.2", server.port)) as frozen:
+            frozen.setblocking(False)
+            fetch = asyncio.create_task(gateways.fetch())
+            loop = asyncio.get_running_loop()
+            connection, _ = await loop.sock_accept(frozen)
+            with connection:
+                await loop.sock_recv(connection, 1)
+                await cancel_and_wait(fetch)  # as the timeout does
+            assert isinstance(await gateways.fetch(), FetchedList)
 
 
 async def test_a_list_and_its_age() -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from smartgw_hosts import race
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.tunnel import race
 from smartgw_hosts.tunnel.dial import GatewayDialer
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.servers import WAIT_TIMEOUT

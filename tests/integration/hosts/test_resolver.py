@@ -9,11 +9,13 @@ import threading
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import dns.message
 import dns.rrset
 import pytest
+import uvloop
 
 from smartgw_hosts import resolver
 from smartgw_hosts.protocol.addresses import parse_address
@@ -191,6 +193,43 @@ async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -
         assert names.cached_addresses("app.test") == ("127.0.0.3", "127.0.0.2")
     with pytest.raises(ConnectionRefusedError):
         await names.connect(asyncio.Protocol, "app.test", port)
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_a_silent_address_does_not_use_up_the_callers_timeout(new_loop: Any) -> None:
+    names = CachingResolver(lookup=lambda name: ("127.0.0.2", "127.0.0.3"))
+    factory = Mock(side_effect=asyncio.Protocol)
+
+    async def peer_of_new_connection(port: int) -> str:
+        async with asyncio.timeout(20):
+            transport, _ = await names.connect(factory, "app.test", port)
+        ip: str = transport.get_extra_info("peername")[0]
+        transport.abort()
+        await asyncio.sleep(0)
+        return ip
+
+    with socket.create_server(("127.0.0.2", 0), backlog=0) as silent:
+        port = silent.getsockname()[1]
+        with (
+            socket.create_connection(
+                ("127.0.0.2", port)
+            ),  # fills the queue, so SYNs are dropped
+            socket.create_server(("127.0.0.3", port)),
+            asyncio.Runner(loop_factory=new_loop) as runner,
+        ):
+            assert runner.run(peer_of_new_connection(port)) == "127.0.0.3"
+    assert factory.call_count == 1
+    assert names.cached_addresses("app.test") == ("127.0.0.3", "127.0.0.2")
+
+
+async def test_addresses_take_turns_after_all_have_failed() -> None:
+    """Otherwise, a first address that stays down after an outage would hide the others for good."""
+    names = CachingResolver(lookup=lambda name: ("127.0.0.2", "127.0.0.3"))
+    tried = []
+    for _ in range(4):
+        tried.append((await names.resolve("app.test"))[0])
+        names.reject("app.test", tried[-1])
+    assert tried == ["127.0.0.2", "127.0.0.3"] * 2
 
 
 async def test_a_host_finds_a_gateways_new_address_after_a_second(

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from smartgw_hosts import race
 from smartgw_hosts.protocol.addresses import parse_address
-from smartgw_hosts.tunnel import race
 from smartgw_hosts.tunnel.dial import _proxy_for
 
 
