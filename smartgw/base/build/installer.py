@@ -862,7 +862,12 @@ def _report(installation: _Installation, environment: Path) -> None:
         return
     _say(f"Installed {installation.link}")
     if str(installation.link.parent) not in os.get_exec_path():
-        _say(f"To run it as `smartgw`, add {installation.link.parent} to your PATH.")
+        folder = installation.link.parent
+        # RHEL's sudo replaces the PATH with one that lacks /usr/local/bin.
+        if "SUDO_USER" in os.environ and installation.root == _SYSTEM_DIRECTORY:
+            _say(f"To run it as `sudo smartgw`, add {folder} to secure_path with `sudo visudo`.")
+        else:
+            _say(f"To run it as `smartgw`, add {folder} to your PATH.")
     if _is_gateway(environment):
         module = "smartgw.base.build.compiler"
         script = f"from {module} import installation_note; print(installation_note())"

@@ -211,9 +211,7 @@ def test_a_silent_address_does_not_use_up_the_callers_timeout(new_loop: Any) -> 
     with socket.create_server(("127.0.0.2", 0), backlog=0) as silent:
         port = silent.getsockname()[1]
         with (
-            socket.create_connection(
-                ("127.0.0.2", port)
-            ),  # fills the queue, so SYNs are dropped
+            socket.create_connection(("127.0.0.2", port)),  # fills the queue, so SYNs are dropped
             socket.create_server(("127.0.0.3", port)),
             asyncio.Runner(loop_factory=new_loop) as runner,
         ):

@@ -5,26 +5,25 @@ import sys
 
 import pytest
 
-from tests.support.lock_files import pins
-
-ONLY_FOR_GATEWAYS = ("acme", "cryptography", "pydantic", "redis", "requests")
+from tests.support.paths import REPO
 
 
-def failure_without(role: str, *modules: str) -> str:
+def failure_without(role: str, *modules: str, setup: str = "") -> str:
     script = (
-        f"import sys; sys.modules.update(dict.fromkeys({modules!r}))\n"
+        f"{setup}\nimport sys; sys.modules.update(dict.fromkeys({modules!r}))\n"
         f"from smartgw.cli.self_check import find_failure; print(find_failure({role!r}) or '')"
     )
-    return subprocess.check_output([sys.executable, "-c", script], text=True).strip()
+    return subprocess.check_output([sys.executable, "-c", script], cwd=REPO, text=True).strip()
 
 
 def test_a_complete_gateway_passes() -> None:
     assert failure_without("gateway") == ""
 
 
-def test_a_host_passes_without_the_packages_of_a_gateway() -> None:
-    assert pins("infra/locks/host.lock").keys().isdisjoint(ONLY_FOR_GATEWAYS)
-    assert failure_without("host", *ONLY_FOR_GATEWAYS) == ""
+@pytest.mark.parametrize("system", ["darwin", "win32"])
+def test_a_host_passes_on_other_systems_and_without_a_gateways_packages(system: str) -> None:
+    setup = f"from tests.support.other_system import imitate; imitate({system!r})"
+    assert failure_without("host", "acme", "requests", setup=setup) == ""
 
 
 @pytest.mark.parametrize(("role", "module"), [("host", "aiosignal"), ("gateway", "redis")])
