@@ -86,14 +86,14 @@ DOES_IO = _patterns("""
     smartgw_dns: authority forwarder server
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
         key_exchange pinned_tls resolver segments servers signals system tasks ticks write_guard
-        version
+        race version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.http: http2_scheduler http2_session reader relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: deployments http provider raw replies server switch upstream
-    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins race
+    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins
 """)
 # Modules that match DOES_IO but must stay pure.
 PURE = _patterns("""
