@@ -17,8 +17,9 @@ _IDENTITY: Final = re.compile(
 """Names of people and callers, which look like credentials without a scheme."""
 _SOCKET: Final = re.compile(r"\W*unix:(?:@|/+[^:/]*/)")
 """The start of a socket's address, in which `@` is an ordinary character."""
-_PLACEHOLDER: Final = re.compile(r":[A-Z]+@\]?[A-Z]+(?::PORT)?$")
-"""The end of a pattern in advice, such as `role:ROLE@ISSUER`."""
+_PLACEHOLDER: Final = re.compile(r"\W*(?:\w+://\[?)?USER:PASSWORD@\]?HOST(?::PORT)?")
+"""The pattern of a URL with credentials, as advice shows it."""
+_FRAGMENT_PARAMETERS: Final = re.compile(r"#.*=.*")
 _USERINFO: Final = re.compile(r"^([^:]*:(?://)?).*@")
 _PASSWORD_AS_PORT: Final = re.compile(
     r"(://[\w.-]*:)(?!(?:\d+|PORT|port|\{\w+\})(?:[/?#]|,\w+://|$)).+"
@@ -34,7 +35,7 @@ def hide_secrets(text: str) -> str:
 
 def _hide_in_word(word: str) -> str:
     bare = word.rstrip(_CLOSING)
-    is_harmless = _IDENTITY.fullmatch(bare) or _SOCKET.match(bare) or _PLACEHOLDER.search(bare)
+    is_harmless = _IDENTITY.fullmatch(bare) or _SOCKET.match(bare) or _PLACEHOLDER.fullmatch(bare)
     if ":" not in bare or is_harmless:
         return word
     has_query = "/" in bare and "(?" not in bare  # the latter is a regular expression
@@ -43,7 +44,7 @@ def _hide_in_word(word: str) -> str:
         address += "@"  # the question mark may be part of a password
     address = _PASSWORD_AS_PORT.sub(r"\1...", _USERINFO.sub(r"\1...@", address))
     scheme, separator, rest = address.partition("://")
-    host, *segments = rest.split("/")
+    host, *segments = _FRAGMENT_PARAMETERS.sub("#...", rest).split("/")
     path = ["..." if _looks_random(segment) else segment for segment in segments]
     shown = scheme + separator + "/".join([host, *path]) + (f"{mark}..." if query else mark)
     closing = word[len(bare) :]

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import groupby, takewhile
+from itertools import groupby
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from smartgw.client.output import WIDTH, print_error
@@ -46,6 +46,7 @@ _DESTRUCTIVE = frozenset(
 
 _LINE_PREFIX = re.compile(r" *(?:\d+\. )?")
 _SHORT_ADDRESS = re.compile(r"(?:(?P<host>[a-z0-9.-]{0,80}):)?(?P<port>[0-9]{2,5})")
+_OPTION_NAME = re.compile(r"-[A-Za-z]|--?[a-z][a-z_-]*[0-9]?")
 _COMMAND = re.compile(r"smartgw |[A-Z_]+=|--")
 
 
@@ -281,16 +282,18 @@ class Parser(argparse.ArgumentParser):
             return child.parse_known_args(words, namespace)
         parsed, unknown = super().parse_known_args(args, namespace)
         if unknown:
-            shown = [action for action in self._actions if action.help != argparse.SUPPRESS]
-            options = [flag for action in shown for flag in action.option_strings[-1:]]
-            options += self._listed()
-            name = unknown[0].partition("=")[0]
-            advice = did_you_mean(name, options) if name.startswith("-") else ""
-            advice = advice or f"; see {self.prog} --help"
-            # The value of an unknown option may be a password.
-            surplus = name if name.startswith("-") else " ".join(takewhile(_is_value, unknown))
-            self.error(f"unrecognized arguments: {surplus}{advice}")
+            self.error(self._describe_unknown(unknown[0].partition("=")[0]))
         return parsed, unknown
+
+    def _describe_unknown(self, word: str) -> str:
+        """Describe an unknown argument. Only an option is quoted: the rest may be a password."""
+        see_help = f"; see {self.prog} --help"
+        if not _OPTION_NAME.fullmatch(word):
+            return f"too many arguments{see_help}"
+        shown = [action for action in self._actions if action.help != argparse.SUPPRESS]
+        options = [flag for action in shown for flag in action.option_strings[-1:]]
+        advice = did_you_mean(word, [*options, *self._listed()])
+        return f"unrecognized arguments: {word}{advice or see_help}"
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is None or value in action.choices:
@@ -302,10 +305,6 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         print_error(self.prog, f"error: {message}")
         raise SystemExit(2)
-
-
-def _is_value(word: str) -> bool:
-    return not word.startswith("-")
 
 
 def _option_sort_key(action: argparse.Action) -> int:

@@ -117,7 +117,7 @@ def test_examples_can_be_copied() -> None:
         ("hosts list --state unhelthy", "invalid value unhelthy; did you mean unhealthy?"),
         (
             "hosts show shop-1 shop-2",
-            "unrecognized arguments: shop-2; see smartgw hosts show --help",
+            "too many arguments; see smartgw hosts show --help",
         ),
     ],
 )

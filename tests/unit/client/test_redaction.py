@@ -20,6 +20,9 @@ VALUES = [
     f"user:{SECRET}@127.0.0.1:80",
     f"http://example.com/?mail=a@example.com&key={SECRET}",
     f"htps://example.com/hooks/{SECRET}/send",
+    f"ftp://nas/hook#token={SECRET}",
+    f"ann:{SECRET.upper()}@NAS",
+    "ann:HUNTERTWO@NAS",
     f"sgw_servicetoken_{SECRET}",
     f"smartgw-join:{SECRET}",
 ]
@@ -37,7 +40,18 @@ def test_a_command_hides_a_misplaced_secret(
         main(command.format(value).split())
     errors = capsys.readouterr().err
     assert "error:" in errors
-    assert "hunter2" not in errors
+    assert "hunter" not in errors.lower()
+
+
+@pytest.mark.parametrize("password", ["hunter2", "123456", "-Hunter2", "--hunter2!", "hunter 2"])
+def test_a_surplus_argument_is_not_quoted(
+    password: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["policies", "create", "team", "--user", "anna", password])
+    errors = capsys.readouterr().err
+    assert "too many arguments" in errors
+    assert password not in errors
 
 
 @pytest.mark.parametrize("argv", [["--password", "hunter2"], ["--password=hunter2"]])

@@ -185,7 +185,7 @@ def test_the_docker_agent_joins_the_sockets_group_but_never_roots(
     ("argv", "message"),
     [
         (["--docker"], "did you mean docker?"),
-        (["docker", "3000"], "unrecognized arguments: 3000"),
+        (["docker", "3000"], "too many arguments"),
         (["docker", "--http2"], "unrecognized arguments: --http2"),
         (["kubernetes", "--install"], "unrecognized arguments: --install"),
         (["3000", "--node", "a"], "unrecognized arguments: --node"),
