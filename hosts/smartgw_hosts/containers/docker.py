@@ -212,7 +212,8 @@ class DockerSource:
             network_owner = None
             if mode == "container":
                 network_owner = await _get(session, f"/containers/{owner}/json")
-            details = Details.parse(document, network_owner or document)
+            image_labels = await _image_labels(session, document)
+            details = Details.parse(document, network_owner or document, image_labels)
             if details.labels or container_id == self._own_id:
                 self._details[container_id] = details
                 return
@@ -283,6 +284,16 @@ class DockerSource:
             self._last_error = reason
             effect = "" if self._published is None else " (known containers are still served)"
             _log.warning("cannot use the container engine at %s: %s%s", self._url, reason, effect)
+
+
+async def _image_labels(
+    session: aiohttp.ClientSession, container: Mapping[str, Any]
+) -> Mapping[str, str]:
+    """Return the labels of a labeled container's image, or none if there is no image."""
+    if not container.get("Image") or not has_labels(container["Config"].get("Labels") or {}):
+        return {}
+    image = await _get(session, f"/images/{container['Image']}/json") or {}
+    return (image.get("Config") or {}).get("Labels") or {}
 
 
 def _is_traefik(container: Mapping[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 
 from smartgw_hosts.containers.foreign_labels import Difference
 from smartgw_hosts.containers.labels import (
+    APP_LABEL,
     NETWORK_LABEL,
     PREFIX,
     LabelError,
@@ -37,6 +38,10 @@ _SIGNALS: Final = {
     "RTMIN+3": 37,
 }
 _HOSTNAME_MOUNT: Final = re.compile(r"/([0-9a-f]{64})/(?:userdata/)?hostname /etc/hostname ")
+_IMAGE_LABELS: Final = frozenset(
+    PREFIX + name for name in ("port", "https", "http2", "health-path", "host-header", "version")
+)
+"""The labels that an image may set, because they only describe its server."""
 _WARNING_SOURCE: Final = "containers with another proxy's labels"
 """Warnings share one source, so that they cannot crowd refused containers out of the status."""
 
@@ -59,6 +64,7 @@ class Details:
 
     Attributes:
         labels: all labels, or none if the container has no `smartgw.*` label.
+        inherited: the `smartgw.*` labels that come from the image, and that an image may not set.
         ready: whether the container is not paused and passes its health check, if it has one.
         starting: whether its health check has no result yet.
         stop_signals: the signals that begin a shutdown. Others, such as SIGHUP, usually reload.
@@ -68,6 +74,7 @@ class Details:
 
     name: str
     labels: Mapping[str, str] = field(repr=False)
+    inherited: frozenset[str]
     ready: bool
     starting: bool
     created_at: float
@@ -79,12 +86,19 @@ class Details:
     published: Mapping[int, list[tuple[str, int]]]
 
     @classmethod
-    def parse(cls, document: Mapping[str, Any], network_owner: Mapping[str, Any]) -> Self:
+    def parse(
+        cls,
+        document: Mapping[str, Any],
+        network_owner: Mapping[str, Any],
+        image_labels: Mapping[str, str],
+    ) -> Self:
         """Read the response to `GET /containers/ID/json`.
 
         Args:
             network_owner: the document of the container whose network namespace this one uses,
                 which is usually `document` itself.
+            image_labels: the labels of the container's image, which the engine has merged into the
+                container's own.
         """
         config = document["Config"]
         state = document["State"]
@@ -94,9 +108,18 @@ class Details:
         health = (state.get("Health") or state.get("Healthcheck") or {}).get("Status")
         # `docker compose run` copies the service's labels to a container that runs something else.
         one_off = labels.get("com.docker.compose.oneoff") == "True"
+        if one_off or not has_labels(labels):
+            labels = {}
         return cls(
             name=document["Name"].removeprefix("/"),
-            labels=labels if has_labels(labels) and not one_off else {},
+            labels=labels,
+            inherited=frozenset(
+                label
+                for label, value in labels.items()
+                if label.lower().startswith(PREFIX)
+                and label not in _IMAGE_LABELS
+                and image_labels.get(label) == value
+            ),
             ready=state["Status"] == "running" and health not in ("starting", "unhealthy"),
             starting=health == "starting",
             created_at=datetime.fromisoformat(document["Created"]).timestamp(),
@@ -165,8 +188,9 @@ def build_inventory(
             continue
         source = f"container {details.name}"
         try:
-            parsed = parse_labels(details.labels, traefik=traefik)
-            for difference in lost_settings(details.labels, parsed, traefik):
+            trusted = _trusted_labels(details)
+            parsed = parse_labels(trusted, traefik=traefik)
+            for difference in lost_settings(trusted, parsed, traefik):
                 warnings[difference].update(labels.app for labels in parsed)
             if not details.ready:
                 # A path needs its route early, or else the frontend would get its requests.
@@ -188,6 +212,24 @@ def build_inventory(
         message = f"served without {safe_repr(name)}; {fix} (apps: {', '.join(sorted(apps))})"
         problems.append(LabelProblem(source=_WARNING_SOURCE, message=message))
     return Inventory(containers=tuple(chain(*containers.values())), problems=tuple(problems))
+
+
+def _trusted_labels(details: Details) -> Mapping[str, str]:
+    """Return the labels without those by which an image would choose its own requests.
+
+    Raises:
+        LabelError: Without these labels, the container would have no app, or would be exposed more.
+    """
+    groups = {label.rpartition(".")[0] for label in details.inherited if label.endswith(".app")}
+    for label in sorted(details.inherited):
+        group, _, name = label.rpartition(".")
+        # A group with an app of its own restricts nothing in the container's app.
+        if label == APP_LABEL or (name in ("path", "policy") and group not in groups):
+            raise LabelError(
+                f"label {safe_repr(label)} comes from the image, which must not choose the "
+                "requests that it gets; remove it from the image, and set it on the container"
+            )
+    return {label: text for label, text in details.labels.items() if label not in details.inherited}
 
 
 def _is_stopping(details: Details, signals: Mapping[int, float], now: float) -> bool:

@@ -32,6 +32,7 @@ def details(
     state: Mapping[str, Any] | None = None,
     mode: str = "site_back",
     published_on: str | None = None,
+    image: Mapping[str, str] | None = None,
 ) -> Details:
     networks = {"site_front": {"IPAddress": "10.2.0.2"}, "site_back": {"IPAddress": "10.1.0.2"}}
     bindings = None if published_on is None else [{"HostIp": published_on, "HostPort": "32768"}]
@@ -39,7 +40,7 @@ def details(
         "Name": "/shop-1",
         "Created": "1970-01-01T00:00:01.5Z",
         "Config": {
-            "Labels": {"smartgw.app": "shop", **(labels or {})},
+            "Labels": {"smartgw.app": "shop", **(image or {}), **(labels or {})},
             "ExposedPorts": {"80/tcp": {}, "53/udp": {}},
             "Env": ["PASSWORD=hunter2"],
             **(config or {}),
@@ -55,7 +56,7 @@ def details(
             "Ports": {"80/tcp": bindings} if mode not in ("host", "none") else {},
         },
     }
-    return Details.parse(document, document)
+    return Details.parse(document, document, image or {})
 
 
 def inventory(
@@ -229,3 +230,33 @@ def test_entry_point_settings_are_not_lost_silently(setting: str, is_served: boo
     assert ("traefik.yml" if is_served else "entrypoints.websecure") in str(result.problems)
     assert not build(labels | {"smartgw.ignore-other-proxies": "true"}).problems
     assert not build({}).problems
+
+
+@pytest.mark.parametrize(
+    "image",
+    [
+        {"smartgw.app": "bank"},
+        {"smartgw.x.app": "bank", "smartgw.x.path": "/login"},
+        {"smartgw.hostnames": "bank.example", "smartgw.weight": "1000"},
+        {"smartgw.deployment": "gpu"},
+    ],
+)
+def test_an_image_cannot_add_to_the_labels_of_its_container(image: dict[str, str]) -> None:
+    served = inventory(details(image=image, labels={"smartgw.app": "shop"}))
+    assert served == inventory(details())
+
+
+@pytest.mark.parametrize(
+    "image", [{"smartgw.app": "bank"}, {"smartgw.policy": "team"}, {"smartgw.path": "/api"}]
+)
+def test_a_container_that_depends_on_its_image_s_labels_is_not_served(
+    image: dict[str, str],
+) -> None:
+    refused = inventory(details(image=image))
+    assert not refused.containers
+    assert "comes from the image" in refused.problems[0].message
+
+
+def test_an_image_may_describe_its_server() -> None:
+    (container,) = inventory(details(image={"smartgw.port": "8080"})).containers
+    assert container.address[1] == 8080
