@@ -14,6 +14,7 @@ from smartgw_hosts.http.syntax import is_token, normalize_header_name
 from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.addresses import Address, has_api_version
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
+from smartgw_hosts.sidecar.loopback import LoopbackAddresses
 from smartgw_hosts.sidecar.options import AppAddress
 
 CHECK_TIMEOUT: Final = 3.0
@@ -129,6 +130,7 @@ class Provider:
         self._appears_local = _LOOPBACK_HOST.fullmatch(host_header or "") is not None
         self._probe_host_header = probe_host_header
         self.pinned_keys = frozenset(pinned_keys)
+        self.loopbacks = LoopbackAddresses()
         self.check = check
         self.check_timeout = check_timeout
         self._private_trust = bool(self.pinned_keys or ca_file)

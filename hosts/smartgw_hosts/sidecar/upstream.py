@@ -14,6 +14,7 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from smartgw_hosts import system
@@ -42,7 +43,8 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_HEADER, OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.resolver import CachingResolver, app_lookup
+from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.sidecar.loopback import LOCALHOST, LoopbackAddresses
 from smartgw_hosts.sidecar.options import format_pinned_key
 from smartgw_hosts.sidecar.provider import Provider, blank_out
 from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
@@ -654,7 +656,8 @@ class AppPool:
         self._warned_of_redirect = False
         self._suspected_host = ""
         self._next_probe = -math.inf if provider and provider.probes_host_header else math.inf
-        self._resolver = CachingResolver(lookup=app_lookup)
+        self._loopbacks = LoopbackAddresses() if provider is None else provider.loopbacks
+        self._resolver = CachingResolver(lookup=partial(self._loopbacks.lookup, port))
         self.up = True
         self.reason = APP_UNREACHABLE
         self.on_change: Callable[[bool], None] = lambda _: None
@@ -737,8 +740,10 @@ class AppPool:
         if provider is not None and provider.address.socket:
             loop = asyncio.get_running_loop()
             return await loop.create_unix_connection(factory, provider.address.socket)
+        is_localhost = self.host == LOCALHOST
+        settled = self._loopbacks.settled(self.port) if is_localhost else None
         transport, protocol = await self._resolver.connect(
-            factory, self.host, self.port, self.tls, self._server_name or self.host
+            factory, settled or self.host, self.port, self.tls, self._server_name or self.host
         )
         if provider is not None and self.tls is not None and provider.pinned_keys:
             tls = None if transport.is_closing() else transport.get_extra_info("ssl_object")
@@ -748,6 +753,8 @@ class AppPool:
                 if key is None:
                     raise ConnectionResetError("the app's public key cannot be read")
                 raise KeyMismatch(f"has the key {format_pinned_key(key)}, which is not pinned")
+        if is_localhost and settled is None and (peer := transport.get_extra_info("peername")):
+            self._loopbacks.settle(self.port, peer[0])
         return transport, protocol
 
     async def watch(self) -> None:
@@ -878,7 +885,9 @@ class AppPool:
         if failure is None:
             _log.info("app at %s is back", self._address)
         else:
-            _log.warning("app at %s %s", self._address, failure.text)
+            may_have_moved = self.host == LOCALHOST and failure.reason == APP_UNREACHABLE
+            advice = self._loopbacks.advice(self.port) if may_have_moved else ""
+            _log.warning("app at %s %s%s", self._address, failure.text, advice)
 
     def keep(self, connection: AppConnection) -> None:
         if self._closed or len(self._idle) >= MAX_IDLE_CONNECTIONS:

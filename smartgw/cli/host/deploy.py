@@ -283,6 +283,8 @@ class _Deploys:
             # The command may be repeating one that was interrupted while it waited.
             await _drain(self._replaced, request.shutdown_timeout, reader, send)
             return
+        if provider.address.port != old_provider.address.port:
+            provider.loopbacks.unsettle(provider.address.port)
         new = pool.new_version(provider)
         command_continues = asyncio.ensure_future(reader.readline())
         verifying = asyncio.ensure_future(self._verify(new, request, send))

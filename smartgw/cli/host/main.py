@@ -100,7 +100,8 @@ With --gateway, the host rejects writes with 421 for apps that another cluster o
 
 On SIGTERM or Ctrl-C, the host deregisters, finishes in-flight requests (--shutdown-timeout) and
 exits. A second signal stops it immediately. The files KEY.boot and KEY.machine, next to the key
-file, record when and where the host last started.
+file, record when and where the host last started. KEY.loopback records whether an app at localhost
+listens on 127.0.0.1 or on ::1.
 """
 _AGENT_HELP = """\
 Run one agent per machine. The label smartgw.app names the app to serve. Labels such as smartgw.port
@@ -184,6 +185,9 @@ def _start(args: argparse.Namespace) -> int:
     system.raise_open_file_limit()
     if args.source:
         return containers.run(args)
+    if not args.install:  # the service has its own user, who must own the file
+        file = args.key.with_name(f"{args.key.name}.loopback")
+        args.provider.loopbacks.load(file, saves=not args.check)
     if args.join and not (args.check or is_managed):
         with tunnel.command_errors():
             conflicts.check(args)
@@ -681,7 +685,7 @@ _COMMON = (
         "join-file",
         "FILE",
         Path,
-        "file with the token for --join, which keeps it out of the process list",
+        "file with the token for --join",
     ),
     _option("id", "ID", check_host, "host ID"),
     _option("key", "FILE", Path, "private key file, from `smartgw debug keypairs create`"),

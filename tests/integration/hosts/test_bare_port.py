@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import socket
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +12,7 @@ from smartgw.machine.init.apps import AppOption
 from smartgw_hosts.resolver import app_lookup
 from smartgw_hosts.sidecar.deployments import read_server
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 
 
@@ -27,6 +29,49 @@ async def test_a_port_reaches_either_loopback_address(ip: str, family: int) -> N
         transport, _ = await AppPool(address.host, address.port).dial(asyncio.Protocol)
         assert transport.get_extra_info("peername")[0] == ip
         transport.abort()
+
+
+def start_host(port: int, file: Path) -> AppPool:
+    provider = Provider(read_app_address(expand_port(str(port))))
+    provider.loopbacks.load(file, saves=True)
+    return AppPool(provider.address.host, port, provider=provider)
+
+
+async def reached_address(pool: AppPool) -> str:
+    transport, _ = await pool.dial(asyncio.Protocol)
+    ip = transport.get_extra_info("peername")[0]
+    transport.abort()
+    return ip
+
+
+async def test_a_host_keeps_to_the_address_that_answered_first(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    try:
+        app = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this machine has no ::1")
+    port, file = app.getsockname()[1], tmp_path / "key.loopback"
+    running = start_host(port, file)
+    with app:
+        assert await reached_address(running) == "::1"
+        other_program = socket.create_server(("127.0.0.1", port))
+        assert await reached_address(start_host(port, file)) == "::1"
+    with other_program:
+        for pool in (running, start_host(port, file)):
+            with pytest.raises(ConnectionRefusedError):
+                await reached_address(pool)
+        assert f"if it has moved from ::1 to 127.0.0.1, delete {file} and restart" in caplog.text
+
+        # A deploy to the port prefers the earlier address, but accepts the other.
+        for expected in ("::1", "127.0.0.1"):
+            with socket.create_server(("::1", port), family=socket.AF_INET6) as new_version:
+                if expected != "::1":
+                    new_version.close()
+                pool = start_host(port, file)
+                pool.provider.loopbacks.unsettle(port)
+                assert await reached_address(pool) == expected
+        assert file.read_text() == f"{port} 127.0.0.1\n"
 
 
 def test_a_machine_without_ipv6_tries_only_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
