@@ -3,7 +3,9 @@
 import sys
 
 from smartgw.base.build import native
+from smartgw.base.os.process_list import hide_own_secrets
 
+hide_own_secrets()  # before the slow imports
 native.install()
 
 from smartgw.cli import main as cli  # noqa: E402 - what it imports is found compiled from here on

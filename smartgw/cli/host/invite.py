@@ -35,8 +35,8 @@ Creates a join token, and prints the command to run on the new machine. The toke
 once. Use `smartgw tokens` to list and revoke tokens.
 
 The new machine needs curl, and Python 3.11 or newer with venv. Append the app's port or URL to a
-host's command. Other users of that machine can see the token in the process list, unless you save
-the command in a file and pass that with --join-file (hosts) or --token-file (gateways).
+host's command. You can also save the command in a file, and pass that with --join-file (hosts) or
+--token-file (gateways).
 
 An app is public unless you restrict it. --policy user:anna prompts for a password or reads it from
 stdin, and saves it in a new policy with the app's name.

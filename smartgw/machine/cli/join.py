@@ -425,7 +425,7 @@ COMMAND: Final = Command(
             "invitation",
             metavar="TOKEN",
             nargs="?",
-            help="the token, or - to read it from standard input, which keeps it out of `ps`",
+            help="the token, or - to read it from standard input",
         ),
         argument("--token-file", metavar="FILE", type=Path, help="file that contains the token"),
         argument(
