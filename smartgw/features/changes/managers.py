@@ -1,6 +1,7 @@
 """Tracks which manager applied each record.
 
-Each manager has one inventory, which lists the keys of its records.
+Each manager has one inventory, which lists the keys of its records and says whether the manager
+created or adopted each of them.
 
 Deleting a record through its own API endpoint leaves a stale key in the inventory. The key is
 removed before anyone else recreates the record, so a manager never takes over a manually created
@@ -11,8 +12,9 @@ import json
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from hashlib import sha256
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from smartgw.base.codec import Base64, Codec
 from smartgw.features.domains.lifecycle import ENDED_STATES
@@ -24,6 +26,7 @@ from smartgw.state.kinds import Kind, kind_of
 INVENTORIES: Final = "inventories"
 _MAX_COMPRESSED_BYTES: Final = 42_000
 _MAX_INFLATED_BYTES: Final = 4 << 20
+_SECTION_SEPARATOR: Final = "\f"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +49,32 @@ class Manager:
         return f"{INVENTORIES}.{sha256(identity).hexdigest()[:32]}"
 
 
+class Provenance(Enum):
+    """How a record came to its manager, in the order of an inventory's sections."""
+
+    UNKNOWN = auto()
+    """Version 0.1.0 wrote the inventory, and did not record it."""
+    CREATED = auto()
+    ADOPTED = auto()
+    """The record existed before the manager first applied it."""
+
+
+class Assignment(NamedTuple):
+    """The manager of a record."""
+
+    manager: Manager
+    provenance: Provenance
+
+
 @dataclass(frozen=True, slots=True)
 class ManagedRecords:
-    """The records that a manager has applied. `keys` has one key per line, compressed with zlib."""
+    """The records that a manager has applied.
+
+    Attributes:
+        keys: Text that is compressed with zlib. It has one key per line, in one section for each
+            `Provenance`. The separator of the sections is white space, so version 0.1.0 reads the
+            same keys, and writes them all to the first section.
+    """
 
     manager: Annotated[Manager, Codec(Manager)]
     keys: Base64
@@ -63,7 +89,7 @@ INVENTORY_KIND: Final = Kind(
     is_part=True,
 )
 
-Assignments = Mapping[str, Manager | None]
+Assignments = Mapping[str, Assignment | None]
 """Maps record keys to their manager, or to None for unmanaged records."""
 
 
@@ -79,21 +105,28 @@ def is_live(record: object) -> bool:
     )
 
 
-def read_inventory(record: object) -> dict[str, Manager]:
+def read_inventory(record: object) -> dict[str, Assignment]:
     """Return the assignments in a stored inventory. A missing or damaged one is empty."""
     if not isinstance(record, ManagedRecords):
         return {}
     try:
-        text = zlib.decompressobj().decompress(record.keys, _MAX_INFLATED_BYTES)
-        return dict.fromkeys(text.decode().split(), record.manager)
+        text = zlib.decompressobj().decompress(record.keys, _MAX_INFLATED_BYTES).decode()
     except (ValueError, zlib.error):
         return {}
+    assignments: dict[str, Assignment] = {}
+    for provenance, section in zip(Provenance, text.split(_SECTION_SEPARATOR), strict=False):
+        assignments |= dict.fromkeys(section.split(), Assignment(record.manager, provenance))
+    return assignments
 
 
-def _inventory(manager: Manager, keys: set[str]) -> ManagedRecords | None:
+def _inventory(manager: Manager, keys: Mapping[str, Provenance]) -> ManagedRecords | None:
     if not keys:
         return None
-    text = "\n".join(sorted(keys)).encode()
+    sections = (
+        "\n".join(sorted(key for key in keys if keys[key] is provenance))
+        for provenance in Provenance
+    )
+    text = _SECTION_SEPARATOR.join(sections).encode()
     content = zlib.compress(text)
     if len(content) > _MAX_COMPRESSED_BYTES or len(text) > _MAX_INFLATED_BYTES:
         raise ChangeRefused(
@@ -109,8 +142,8 @@ class Inventories:
 
     def __init__(self) -> None:
         self._desired: ConfigState | None = None
-        self._managers: dict[str, Manager] = {}
-        self._keys: dict[Manager, set[str]] = {}
+        self._assignments: dict[str, Assignment] = {}
+        self._keys: dict[Manager, dict[str, Provenance]] = {}
 
     def at(self, desired: ConfigState) -> "Inventories":
         """Update the index to the given state and return `self`."""
@@ -123,19 +156,24 @@ class Inventories:
         inventories = [*filter(is_inventory, changed)]
         for inventory in inventories:
             old = {} if before is None else read_inventory(before.record(inventory))
-            for key, manager in old.items():
-                self._managers.pop(key, None)
-                self._keys.pop(manager, None)
+            for key, assignment in old.items():
+                self._assignments.pop(key, None)
+                self._keys.pop(assignment.manager, None)
         for inventory in inventories:
-            for key, manager in read_inventory(desired.record(inventory)).items():
-                self._managers[key] = manager
-                self._keys.setdefault(manager, set()).add(key)
+            for key, assignment in read_inventory(desired.record(inventory)).items():
+                self._assignments[key] = assignment
+                self._keys.setdefault(assignment.manager, {})[key] = assignment.provenance
         self._desired = desired
         return self
 
+    def assignment_of(self, key: str) -> Assignment | None:
+        """Return a record's manager and provenance, or None if the record is unmanaged."""
+        return self._assignments.get(key)
+
     def manager_of(self, key: str) -> Manager | None:
         """Return the manager of a record, or None if the record is unmanaged."""
-        return self._managers.get(key)
+        assignment = self.assignment_of(key)
+        return None if assignment is None else assignment.manager
 
     def keys_of(self, manager: Manager) -> frozenset[str]:
         """Return the keys in a manager's inventory, including stale ones."""
@@ -161,19 +199,19 @@ class Inventories:
         Raises:
             ChangeRefused: An inventory would not fit in one record.
         """
-        changed: dict[Manager, set[str]] = {}
+        changed: dict[Manager, dict[str, Provenance]] = {}
 
-        def keys(manager: Manager) -> set[str]:
+        def keys(manager: Manager) -> dict[str, Provenance]:
             if manager not in changed:
-                changed[manager] = set(self.keys_of(manager))
+                changed[manager] = dict(self._keys.get(manager, {}))
             return changed[manager]
 
         for key, new in assignments.items():
-            old = self.manager_of(key)
+            old = self.assignment_of(key)
             if old is not None and old != new:
-                keys(old).discard(key)
+                keys(old.manager).pop(key, None)
             if new is not None and old != new:
-                keys(new).add(key)
+                keys(new.manager)[key] = new.provenance
         return {
             manager.inventory_key: _inventory(manager, manager_keys)
             for manager, manager_keys in changed.items()

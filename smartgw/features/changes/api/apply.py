@@ -6,7 +6,7 @@ Zones are applied through the zone API, one zone at a time.
 import contextlib
 import json
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
@@ -47,15 +47,7 @@ from smartgw.features.apps.records import (
     rules_key,
     tenant_of_policy_key,
 )
-from smartgw.features.changes.api.deletions import (
-    Deletions,
-    adoption_advice,
-    assignments_for_apply,
-    assignments_for_rollback,
-    find_orphans,
-    may_have_changed_zones,
-    stale_keys,
-)
+from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import (
     AppliedChange,
     ChangeDocument,
@@ -66,6 +58,17 @@ from smartgw.features.changes.api.document import (
     key_for_name,
     pointer_to,
     read_document,
+)
+from smartgw.features.changes.api.pruning import (
+    adoption_advice,
+    assignments_for_apply,
+    assignments_for_rollback,
+    check_prune_size,
+    find_orphans,
+    may_have_changed_zones,
+    prune_effects,
+    release_advice,
+    stale_keys,
 )
 from smartgw.features.changes.history import (
     Content,
@@ -82,7 +85,7 @@ from smartgw.features.changes.managers import (
     is_live,
 )
 from smartgw.features.dns.api.zones import ZonesApi
-from smartgw.features.dns.records import head_key, origin_of_key
+from smartgw.features.dns.records import head_key
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.former_hosts import LostGrant, has_grants, keeping_access, lost_grant
@@ -391,6 +394,9 @@ class ApplyApi(Endpoints, tag="changes"):
             zones = await apply_zones(self._zones, call, files, dry_run=True)
             if body.dry_run:
                 return await self._respond(call, "change.apply", preview, zones, dry_run=True)
+            before = preview.committed.before
+            new_zones = {key for key in map(head_key, files) if key not in before.records}
+            resolve = partial(resolve, new_zones=new_zones)
             zones = await apply_zones(self._zones, call, files, dry_run=False)
         try:
             outcome = await self._commit(call, body, resolve, dry_run=body.dry_run)
@@ -403,40 +409,48 @@ class ApplyApi(Endpoints, tag="changes"):
         return await self._respond(call, "change.apply", outcome, zones, dry_run=body.dry_run)
 
     def _resolve(
-        self, call: ApiRequest, body: ChangeWrite, document: ChangeDocument, desired: ConfigState
+        self,
+        call: ApiRequest,
+        body: ChangeWrite,
+        document: ChangeDocument,
+        desired: ConfigState,
+        new_zones: Collection[str] = (),
     ) -> _ChangePlan:
         """Authorize a document, then add the records to prune and the manager assignments."""
         authorize(call, document, desired, dry_run=body.dry_run)
         _check_preconditions(document, desired)
-        is_rollout = body.rollout is not None
+        inventories = self._inventories.at(desired)
+        assign = partial(
+            assignments_for_apply, rollout=body.rollout is not None, new_zones=new_zones
+        )
         if body.manager is None or document.errors:
-            return _ChangePlan(
-                document, assignments_for_apply(document, desired, manager=None, rollout=is_rollout)
-            )
+            return _ChangePlan(document, assign(document, desired, inventories, manager=None))
         tenants = None if call.tenants is None else tuple(sorted(call.tenants))
         manager = Manager(body.manager, tenants)
-        inventories = self._inventories.at(desired)
         managed = {
             key
             for key in inventories.keys_of(manager)
             if is_live(desired.record(key)) and can_access_record(call, desired, key)
         }
-        orphans = find_orphans(document, managed, manager, guard=body.prune and not body.force)
+        orphans = find_orphans(document, desired, inventories, managed)
         if body.prune:
-            for key in filter(origin_of_key, orphans):
-                message = f"{path_of(key)} is deleted, and a rollback cannot restore it"
-                warn(desired, Effect(key, "removed", message, needs_force=True))
-            document = document.without(orphans)
-            orphans = []
-        assignments = assignments_for_apply(document, desired, manager, rollout=is_rollout)
+            if not body.force:
+                check_prune_size(document, managed, orphans.deleted, manager)
+            for effect in prune_effects(inventories, orphans.deleted):
+                warn(desired, effect)
+            document = document.without(orphans.deleted)
+        assignments = assign(document, desired, inventories, manager)
         advice = adoption_advice(desired, inventories, assignments, manager)
+        if body.prune:
+            assignments |= dict.fromkeys(orphans.released)
+            advice += release_advice(orphans.released, manager)
         if body.prune and not managed:
             advice.append(f'manager "{manager.name}" had no records, so there is nothing to prune')
         # Remove stale keys only if something else is being written, so that reapplying an unchanged
         # document remains a no-op.
-        if any(inventories.manager_of(key) != new for key, new in assignments.items()):
+        if any(inventories.assignment_of(key) != new for key, new in assignments.items()):
             assignments = dict.fromkeys(stale_keys(desired, inventories, manager)) | assignments
-        return _ChangePlan(document, assignments, orphans, advice)
+        return _ChangePlan(document, assignments, () if body.prune else orphans.deleted, advice)
 
     @endpoint(
         "POST",
@@ -660,9 +674,13 @@ class ApplyApi(Endpoints, tag="changes"):
         """Write an audit log entry for a change that only moved records between managers."""
         inventories = self._inventories.at(outcome.committed.before)
         records = [
-            {"record": path_of(key), "before": old and old.name, "after": new and new.name}
+            {
+                "record": path_of(key),
+                "before": old and old.manager.name,
+                "after": new and new.manager.name,
+            }
             for key, new in outcome.planned.assignments.items()
-            if (old := inventories.manager_of(key)) != new
+            if (old := inventories.assignment_of(key)) != new
         ]
         await self._audit.record_all(call, "change.manager", records)
 

@@ -1,13 +1,12 @@
-"""Decides which records a change prunes, and rejects unsafe deletions."""
+"""Rejects unsafe deletions of apps, and finds the records that are deleted with an app."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
-from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import referenced_apps
@@ -18,141 +17,13 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
-from smartgw.features.changes.api.document import ChangeDocument
-from smartgw.features.changes.history import PastRecord
 from smartgw.features.changes.managers import (
-    Assignments,
-    Inventories,
-    Manager,
-    created_keys,
-    is_inventory,
     is_live,
-    read_inventory,
 )
-from smartgw.features.dns.records import origin_of_key
 from smartgw.features.domains.shared_target import target_key
-from smartgw.features.rollouts.records import active_rollouts
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import MAX_CHANGE, ChangeRefused
-from smartgw.state.kinds import describe_key, path_of
-from smartgw.state.settings import SETTINGS_KEY
-
-_SAFE_PRUNE_COUNT: Final = 10
-"""Pruning up to this many records is allowed even if they are most of the manager's records."""
-_MAX_INVENTORY_CLEANUPS: Final = 10
-"""The maximum number of obsolete inventories that one change deletes."""
-
-
-def find_orphans(
-    document: ChangeDocument, managed: Collection[str], manager: Manager, *, guard: bool
-) -> list[str]:
-    """Return the keys of a manager's records that a document does not mention.
-
-    Args:
-        document: The change that the manager sent.
-        managed: The keys of the manager's existing records.
-        manager: The manager, for the error message.
-        guard: Whether to reject a document that appears empty, partial or unrelated.
-
-    Raises:
-        ChangeRefused: The guard rejected the document.
-    """
-    mentioned = document.keys()
-    orphans = sorted((key for key in managed if key not in mentioned), key=path_of)
-    retained_count = len(document.written_keys().intersection(managed))
-    if (
-        guard
-        and orphans
-        and (not retained_count or len(orphans) > max(retained_count, _SAFE_PRUNE_COUNT))
-    ):
-        raise ChangeRefused(
-            "unsafe_prune",
-            f"Pruning would delete {len(orphans):,} of the {len(managed):,} records of manager "
-            f'"{manager.name}": {summarize_names(map(path_of, orphans))}. Check that you passed '
-            "the right "
-            "files. If you did, repeat the command with --force.",
-        )
-    return orphans
-
-
-def assignments_for_apply(
-    document: ChangeDocument, desired: ConfigState, manager: Manager | None, *, rollout: bool
-) -> dict[str, Manager | None]:
-    """Return the manager that each record in a document will have after it is applied."""
-    assignments: dict[str, Manager | None] = {}
-    if not rollout:  # a rollout deletes its records later, or never
-        assignments |= {key: None for key, content in document.contents.items() if content is None}
-    if manager is None:
-        return assignments | dict.fromkeys(created_keys(desired, document.contents))
-    # The settings have no manager, so that they are never pruned.
-    return assignments | dict.fromkeys(document.written_keys() - {SETTINGS_KEY}, manager)
-
-
-def assignments_for_rollback(
-    past: Sequence[PastRecord], inventories: Inventories, is_visible: Callable[[str], bool]
-) -> dict[str, Manager | None]:
-    """Return the manager assignments to restore, skipping records reassigned since the change."""
-    before: dict[str, Manager] = {}
-    after: dict[str, Manager] = {}
-    for record in past:
-        if is_inventory(record.key):
-            before |= read_inventory(record.before)
-            after |= read_inventory(record.after)
-    written = {record.key for record in past}
-    return {
-        key: before.get(key)
-        for key in before.keys() | after.keys()
-        if before.get(key) != after.get(key) == inventories.manager_of(key)
-        # Other keys were stale, and may now refer to manually created records.
-        if key in written or (key in after and is_visible(key))
-        if origin_of_key(key) is None  # a rollback leaves zones as they are
-    }
-
-
-def may_have_changed_zones(past: Sequence[PastRecord], inventories: Inventories) -> bool:
-    """Return whether a past change may have included zones, which the history omits."""
-    inventory_records = (record for record in past if is_inventory(record.key))
-    keys = {
-        key
-        for record in inventory_records
-        for key in read_inventory(record.before) | read_inventory(record.after)
-    }
-    for manager in {inventories.manager_of(record.key) for record in past}:
-        if manager is not None:
-            keys |= inventories.keys_of(manager)
-    return any(origin_of_key(key) is not None for key in keys)
-
-
-def stale_keys(desired: ConfigState, inventories: Inventories, manager: Manager) -> Iterator[str]:
-    """Yield the inventory keys of deleted records, so that they can be cleaned up."""
-    pinned = {key for _, rollout in active_rollouts(desired) for key in rollout.change}
-
-    def is_stale(key: str) -> bool:
-        return key not in pinned and not is_live(desired.record(key))
-
-    yield from filter(is_stale, inventories.keys_of(manager))
-    peers = map(inventories.keys_of, inventories.peers_of(manager))
-    for keys in islice(
-        (keys for keys in peers if all(map(is_stale, keys))), _MAX_INVENTORY_CLEANUPS
-    ):
-        yield from keys
-
-
-def adoption_advice(
-    desired: ConfigState, inventories: Inventories, assignments: Assignments, manager: Manager
-) -> list[str]:
-    """Return a notice for each manager that loses records to this change."""
-    taken: dict[str, list[str]] = {}
-    for key, new in assignments.items():
-        old = inventories.manager_of(key)
-        if new is not None and old is not None and old != new and is_live(desired.record(key)):
-            source = f'manager "{old.name}"' if old.tenants == new.tenants else "another manager"
-            taken.setdefault(source, []).append(path_of(key))
-    return [
-        f'manager "{manager.name}" takes over from {source}: {summarize_names(names)}'
-        for source, names in sorted(taken.items())
-    ]
-
+from smartgw.state.interface import MAX_CHANGE
+from smartgw.state.kinds import describe_key
 
 _MAX_DELETED_CLAIMS: Final = MAX_CHANGE - MAX_PARTS - 4
 """Leaves room in the change for the app, its rules and its deletion marker."""

@@ -27,9 +27,9 @@ that an app keeps its state unless the file sets it.
 For a directory, all of its .json and .toml files are applied. Preview a change with `smartgw
 diff`, and undo it with `smartgw rollback`. Zones are stored separately and cannot be rolled back.
 
-Each record is tagged with the manager that applied it. --prune deletes that manager's records that
-are no longer in the files, and requires --manager or `manager` in a file. Other records are not
-affected.
+Each record is tagged with the manager that applied it. --prune deletes the records that this
+manager created and that are no longer in the files, and requires --manager or `manager` in a file.
+A record that existed before the manager applied it is kept, together with its guards.
 
 example file:
   delete = ["rules/blog", "apps/blog"]

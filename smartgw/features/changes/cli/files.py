@@ -36,8 +36,8 @@ PRUNING: Final = (
         "--prune",
         action="store_true",
         help=(
-            "delete the manager's records that are no longer in the files; requires --manager, "
-            "or `manager` in the files"
+            "delete the records that the manager created and that are no longer in the files; "
+            "requires --manager, or `manager` in the files"
         ),
     ),
     argument(
