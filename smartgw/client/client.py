@@ -40,6 +40,8 @@ LONG_TIMEOUT = 120.0
 """Timeout in seconds for non-JSON bodies. A zone with 100,000 records takes 10 s to parse."""
 MAX_RESPONSE_BYTES = 512 << 20
 LIST_PAGE_SIZE = 1000
+OMITTED = object()
+"""In an update, leaves a field's value to the gateway."""
 UPDATE_ATTEMPTS = 10
 MAX_CONCURRENT = 8
 """The maximum number of gateways that a command queries concurrently."""
@@ -167,11 +169,7 @@ GATEWAY_OPTIONS = (
         help="address of the gateway's internal listener, or a URL",
     ),
     argument("--token-file", metavar="FILE", type=Path, help="file that contains an API token"),
-    argument(
-        "--token",
-        metavar="TOKEN",
-        help="API token (visible to other users in `ps`; prefer --token-file)",
-    ),
+    argument("--token", metavar="TOKEN", help="API token"),
     argument(
         "--dir",
         metavar="DIR",
@@ -559,7 +557,8 @@ class ApiClient:
 
         Args:
             path: The path of the resource.
-            change: Returns the fields to replace, given the current body.
+            change: Returns the fields to replace, given the current body. A field whose value is
+                `OMITTED` is left out of the write.
             create: Whether to create a missing resource, for which `change` gets an empty body.
             query: The query string of the write, including "?".
             name: The ID that the user typed.
@@ -570,8 +569,9 @@ class ApiClient:
             is_new = create and current.status == 404
             before = {} if is_new else self.result(current, name=name)
             condition = {"If-None-Match": "*"} if is_new else {"If-Match": str(current.etag)}
-            fields = change(before)
-            answer = self.request("PUT", path + query, {**before, **fields}, condition)
+            fields = {**before, **change(before)}
+            body = {field: value for field, value in fields.items() if value is not OMITTED}
+            answer = self.request("PUT", path + query, body, condition)
             if answer.status != 412:
                 break
         if answer.status != 200:

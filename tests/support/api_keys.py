@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from tests.support.catalogs import open_if_catalog
 from tests.support.gateway import Gateway
 
 
 def register(gateway: Gateway, app: str, **fields: Any) -> None:
     """Create or replace an app."""
-    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", fields)
+    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", open_if_catalog(fields))
     assert status in (200, 201), body
 
 

@@ -37,6 +37,7 @@ from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
+from tests.support.catalogs import open_if_catalog
 from tests.support.machine_setup import BASE_DOMAIN as BASE_DOMAIN
 from tests.support.machine_setup import BROWSER_DOMAIN as BROWSER_DOMAIN
 from tests.support.machine_setup import Config as Config
@@ -596,7 +597,7 @@ class Cluster:
         """Create an app, and wait until the running gateways of all clusters serve it."""
         for bucket in self._buckets:
             if gateways := bucket.following():
-                _write(gateways, "PUT", f"/api/v3/apps/{app_id}", fields)
+                _write(gateways, "PUT", f"/api/v3/apps/{app_id}", open_if_catalog(fields))
                 gateways[-1].wait_for_routing_table()
 
     def bucket_for(self, shared_settings: dict[str, Any], *, default: str) -> str:

@@ -40,7 +40,8 @@ _RECORDS: Final[Mapping[str, Mapping[str, object]]] = {
     },
     f"apps/{CHAT}": {"protocol": "llm", "callers": ["keys"], "exposure": "public"},
     f"apps/{_CATALOG}": {
-        "catalog": {"models": {name: [{"id": name, "app": CHAT}] for name in (MODEL, MIRROR)}}
+        "callers": ["anyone"],
+        "catalog": {"models": {name: [{"id": name, "app": CHAT}] for name in (MODEL, MIRROR)}},
     },
 }
 """The sample configuration, by API path."""

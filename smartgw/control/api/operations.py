@@ -215,6 +215,8 @@ class ApiRequest:
         query, body: The parsed models. `body` is bytes if the operation does not accept JSON.
         permission: The permission that the operation requires.
         conditions: If-Match and If-None-Match. Empty unless the operation is `versioned`.
+        patched: The fields that a PATCH names, or None for other methods. A patch's `body` also
+            has the stored values of the other fields.
     """
 
     request: web.Request
@@ -224,6 +226,7 @@ class ApiRequest:
     body: Any
     permission: Permission = Permission.READ
     conditions: Conditions = field(default_factory=Conditions)
+    patched: frozenset[str] | None = None
 
     @property
     def tenants(self) -> frozenset[str] | None:

@@ -100,8 +100,9 @@ class _Patcher:
                 merged = merge_patch(kept, patch) | unknown
                 body = validated(self._model, json.dumps(merged).encode())
                 conditions = Conditions(match=frozenset({f'"{current.etag}"'}))
+                write = replace(call, body=body, conditions=conditions, patched=frozenset(patch))
                 try:
-                    return await self._put(replace(call, body=body, conditions=conditions))
+                    return await self._put(write)
                 except ApiError as error:
                     if error.status != 412:
                         raise

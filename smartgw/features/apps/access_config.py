@@ -238,7 +238,8 @@ class AppAccessConfigSpec(Model):
         min_length=1,
         max_length=100,
         examples=[["keys", {"issuer": "https://id.example", "role": "invoker"}]],
-        description="The callers allowed to use the app. A caller must match at least one entry.",
+        description="The callers allowed to use the app. A caller must match at least one entry. "
+        "If omitted, a new catalog requires `keys`, and an existing catalog keeps its callers.",
     )
     exposure: Literal["auto", "public", "internal"] = Field(
         default="auto",

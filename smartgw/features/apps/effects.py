@@ -178,7 +178,7 @@ def _catalog_effects(
             yield Effect(app_key(app_id), "notice", message)
     added = _destinations(new) if old is None else _destinations(new) - _destinations(old)
     if added and direct_access(after, new.app_id).is_open:
-        message = f"anyone can call catalog {new.app_id}; to prevent that, set its callers to keys"
+        message = f"anyone can call catalog {new.app_id}, because its callers include anyone"
         yield Effect(app_key(new.app_id), "exposed", message)
 
 
@@ -189,6 +189,10 @@ def warn_about_omissions(state: ConfigState, new: App, fields: Set[str]) -> None
     for name in sorted(_protections(old) - _protections(new) - fields):
         message = f'app {new.app_id} loses its "{name}" field, which the change omits'
         warn(state, Effect(app_key(new.app_id), "exposed", message, needs_force=True))
+    is_open_catalog = bool(new.deployments) and (new.access or OPEN_ACCESS).anyone
+    if is_open_catalog and "callers" not in fields:
+        message = f'catalog {new.app_id} keeps "anyone" as its callers, which the change omits'
+        warn(state, Effect(app_key(new.app_id), "notice", message))
 
 
 def _protections(app: App) -> set[str]:

@@ -7,6 +7,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from tests.support.api import issuer as issuing
+from tests.support.catalogs import open_if_catalog
 from tests.support.gateway import Gateway
 from tests.support.raw_http import RawResponse
 
@@ -29,7 +30,7 @@ class Service:
 
     def put(self, app_id: str, **app_fields: Any) -> dict[str, Any]:
         """Register an app or replace its settings."""
-        response = self.call("PUT", f"/api/v3/apps/{app_id}", app_fields)
+        response = self.call("PUT", f"/api/v3/apps/{app_id}", open_if_catalog(app_fields))
         assert response.status in (200, 201), response.body
         app: dict[str, Any] = json.loads(response.body)
         return app

@@ -36,6 +36,7 @@ from smartgw.features.apps.access_config import (
     write_access_config,
 )
 from smartgw.features.apps.api.access import AccessReader
+from smartgw.features.apps.catalog_callers import with_catalog_callers
 from smartgw.features.apps.deleted import AppDeletions, with_former_placement
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view, other_states
@@ -194,9 +195,9 @@ class AppsApi(Endpoints, tag="apps"):
         """Register or replace an app.
 
         Replaces the entire app, so omitted fields are reset to their defaults, except for `owner`,
-        which only a move can change. Removing `callers`, internal `exposure`, `policy` or `tenant`
-        by omitting the field requires `force`, and so does moving the app to another tenant. The
-        change takes effect on every gateway within two seconds.
+        which only a move can change, and a catalog's `callers`. Removing `callers`, internal
+        `exposure`, `policy` or `tenant` by omitting the field requires `force`, and so does moving
+        the app to another tenant. The change takes effect on every gateway within two seconds.
         """
         app_id = call.path["app_id"]
         app = app_of(app_id, body)
@@ -214,11 +215,14 @@ class AppsApi(Endpoints, tag="apps"):
 
         def make(current: Record | None) -> App:
             latest = store_of(self._context).state
+            requested = app
+            if "callers" not in (body.model_fields_set if call.patched is None else call.patched):
+                requested = with_catalog_callers(app, current if isinstance(current, App) else None)
             # A patch resets a field only by naming it.
-            if call.request.method == "PUT":
-                warn_about_omissions(latest, app, body.model_fields_set)
+            if call.patched is None:
+                warn_about_omissions(latest, requested, body.model_fields_set)
             sets_owner = "owner" in body.model_fields_set
-            requested = with_former_placement(latest, app, sets_owner=sets_owner)
+            requested = with_former_placement(latest, requested, sets_owner=sets_owner)
             return keep_placement(requested, current, sets_owner=sets_owner)
 
         return await self._apps.change(
@@ -281,6 +285,5 @@ def app_of(app_id: str, body: AppWrite) -> App:
     except ValueError as error:
         field_name, _, text = str(error).partition(": ")
         raise BadBody((f"/{field_name}", text)) from None
-    return register(
-        app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_CONFIG_FIELDS})
-    )
+    app = register(app_id=app_id, access=access, **body.model_dump(exclude={*ACCESS_CONFIG_FIELDS}))
+    return app if "callers" in body.model_fields_set else with_catalog_callers(app, current=None)

@@ -27,6 +27,7 @@ from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.api.apps import AppWrite, app_of
 from smartgw.features.apps.api.policies import policy_of
 from smartgw.features.apps.api.rules import canonical_json
+from smartgw.features.apps.catalog_callers import with_catalog_callers
 from smartgw.features.apps.deleted import active_marker, with_former_placement
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
@@ -141,7 +142,8 @@ class ChangeWrite(Model):
         description="The name of the manager that tracks these records for `prune`.",
     )
     prune: bool = Field(
-        default=False, description="Delete the manager's records that this change does not mention."
+        default=False,
+        description="Delete the records that the manager created and this change omits.",
     )
     force: bool = Field(
         default=False,
@@ -347,6 +349,8 @@ class ChangeDocument:
                 change |= _rules_records(desired, app_id, content)
         for key, fields in self.app_fields.items():
             if isinstance(app := change[key], App):
+                if "callers" not in fields:
+                    app = with_catalog_callers(app, get_app(desired, app.app_id))
                 warn_about_omissions(desired, app, fields)
                 change[key] = with_former_placement(desired, app, sets_owner="owner" in fields)
         for key in self.undone:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from smartgw.base.merge_patch import merge_patch
-from smartgw.client.client import ApiClient, action, connect, segment
+from smartgw.client.client import OMITTED, ApiClient, action, connect, segment
 from smartgw.client.edits import (
     Option,
     changed_fields,
@@ -124,8 +124,8 @@ def _changes(api: ApiClient, args: argparse.Namespace, app: Item) -> dict[str, A
     if args.default == "yes":
         catalog["default"] = args.model
     changes = changed_fields((CALLERS, BUDGET, *LLM_OPTIONS), args, app)
-    if not app:
-        changes.setdefault("callers", ["keys"])
+    if not app.get("catalog"):
+        changes.setdefault("callers", OMITTED)  # the default for a new catalog applies
     if args.price is not None:
         llm = changes.get("llm", app.get("llm"))
         changes["llm"] = merge_patch(llm, {"prices": {args.model: dict(args.price)}})

@@ -46,7 +46,7 @@ def test_unreachable_cluster_lists_only_affected_apps(tmp_path: Path) -> None:
         change = {"apps": {app: {"state": state} for app, state in states.items()}}
         assert gateway.internal("/api/v3/changes", "POST", change)[0] == 200
         catalog = {"models": {"m": [{"id": "a", "app": apps[4]}]}}
-        models = {"apps": {apps[3]: {"catalog": catalog}, apps[4]: {}}}
+        models = {"apps": {apps[3]: {"catalog": catalog, "callers": ["anyone"]}, apps[4]: {}}}
         assert gateway.internal("/api/v3/changes", "POST", models)[0] == 200
         unreachable_cluster = cluster_list_entry(
             "c2", 2, gateways=[f"http://127.0.0.1:{free_port()}"]

@@ -181,7 +181,8 @@ def test_the_warning_about_a_catalog_agrees_with_its_policy(
 ) -> None:
     put(platform, "policies/callers", {"plugins": [{"require_caller": {"any": True}}]})
     catalog = {"models": {"small": [{"id": "gpu", "app": f"{app}-gpu"}]}}
-    body = platform.call_ok("PUT", f"apps/{app}?wait=30", {"policy": policy, "catalog": catalog})
+    fields = {"policy": policy, "catalog": catalog, "callers": ["anyone"]}
+    body = platform.call_ok("PUT", f"apps/{app}?wait=30", fields)
     assert ("anyone can call" in str(body.get("warnings"))) == (policy is None)
     assert body["access"]["level"] == ("private" if policy else "public")
     expect(platform.gateway, app, 401 if policy else 200, "/v1/models")

@@ -169,7 +169,7 @@ def test_removing_a_guard_needs_force_in_every_form(api: ApiClient, cli: Cli) ->
 def test_letting_anyone_spend_a_provider_key_needs_force(api: ApiClient) -> None:
     api.put(f"{V3}/secrets/paid?tenant=default", {"value": "hidden"})
     deployment = {"id": "one", "url": "https://ai.example", "secret": "paid"}
-    app = {"catalog": {"models": {"m": [deployment]}}, "protocol": "llm"}
+    app = {"catalog": {"models": {"m": [deployment]}}, "protocol": "llm", "callers": ["anyone"]}
     guard = {"plugins": [{"require_caller": {"any": True}}]}
     path = f"{V3}/apps/paid"
 
@@ -370,7 +370,7 @@ def test_a_new_catalog_requires_keys_and_warns_only_about_risks(api: ApiClient, 
     assert "share its prompt cache" in output
 
     catalog = {"models": {"m": [{"id": "one", "url": "https://ai.example"}]}}
-    change = {"apps": {"open-hub": {"catalog": catalog}}, "dry_run": True}
+    change = {"apps": {"open-hub": {"catalog": catalog, "callers": ["anyone"]}}, "dry_run": True}
     assert "anyone can call" in str(api.post(f"{V3}/changes", change)["warnings"])
 
 

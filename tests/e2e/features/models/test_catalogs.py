@@ -64,7 +64,7 @@ def gateway(hosts: dict[str, Host], tmp_path_factory: pytest.TempPathFactory) ->
 
 def register(gateway: Gateway, app: str, catalog: dict[str, Any], **app_fields: Any) -> None:
     """Register a catalog."""
-    body = {"catalog": catalog, **app_fields}
+    body = {"callers": ["anyone"], "catalog": catalog, **app_fields}
     status, answer = gateway.internal(f"/api/v3/apps/{app}", "PUT", body)
     assert status in (200, 201), answer
 

@@ -9,6 +9,7 @@ import pytest
 
 from smartgw_hosts.containers.model import Container
 from tests.support.budget_gateway import CHAT
+from tests.support.catalogs import open_if_catalog
 from tests.support.container_agent import ScriptedAgent, container, scripted_agent
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
@@ -41,7 +42,9 @@ class Models:
         self.put(self.catalog, catalog={"models": models})
 
     def put(self, app: str, **record: object) -> None:
-        status, body = self.local.internal(f"/api/v3/apps/{app}?wait=30", "PUT", record)
+        status, body = self.local.internal(
+            f"/api/v3/apps/{app}?wait=30", "PUT", open_if_catalog(record)
+        )
         assert status in (200, 201), body
 
     def run(self, **deployments: str) -> None:

@@ -30,7 +30,7 @@ def platform() -> Iterator[Platform]:
 
 def catalog(*apps: str, **fields: Any) -> dict[str, Any]:
     deployments = [{"id": app, "app": app} for app in apps]
-    return {"catalog": {"models": {"m": deployments}}, **fields}
+    return {"callers": ["anyone"], "catalog": {"models": {"m": deployments}}, **fields}
 
 
 def put(platform: Platform, path: str, body: object, bearer: str = "") -> Any:

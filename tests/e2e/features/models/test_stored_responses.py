@@ -120,7 +120,7 @@ def put(clusters: Federation, path: str, **record: object) -> None:
 
 def put_catalog(clusters: Federation, app: str, *apps: str, **record: object) -> None:
     deployments = [{"id": name, "app": name} for name in apps]
-    put(clusters, app, catalog={"models": {"m": deployments}}, **record)
+    put(clusters, app, catalog={"models": {"m": deployments}}, **{"callers": ["anyone"], **record})
 
 
 def clients(clusters: Federation, app: str, key: str = "") -> list[Client]:
@@ -317,7 +317,7 @@ def test_missing_home_host_does_not_cool_down_its_cluster(clusters: Federation) 
         {"id": "missing", "app": "missing"},
         {"id": "r", "app": "reserve", "priority": 5},
     ]
-    put(clusters, "warm", catalog={"models": {"m": deployments}})
+    put(clusters, "warm", catalog={"models": {"m": deployments}}, callers=["anyone"])
     clusters.remove_host(home)
     assert error_of(local.post("b", signed)) == (503, "response_unavailable")
     created = parse_id(local.create("a"))

@@ -170,7 +170,8 @@ def test_shared_hosts_are_never_named(world: World) -> None:
     platform = world.platform
     shared = platform.cluster.host(app=f"{HIDDEN}-shared")
     catalog = {"models": {"m": [{"id": "d", "app": shared.app}]}}
-    change = {"apps": {"guest": {"tenant": "guest", "catalog": catalog}, shared.app: {}}}
+    guest = {"tenant": "guest", "catalog": catalog, "callers": ["anyone"]}
+    change = {"apps": {"guest": guest, shared.app: {}}}
     platform.call_ok("POST", "changes?wait=30", change)
     hostname, bearer = f"guest.{BASE_DOMAIN}", token(tenants=["guest"])
     chat = "/v1/chat/completions"
