@@ -45,7 +45,7 @@ from smartgw_certs.schedule import (
 from smartgw_certs.system_trust import SystemTrustAdapter
 
 ORDER_TIMEOUT: Final = timedelta(minutes=10)
-"""How long an order may take before it is abandoned."""
+"""How long the CA may take to validate and issue, once the challenge responses are visible."""
 _NETWORK_TIMEOUT: Final = 30
 _RENEWAL_POLL_SECONDS: Final = 6 * HOUR
 _MAX_DETAIL_CHARS: Final = 2_000
@@ -66,6 +66,23 @@ class ChallengeProof:
     challenge_type: ChallengeType
     token: str
     answer: str
+
+
+Prove = Callable[[Sequence[ChallengeProof]], Sequence[ChallengeProof] | None]
+"""Publishes challenge responses, and blocks until they are visible.
+
+If only some of them can be published at once, it returns the others. It is called with those after
+the CA has validated the first ones.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class _Challenge:
+    """A challenge to answer, with the URL of its authorization."""
+
+    authorization: str
+    body: messages.ChallengeBody
+    proof: ChallengeProof
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +199,8 @@ class Account:
         This is separate from ordering, so that a rejected address never blocks a renewal.
 
         Returns:
-            Whether an update was sent. Without a `contact`, the account is left unchanged.
+            Whether the CA has stored a new address. Let's Encrypt stores none. Without a
+            `contact`, the account is left unchanged.
 
         Raises:
             OrderFailed: the CA is unavailable or rejected the address.
@@ -193,13 +211,10 @@ class Account:
         with self._connection() as connection:
             return connection.update_contact()
 
-    def order(
-        self, order_request: OrderRequest, prove: Callable[[Sequence[ChallengeProof]], None]
-    ) -> tuple[bytes, bytes]:
+    def order(self, order_request: OrderRequest, prove: Prove) -> tuple[bytes, bytes]:
         """Order a certificate and return it with its new private key, both in PEM format.
 
-        `prove` must publish the challenge responses and block until they are visible everywhere.
-        Its exceptions propagate to the caller.
+        The exceptions of `prove` propagate to the caller.
 
         Raises:
             OrderFailed: The CA is unavailable or rejected the order.
@@ -289,14 +304,14 @@ class _Connection:
             )
             if acme_client.query_registration(registration).body.contact == (self._contact,):
                 return False
-            acme_client.update_registration(
+            updated = acme_client.update_registration(
                 registration, messages.Registration(contact=(self._contact,))
             )
         except _ACME_ERRORS as error:
             # `acme` forgets the account during a lookup, so this connection must register again.
             self._client = None
             raise self._failure(Step.ACCOUNT, error) from None
-        return True
+        return bool(updated.body.contact)
 
     def renewal_window(self, id: str) -> tuple[Period | None, int]:
         try:
@@ -312,10 +327,7 @@ class _Connection:
         span = Period(int(window.start.timestamp()), int(window.end.timestamp()))
         return span, min(DAY, max(MINUTE, poll_seconds))
 
-    def order(
-        self, order_request: OrderRequest, prove: Callable[[Sequence[ChallengeProof]], None]
-    ) -> tuple[bytes, bytes]:
-        deadline = datetime.now() + ORDER_TIMEOUT
+    def order(self, order_request: OrderRequest, prove: Prove) -> tuple[bytes, bytes]:
         key, request = _generate_csr(order_request.names)
         step, replaces = Step.ACCOUNT, False
         try:
@@ -332,23 +344,38 @@ class _Connection:
             pending = self._challenges(order, order_request.challenge_types)
         except _ACME_ERRORS as error:
             raise self._failure(step, error, replaces=replaces) from None
-        prove(
-            [proof for _, proof in pending if proof.challenge_type is not ChallengeType.DNS_PERSIST]
-        )
-        try:
-            for challenge, proof in pending:
-                if proof.challenge_type is ChallengeType.DNS_PERSIST:
-                    # Send an empty object, because the DNS record alone validates the domain.
-                    response = challenges.DNS01Response(key_authorization="")
-                else:
-                    response = challenge.response(self._key)
-                acme_client.answer_challenge(challenge, response)
-            order = acme_client.poll_authorizations(order, deadline)
-            step = Step.FINALIZE
-            order = acme_client.finalize_order(order, deadline)
-        except _ACME_ERRORS as error:
-            raise self._failure(step, error) from None
-        return order.fullchain_pem.encode(), key
+        while True:
+            proofs = (challenge.proof for challenge in pending)
+            unpublished = [p for p in proofs if p.challenge_type is not ChallengeType.DNS_PERSIST]
+            deferred = prove(unpublished) or ()
+            deadline = datetime.now() + ORDER_TIMEOUT
+            ready = [challenge for challenge in pending if challenge.proof not in deferred]
+            pending = [challenge for challenge in pending if challenge.proof in deferred]
+            try:
+                self._validate(acme_client, order, ready, deadline)
+                if not pending:
+                    step = Step.FINALIZE
+                    return acme_client.finalize_order(order, deadline).fullchain_pem.encode(), key
+            except _ACME_ERRORS as error:
+                raise self._failure(step, error) from None
+
+    def _validate(
+        self,
+        acme_client: client.ClientV2,
+        order: messages.OrderResource,
+        ready: Sequence[_Challenge],
+        deadline: datetime,
+    ) -> None:
+        """Ask the CA to validate some of an order's challenges, and wait for the results."""
+        for challenge in ready:
+            if challenge.proof.challenge_type is ChallengeType.DNS_PERSIST:
+                # Send an empty object, because the DNS record alone validates the domain.
+                response = challenges.DNS01Response(key_authorization="")
+            else:
+                response = challenge.body.response(self._key)
+            acme_client.answer_challenge(challenge.body, response)
+        body = order.body.update(authorizations=[challenge.authorization for challenge in ready])
+        acme_client.poll_authorizations(order.update(body=body), deadline)
 
     def _open(self) -> client.ClientV2:
         """Return the ACME client, registering the account first if necessary."""
@@ -384,7 +411,7 @@ class _Connection:
 
     def _challenges(
         self, order: messages.OrderResource, challenge_types: Sequence[ChallengeType]
-    ) -> list[tuple[messages.ChallengeBody, ChallengeProof]]:
+    ) -> list[_Challenge]:
         """Return the challenges to answer, skipping names that are already authorized."""
         pending = []
         for authorization in order.authorizations:
@@ -411,7 +438,8 @@ class _Connection:
                 answer = chall.key_authorization(self._key)
             if isinstance(chall, challenges.DNS01):
                 answer = chall.validation(self._key)
-            pending.append((challenge, ChallengeProof(domain, challenge_type, token, answer)))
+            proof = ChallengeProof(domain, challenge_type, token, answer)
+            pending.append(_Challenge(authorization.uri, challenge, proof))
         return pending
 
     def _record_response(self, response: Any, *_: object, **__: object) -> None:

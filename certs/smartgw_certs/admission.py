@@ -4,8 +4,8 @@ Each step of an order is a compare-and-swap write against the previous step's re
 that was suspended cannot write after another gateway has taken over.
 """
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
@@ -51,27 +51,6 @@ class Obstacle(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class RateLimitUsage:
-    """Usage counted against the CA's rate limits.
-
-    Attributes:
-        orders: New orders in the last 3 hours.
-        per_domain: Certificates issued for the registered domain in the last 7 days.
-        per_name: Certificates issued for this exact name in the last 7 days.
-        per_tenant: How many of `orders` were placed by the domain's tenant.
-    """
-
-    orders: int = 0
-    per_domain: int = 0
-    per_name: int = 0
-    per_tenant: int = 0
-
-
-LIMITS: Final = RateLimitUsage(300, 50, 5)
-"""The Let's Encrypt rate limits. The last 20% is reserved for manual orders."""
-
-
-@dataclass(frozen=True, slots=True)
 class OrderCandidate:
     """A domain that may need a certificate.
 
@@ -79,7 +58,6 @@ class OrderCandidate:
         served: Whether the gateway serves the domain.
         next_at: The result of `schedule.next_attempt`, in Unix seconds.
         written: The time of the lease holder's last write, or None if no order is in progress.
-        renews: Whether this is a renewal within the suggested window, which is not rate limited.
     """
 
     domain: str
@@ -87,41 +65,25 @@ class OrderCandidate:
     retired: bool
     next_at: float
     written: float | None = None
-    renews: bool = False
 
 
-def admit(
-    candidate: OrderCandidate,
-    now: float,
-    *,
-    enabled: bool,
-    others: Iterable[Certificate],
-    usable_types: Collection[str],
-    caa: Collection[str],
-    usage: RateLimitUsage,
-) -> ChallengeType | Obstacle:
-    """Return the challenge type to use for the domain, or the reason not to order.
+def choose_challenges(
+    domain: str, *, usable_types: Collection[str], caa: Collection[str]
+) -> list[ChallengeType] | Obstacle:
+    """Return the challenge types that can validate a domain, best first, or why there is none.
 
     Args:
-        others: Certificates that are renewed separately and may already cover the domain.
         usable_types: The challenge types that passed the preflight checks.
         caa: The challenge types that the CAA records allow.
     """
-    if reason := skip_reason(candidate, now, enabled=enabled, others=others):
-        return reason
-    challenge_types = [
+    usable = [
         challenge_type
         for challenge_type in ChallengeType
-        if challenge_type in usable_types and can_validate(challenge_type, candidate.domain)
+        if challenge_type in usable_types and can_validate(challenge_type, domain)
     ]
-    if not challenge_types:
+    if not usable:
         return Obstacle.NO_CHALLENGE
-    allowed = next(
-        (challenge_type for challenge_type in challenge_types if challenge_type in caa), None
-    )
-    if allowed is None:
-        return Obstacle.CAA
-    return Obstacle.LIMITS if limits_exhausted(usage) and not candidate.renews else allowed
+    return [challenge_type for challenge_type in usable if challenge_type in caa] or Obstacle.CAA
 
 
 def skip_reason(
@@ -152,34 +114,3 @@ def _covers(other: Certificate, domain: str, now: float) -> bool:
     if not other.not_before <= now <= other.not_after - min_remaining:
         return False
     return domain in other.names if domain.startswith(WILDCARD) else other.covers(domain)
-
-
-def shared_domain_usage(certificates: Mapping[str, int], tenant: str) -> int:
-    """Return a tenant's `per_domain` usage, given the certificates of all who share the domain.
-
-    The tenant's own certificates count twice, so it gets at most half of what the others have left.
-    Another tenant counts with at most half of the allowance: it can exceed that only with
-    renewals, which the CA exempts. The empty tenant is the platform, which has no share.
-    """
-    share = 2 * LIMITS.per_domain // 5
-    usage = certificates.get("", 0)
-    for other, count in certificates.items():
-        if other:
-            usage += 2 * count if other == tenant else min(count, share)
-    return usage
-
-
-def with_reserve(usage: RateLimitUsage) -> RateLimitUsage:
-    """Return the usage for an order that may take half of the registered domain's reserve."""
-    return replace(usage, per_domain=max(0, usage.per_domain - LIMITS.per_domain // 10))
-
-
-def limits_exhausted(usage: RateLimitUsage) -> bool:
-    """Return whether the CA's rate limits leave no room for another new certificate."""
-    # The tenant's own orders count twice, which reserves part of the limit for other tenants.
-    counts = (
-        (usage.orders + usage.per_tenant, LIMITS.orders),
-        (usage.per_domain, LIMITS.per_domain),
-        (usage.per_name, LIMITS.per_name),
-    )
-    return any(5 * count >= 4 * limit for count, limit in counts)

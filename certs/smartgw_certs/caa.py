@@ -10,11 +10,13 @@ from typing import Final
 
 MAX_ALIASES: Final = 8
 _CRITICAL_FLAG: Final = 128
-_KNOWN_TAGS: Final = frozenset(("issue", "issuewild", "iodef", "contactemail", "contactphone"))
+_KNOWN_TAGS: Final = frozenset(
+    ("issue", "issuewild", "issuemail", "issuevmc", "iodef", "contactemail", "contactphone")
+)
 
 
 class CaaVerdict(StrEnum):
-    """The result of a CAA check. UNCLEAR means that the lookup failed, so the CA would refuse."""
+    """The result of a CAA check. UNCLEAR means that only the CA can tell."""
 
     ALLOWED = "allowed"
     FORBIDDEN = "forbidden"
@@ -76,16 +78,25 @@ class CaaLookup:
 
 def evaluate_caa(records: Sequence[Caa], issuer: CaaIssuer, *, wildcard: bool) -> CaaVerdict:
     """Evaluate the CAA record set of the closest name that has one."""
+    if any(record.flags & _CRITICAL_FLAG and not _is_known(record) for record in records):
+        return CaaVerdict.FORBIDDEN
     tags = [record.tag.lower() for record in records]
-    for record, tag in zip(records, tags, strict=True):
-        if record.flags & _CRITICAL_FLAG and tag not in _KNOWN_TAGS:
-            return CaaVerdict.FORBIDDEN
     tag = "issuewild" if wildcard and "issuewild" in tags else "issue"
     values = [
         record.value for record, record_tag in zip(records, tags, strict=True) if record_tag == tag
     ]
     allowed = not values or any(_allows(value, issuer) for value in values)
     return CaaVerdict.ALLOWED if allowed else CaaVerdict.FORBIDDEN
+
+
+def hinges_on_unknown_tag(records: Sequence[Caa], issuer: CaaIssuer, *, wildcard: bool) -> bool:
+    """Return whether a forbidding record set would allow a CA that knows more tags than we do."""
+    known = [*filter(_is_known, records)]
+    return evaluate_caa(known, issuer, wildcard=wildcard) is CaaVerdict.ALLOWED
+
+
+def _is_known(record: Caa) -> bool:
+    return record.tag.lower() in _KNOWN_TAGS
 
 
 def _allows(value: str, issuer: CaaIssuer) -> bool:

@@ -31,6 +31,11 @@ MAX_REPAIR_ORDERS: Final = 500
 _ORDERS_PER_SLOWDOWN: Final = 60
 _REPAIRABLE_ERRORS: Final = frozenset(("connection", "dns", "unauthorized"))
 """The ACME errors that a change to DNS or to a firewall can end."""
+FIRST_OVERRIDE_DELAY: Final = 15 * MINUTE
+"""How long a failing check holds an order back before the CA is first asked anyway."""
+FIRST_SPREAD_DELAY: Final = 30
+"""The extra seconds that a DNS challenge record gets to spread after one failed order."""
+MAX_SPREAD_DELAY: Final = 15 * MINUTE
 ATTEMPTS_PER_CA: Final = 3
 """The number of consecutive failures after which the next CA is tried."""
 MAX_FAILURES_PER_HOUR: Final = 4
@@ -105,6 +110,31 @@ def repair_order_delay(error_type: str, failures: int, account_orders: int) -> i
     if error_type not in _REPAIRABLE_ERRORS or failures >= MAX_REPAIR_ORDERS:
         return 0
     return min(DAY, REPAIR_ORDER_DELAY << 2 * (account_orders // _ORDERS_PER_SLOWDOWN))
+
+
+def next_override(failing_since: int, last_order: int, account_orders: int) -> int:
+    """Return when an order is placed although its check still fails.
+
+    The interval doubles up to a day, a rate at which Let's Encrypt never suspends a name. It grows
+    further as the account's allowance is used up, so that abandoned names leave room for others.
+
+    Args:
+        last_order: The time of the name's last failed order, or 0.
+        account_orders: The orders that currently count toward the account's rate limit.
+    """
+    last = max(failing_since, last_order)
+    interval = min(max(FIRST_OVERRIDE_DELAY, last - failing_since), DAY)
+    return last + min(interval << account_orders // _ORDERS_PER_SLOWDOWN, MAX_RETRY_DELAY)
+
+
+def spread_delay(failed_orders: int) -> int:
+    """Return the seconds to wait after our name servers have a DNS challenge record.
+
+    The CA may reach other servers at the same anycast addresses, and only its failures show that.
+    """
+    if not failed_orders:
+        return 0
+    return int(min(FIRST_SPREAD_DELAY * 3 ** min(failed_orders - 1, 10), MAX_SPREAD_DELAY))
 
 
 def repair_check_delay(waiting_names: int) -> int:

@@ -14,11 +14,12 @@ from smartgw.base.os import disk
 from smartgw.base.os.scratch import ScratchFolder, runtime_directory
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.certificates.acme.accounts import CaAccounts
-from smartgw.features.certificates.acme.attempt import Orderer, PreflightChecks
+from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
 from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner
+from smartgw.features.certificates.acme.preflight import PreflightChecks
 from smartgw.features.certificates.acme.propagation import GatewayReport, PropagationTracker
 from smartgw.features.certificates.acme.scheduler import OrderScheduler, RenewalWindows
 from smartgw.features.certificates.acme.status import CertificateStatus

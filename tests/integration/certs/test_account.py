@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import Any
 
 import pytest
 from acme import client, messages
 
 from smartgw_certs.account import (
+    ORDER_TIMEOUT,
     Account,
     ChallengeProof,
     ExternalAccount,
@@ -53,6 +55,43 @@ def test_a_certificate_for_a_domain_and_its_wildcard(pebble: Pebble) -> None:
     second_result.order(OrderRequest(["shop.example.com"], [ChallengeType.HTTP]), published.extend)
     assert second_result.ensure_registered().account == account.ensure_registered().account != ""
     assert published[-1].answer.startswith(f"{published[-1].token}.")
+
+
+def test_challenges_can_be_validated_in_turn(
+    pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first value is validated before the second replaces it, and each has a full deadline."""
+    events: list[object] = []
+    poll = client.ClientV2.poll_authorizations
+
+    def recording_poll(ca: client.ClientV2, order: Any, deadline: datetime) -> Any:
+        assert deadline >= published_at[-1] + ORDER_TIMEOUT
+        result = poll(ca, order, deadline)
+        events.append([authorization.body.status.name for authorization in result.authorizations])
+        return result
+
+    def publish_one(proofs: Sequence[ChallengeProof]) -> Sequence[ChallengeProof]:
+        events.append(len(proofs))
+        published_at.append(datetime.now())
+        return proofs[1:]
+
+    published_at: list[datetime] = []
+    monkeypatch.setattr(client.ClientV2, "poll_authorizations", recording_poll)
+    account = Account(pebble.directory, new_account_key(), pebble.ca_file)
+    names = ["turns.example", "*.turns.example"]
+    chain, key = account.order(OrderRequest(names, [ChallengeType.DNS]), publish_one)
+    assert load_certificate(chain, key, time.time(), names).names == frozenset(names)
+    assert events == [2, ["valid"], 1, ["valid"]]
+
+
+def test_a_contact_that_the_ca_does_not_store_is_not_reported_as_updated(
+    pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = new_account_key()
+    Account(pebble.directory, key, pebble.ca_file).ensure_registered()
+    monkeypatch.setattr(client.ClientV2, "update_registration", lambda _, account, __: account)
+    account = Account(pebble.directory, key, pebble.ca_file, contact="ops@example.com")
+    assert not account.update_contact()
 
 
 def test_the_system_trust_store_applies_without_a_ca_file(

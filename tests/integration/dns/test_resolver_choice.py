@@ -11,7 +11,7 @@ import dns.name
 import dns.rcode
 import pytest
 
-from smartgw.features.certificates.acme.attempt import PreflightChecks
+from smartgw.features.certificates.acme.preflight import PreflightChecks
 from smartgw_dns import authority
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.zones.catalog import ZoneCatalog
@@ -100,7 +100,7 @@ async def test_the_machines_resolver_can_change(
 @pytest.mark.parametrize(
     ("handler", "blamed"),
     [
-        (BROKEN["has no upstream"], "gateway_resolver"),
+        (BROKEN["has no upstream"], ""),
         (failing(dns.rcode.SERVFAIL, is_for_the_domain), "resolver_failed"),
     ],
 )
@@ -108,7 +108,7 @@ async def test_an_order_blames_the_domain_only_if_the_resolver_works(
     start: Start, handler: QueryHandler, blamed: str
 ) -> None:
     preflight = PreflightChecks(client_of(start(handler)), lambda _: None, lambda: 80)
-    assert (await preflight.check_http(NAME, "token", "answer")).startswith(f"{blamed}: ")
+    assert (await preflight.check_http(NAME, "token", "answer")).partition(":")[0] == blamed
 
 
 async def test_one_domain_cannot_demote_a_resolver(start: Start) -> None:

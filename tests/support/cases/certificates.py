@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from smartgw_certs import schedule
-from smartgw_certs.admission import Obstacle, OrderCandidate, RateLimitUsage, admit, skip_reason
+from smartgw_certs.admission import Obstacle, OrderCandidate, choose_challenges, skip_reason
 from smartgw_certs.caa import Caa, CaaIssuer, CaaLookup, CaaVerdict
 from smartgw_certs.checks import CertificateRefused, load_upload
+from smartgw_certs.limits import ACCOUNT_ORDERS, DOMAIN_CERTIFICATES, Usage, allowed_at
 from smartgw_certs.schedule import (
     Failures,
     IssuedCertificate,
@@ -55,23 +56,32 @@ def orders(file: Path) -> Iterator[Outcome]:
             case["app"] == "retired",
             case["next_at"],
             case["written"],
-            case["replaces"],
         )
         others = [
             Certificate(frozenset(entry["names"]), entry["not_before"], entry["not_after"])
             for entry in case["others"]
         ]
-        actual = admit(
-            wanted,
-            case.get("now", NOW),
-            enabled=case["on"],
-            others=others,
-            usable_types=case["open"],
-            caa=case["caa"],
-            usage=RateLimitUsage(*case["used"]),
+        now = case.get("now", NOW)
+        choice = skip_reason(wanted, now, enabled=case["on"], others=others) or choose_challenges(
+            case["domain"], usable_types=case["open"], caa=case["caa"]
         )
-        key = "no" if isinstance(actual, Obstacle) else "begin"
-        yield _case_name(case), translate_order(case["want"]), {key: actual.value}
+        if isinstance(choice, Obstacle):
+            actual = {"no": choice.value}
+        elif _is_limited(case, now):
+            actual = {"no": Obstacle.LIMITS.value}
+        else:
+            actual = {"begin": choice[0].value}
+        yield _case_name(case), translate_order(case["want"]), actual
+
+
+def _is_limited(case: Mapping[str, Any], now: float) -> bool:
+    """Return whether the order is for a new name, and waits because of orders just placed."""
+    orders, per_domain, per_name = case["used"]
+    is_renewal = case["replaces"] or per_name > 0
+    return not is_renewal and any(
+        allowed_at(limit, Usage([(now, "")] * count), "", now, now) > now
+        for limit, count in ((ACCOUNT_ORDERS, orders), (DOMAIN_CERTIFICATES, per_domain))
+    )
 
 
 def caa(file: Path) -> Iterator[Outcome]:

@@ -6,6 +6,7 @@ records may refer to the account.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import Account, ExternalAccount, OrderFailed, new_account_key
 from smartgw_certs.local import LocalCa, load_local_ca, new_local_ca
+from smartgw_certs.schedule import MAX_RETRY_DELAY, NextAction
 from smartgw_hosts.files import write_atomic
 
 LOCAL: Final = "local"
@@ -31,7 +33,7 @@ _PRIVATE_TLDS: Final = SPECIAL_USE | {"test", "example"}
 
 
 _REGISTER_RETRY_SECONDS: Final = 20.0
-_CONTACT_RETRY_SECONDS: Final = 3_600.0
+_MAX_RETRY_SECONDS: Final = 3_600.0
 _POLL_SECONDS: Final = 0.05
 
 _log = logging.getLogger(__name__)
@@ -43,6 +45,19 @@ def candidate_cas(configured: tuple[str, ...], name: str) -> tuple[str, ...]:
     public = all(ca in PUBLIC_CAS or ca == LOCAL for ca in configured)
     # An internal ACME CA may issue for any name except localhost.
     return (LOCAL,) if tld == "localhost" or (public and tld in _PRIVATE_TLDS) else configured
+
+
+def retry_delay(error: Exception, failures: int) -> float:
+    """Return the seconds until a request about the account is repeated, after earlier `failures`.
+
+    A change of the settings repeats it at once, and so does the next order.
+    """
+    backoff = min(_REGISTER_RETRY_SECONDS * (1 << min(failures, 20)), _MAX_RETRY_SECONDS)
+    if not isinstance(error, OrderFailed):
+        return backoff
+    is_outage = error.consequence.action is NextAction.PAUSE_ALL
+    requested = min(error.consequence.wait, MAX_RETRY_DELAY)
+    return max(backoff if is_outage else _MAX_RETRY_SECONDS, requested)
 
 
 class CaAccounts:
@@ -127,14 +142,14 @@ class CaAccounts:
         await asyncio.gather(*(self._register(ca) for ca in cas))
 
     async def _register(self, ca: str) -> None:
-        while True:
+        for failures in itertools.count():
             try:
                 account = await self.account(ca)
                 await in_thread(account.ensure_registered)
                 break
             except (OrderFailed, StateUnavailable, DecryptionError) as error:
                 _log.info("certificates: cannot register an account with %s yet: %s", ca, error)
-                await asyncio.sleep(_REGISTER_RETRY_SECONDS)
+                await asyncio.sleep(retry_delay(error, failures))
         while account.contact is not None:
             try:
                 if await in_thread(account.update_contact):
@@ -142,7 +157,7 @@ class CaAccounts:
                 return
             except OrderFailed as error:
                 _log.warning("certificates: cannot set acme.email at %s: %s", ca, error)
-                await asyncio.sleep(_CONTACT_RETRY_SECONDS)
+                await asyncio.sleep(max(_MAX_RETRY_SECONDS, retry_delay(error, 0)))
 
     async def private_ca(self, name: str) -> LocalCa:
         """Return the private CA for a hostname. Raises StateUnavailable or Locked."""

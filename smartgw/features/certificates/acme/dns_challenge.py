@@ -5,7 +5,9 @@ DNS provider's API.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from smartgw.base.reserved_names import PROOF_LABEL
@@ -16,22 +18,61 @@ from smartgw.features.domains.proofs import ProofFailure, cname_target
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.dns_provider import ProviderFailed
+from smartgw_certs.schedule import spread_delay
 from smartgw_dns.authority import NameServerClient
+from smartgw_dns.dns_answer import DnsAnswer
 from smartgw_dns.update import UpdatedZone, UpdateRefused, put_txt
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.records import read_name
 from smartgw_dns.zones.zone import RRset
 
 LABEL: Final = "_acme-challenge"
+HIDES_CNAME_TARGETS: Final = "dns_wildcard"
 TXT: Final = 16
 PROPAGATION_SECONDS: Final = 2.0
 """Seconds within which a zone change reaches every gateway."""
 _TTL: Final = 30
-_MAX_POLLS: Final = 60
-_MAX_PROVIDER_POLLS: Final = 600
-"""Some providers take 15 minutes to publish a change."""
+_UPDATE_SECONDS: Final = 120.0
+"""How long a secondary name server is given to copy a dynamic update."""
+_MAX_WAIT_SECONDS: Final = 1_200.0
+"""The longest wait for a record. Some providers take 15 minutes to publish a change."""
+_MAX_HOSTED_SPREAD_SECONDS: Final = 90
+"""Lower than for other zones, because an abandoned domain would hold its tenant's slot for long."""
+_UNSEEN_SECONDS: Final = 30.0
+"""The wait for a record if no name server answers this gateway."""
+_PARTIAL_SECONDS: Final = 10.0
+"""After this long with only some of the values, a provider is taken to keep no more than those."""
+_CA_CACHE_SECONDS: Final = 60
+"""How long the CA's resolver is assumed to remember the values that it has just looked up."""
 _ATTEMPTS: Final = 10
 _MAX_ALIASES: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Visibility:
+    """What a zone's working name servers say about the values of a challenge record.
+
+    Attributes:
+        values: The values that the CA can be asked to validate.
+        lagging: The servers that lack one of them.
+    """
+
+    values: Sequence[str]
+    lagging: Sequence[str] = ()
+
+
+def visibility(values: Sequence[str], servers: Mapping[str, DnsAnswer]) -> Visibility | None:
+    """Return the values that any server has, or all if there is none. None if no server works.
+
+    A server that is silent or refuses is ignored, because resolvers then use another one.
+    """
+    working = {name: answer.texts for name, answer in servers.items() if answer.is_definitive}
+    if not working:
+        return None
+    published = {text for texts in working.values() for text in texts}
+    seen = [value for value in values if value.encode() in published] or values
+    expected = {value.encode() for value in seen}
+    return Visibility(seen, [name for name, texts in working.items() if not expected <= {*texts}])
 
 
 class DnsChallengePublisher:
@@ -101,7 +142,7 @@ class DnsChallengePublisher:
         if not rcodes:
             return f"{ProofFailure.NO_ANSWER}: cannot look up {wildcard}"
         if "NOERROR" in rcodes:
-            return f"dns_wildcard: create {wildcard} with the same records as *.{base}"
+            return f"{HIDES_CNAME_TARGETS}: create {wildcard} with the same records as *.{base}"
         return ""
 
     async def put(self, name: str, values: Sequence[str]) -> None:
@@ -145,25 +186,56 @@ class DnsChallengePublisher:
             f"cannot update the zone of {name} because of repeated concurrent changes"
         )
 
-    async def wait_until_visible(self, name: str, values: Collection[str]) -> None:
-        """Wait until all name servers return these values. Raises PreflightFailed on timeout."""
-        has_provider = self._has_provider(name)
-        if not has_provider and self._external_zone(name) is None:
+    async def publish(
+        self, name: str, values: Sequence[str], *, failed_orders: int = 0, is_cached: bool = False
+    ) -> Visibility:
+        """Publish challenge values, and wait for a bounded time until the CA can see them.
+
+        Some providers keep only one value for a name, so the result may lack some of the values.
+
+        Args:
+            failed_orders: The name's recent failed orders, each of which lengthens the wait.
+            is_cached: Whether the CA has just looked up other values of this record.
+
+        Raises:
+            StateUnavailable, PreflightFailed: See `put`.
+        """
+        try:
+            await self.put(name, values)
+        except PreflightFailed:
+            if len(values) == 1 or not self._has_provider(name):
+                raise
+            values = values[:1]
+            await self.put(name, values)
+        spread = max(spread_delay(failed_orders), _CA_CACHE_SECONDS if is_cached else 0)
+        if not self._has_provider(name) and self._external_zone(name) is None:
             # The gateways are the name servers, and they apply a change within this time.
+            await asyncio.sleep(PROPAGATION_SECONDS + min(spread, _MAX_HOSTED_SPREAD_SECONDS))
+            return Visibility(values)
+        deadline = time.monotonic() + _MAX_WAIT_SECONDS
+        visible = await self._wait_until_visible(name, values)
+        await asyncio.sleep(min(spread, deadline - time.monotonic()))
+        return visible
+
+    async def _wait_until_visible(self, name: str, values: Sequence[str]) -> Visibility:
+        """Wait until the working name servers agree on the values, or until the time is up."""
+        timeout = _MAX_WAIT_SECONDS if self._has_provider(name) else _UPDATE_SECONDS
+        started = changed = time.monotonic()
+        previous = None
+        while True:
+            answers = await self._resolver.query(name, "TXT", registered_domain(name))
+            current, now = visibility(values, answers.servers), time.monotonic()
+            if current != previous:
+                previous, changed = current, now
+            if current is None:
+                is_settled = now - changed >= _UNSEEN_SECONDS
+            else:
+                is_complete = len(current.values) == len(values)
+                is_final = is_complete or now - changed >= _PARTIAL_SECONDS
+                is_settled = is_final and not current.lagging
+            if is_settled or now - started >= timeout:
+                return current or Visibility(values)
             await asyncio.sleep(PROPAGATION_SECONDS)
-            return
-        expected = {value.encode() for value in values}
-        for _ in range(_MAX_PROVIDER_POLLS if has_provider else _MAX_POLLS):
-            servers = (await self._resolver.query(name, "TXT", registered_domain(name))).servers
-            lagging = [
-                server for server, response in servers.items() if not expected <= {*response.texts}
-            ]
-            if servers and not lagging:
-                return
-            await asyncio.sleep(PROPAGATION_SECONDS)
-        raise PreflightFailed(
-            f"{ProofFailure.NOT_PROPAGATED}: {', '.join(lagging) or 'no name server'}"
-        )
 
     async def zone_of(self, domain: str) -> str:
         """Return the zone that contains a domain, according to its name servers."""

@@ -53,6 +53,7 @@ class CertificateInventory:
         tenants: The certificates for apps.
         planned: The Unix time of each name's next check.
         obstacles: Why the last check of a name did not start an order.
+        delayed_since: When this gateway began to delay each order that it has not started yet.
         waiting: The required names whose attempts fail, and that have no valid certificate.
         newer: The keys of records from a later gateway version, which must not be overwritten.
         challenge_locks: The keys of the locks on DNS challenge records that may still exist.
@@ -65,6 +66,7 @@ class CertificateInventory:
         self.tenants = TenantSites()
         self.planned: dict[str, float] = {}
         self.obstacles: dict[str, Obstacle] = {}
+        self.delayed_since: dict[str, float] = {}
         self.waiting: set[str] = set()
         self.newer: set[str] = set()
         self.challenge_locks: set[str] = set()

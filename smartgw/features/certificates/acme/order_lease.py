@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Final, TypeVar
@@ -48,11 +48,15 @@ class OrderLease:
     Attributes:
         record: The last stored record, which has the revision `revision`.
         txt_name: The name of the published DNS challenge record, if any.
+        overridden: The error of a failed preflight check that the order went ahead without.
+        lagging: The name servers that still lacked the DNS challenge record at validation.
     """
 
     def __init__(self, bucket: RecordBucket, record: CertificateRecord, revision: int) -> None:
         self.record = record
         self.txt_name: str | None = None
+        self.overridden = ""
+        self.lagging: Sequence[str] = ()
         self.revision = revision
         self._bucket = bucket
         self._sent = b""

@@ -1,13 +1,12 @@
 """Decides whether a certificate can be ordered and from which CA, and runs the order.
 
-Recent orders are counted from the stored records, to stay within each CA's rate limits. A
-certificate's record names the gateway that is ordering it, and all gateways serve the result.
+A certificate's record names the gateway that is ordering it, and all gateways serve the result.
 """
 
 import asyncio
 import math
+import random
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -23,9 +22,9 @@ from smartgw.features.certificates.acme.dns_challenge import (
 )
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.order_lease import OrderLease
+from smartgw.features.certificates.acme.recent_orders import RecentOrders
 from smartgw.features.certificates.data.cache import CertificateCache
 from smartgw.features.certificates.data.records import (
-    ORDER_WINDOW_SECONDS,
     CertificateRecord,
     certificate_key,
 )
@@ -36,89 +35,16 @@ from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.settings.gateway import Settings
 from smartgw.state.interface import Conflict
 from smartgw_certs.admission import (
-    LEASE_TTL_SECONDS,
     ChallengeType,
     Obstacle,
     OrderCandidate,
-    RateLimitUsage,
-    limits_exhausted,
-    shared_domain_usage,
     skip_reason,
-    with_reserve,
 )
 from smartgw_certs.checks import load_upload
 from smartgw_certs.identifier import identifier
-from smartgw_certs.schedule import DAY, ca_index
+from smartgw_certs.schedule import DAY, SECONDS_PER_REPAIR_CHECK, ca_index
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.backoff import backoff_delay
-
-_DOMAIN_WINDOW_SECONDS: Final = 7 * DAY
-
-
-class RecentOrders:
-    """Tracks the orders of the last 7 days, to stay within the CA's rate limits."""
-
-    def __init__(self) -> None:
-        self._finished: dict[str, tuple[int, Sequence[int], Sequence[int], str]] = {}
-        """For each name: the time of its last order, its issuances and failures, and its tenant."""
-        self._in_progress: dict[str, tuple[str, float, float]] = {}
-        """For each running order: its tenant, when its lease expires, and its first revision."""
-
-    def in_progress(self, now: float, before: float = math.inf) -> dict[str, str]:
-        """Return the tenant of each name that any gateway is ordering, up to revision `before`."""
-        self._in_progress = {
-            name: (tenant, until, started)
-            for name, (tenant, until, started) in self._in_progress.items()
-            if until > now
-        }
-        orders = self._in_progress.items()
-        return {name: tenant for name, (tenant, _, started) in orders if started <= before}
-
-    def track(self, record: CertificateRecord, now: float, revision: float = math.inf) -> None:
-        """Track a certificate's recent orders. `revision` is that of the record, if it is known."""
-        name = record.names[0]
-        *_, started = self._in_progress.pop(name, (revision,))
-        if record.holder:
-            self._in_progress[name] = record.tenant, now + LEASE_TTL_SECONDS, min(started, revision)
-        last = max((*record.issued_at, *record.recent_failures), default=0)
-        if last > now - _DOMAIN_WINDOW_SECONDS:
-            self._finished[name] = last, record.issued_at, record.recent_failures, record.tenant
-
-    def usage(
-        self,
-        name: str,
-        now: float,
-        tenant: str = "",
-        *,
-        shared: bool = False,
-        before: float = math.inf,
-    ) -> RateLimitUsage:
-        """Return the rate limit usage for a name, including the other orders in progress.
-
-        Args:
-            tenant: The tenant to charge, or empty for the platform.
-            shared: Whether tenants share the name's registered domain, so that each gets a share.
-            before: The revision at which the name's order began. Later orders are not counted,
-                because they count this order.
-        """
-        suffix = f".{registered_domain(proof_domain(name))}"
-        running = self.in_progress(now, before)
-        running.pop(name, None)
-        orders = Counter(running.values())
-        issues = Counter(owner for other, owner in running.items() if f".{other}".endswith(suffix))
-        per_name = 0
-        for other, (last, issued, failed, owner) in [*self._finished.items()]:
-            if last > now - ORDER_WINDOW_SECONDS:
-                orders[owner] += sum(at > now - ORDER_WINDOW_SECONDS for at in (*issued, *failed))
-            if last < now - _DOMAIN_WINDOW_SECONDS:
-                del self._finished[other]
-            elif f".{other}".endswith(suffix):
-                count = sum(at > now - _DOMAIN_WINDOW_SECONDS for at in issued)
-                issues[owner] += count
-                per_name += count if other == name else 0
-        per_domain = shared_domain_usage(issues, tenant) if shared else issues.total()
-        return RateLimitUsage(orders.total(), per_domain, per_name, orders[tenant] if tenant else 0)
-
 
 RECHECK_SECONDS: Final = 60.0
 """Delay before a name that cannot be ordered yet is checked again."""
@@ -128,6 +54,8 @@ MAX_PAUSE_SECONDS: Final = 3_600.0
 """The longest pause in ordering while every CA is unavailable."""
 SKIP_SECONDS: Final = 600.0
 """Seconds for which orders go to the next CA after one was unavailable."""
+UNDELEGATED_SECONDS: Final = DAY
+"""The time between orders through a hosted zone that the resolver does not show as delegated."""
 PREMATURE_SECONDS: Final = 600.0
 """The time between a gateway's attempts to replace a name's certificate that is not valid yet."""
 
@@ -148,7 +76,7 @@ class OrderRunner:
         uploaded: Returns the certificates in the operator's files.
 
     Attributes:
-        recent: The recently issued certificates, which count toward the CAs' rate limits.
+        recent: The recent orders that count toward the limits for new names.
         zone_changes: Incremented by the scheduler whenever a DNS zone changes.
     """
 
@@ -175,6 +103,8 @@ class OrderRunner:
         self._uploaded = uploaded
         self._pauses: dict[str, Pause] = {}
         self._unavailable: dict[tuple[str, str], float] = {}
+        self._forced: set[str] = set()
+        """The names that the operator has asked this gateway to order, whatever our count says."""
         self._premature: dict[str, float] = {}
         """When each recent replacement of a premature certificate began (monotonic), in order."""
 
@@ -211,8 +141,10 @@ class OrderRunner:
         enabled = not is_custom or self._settings().section(AcmeConfig).custom_domains
         if (obstacle := skip_reason(candidate, now, enabled=enabled, others=others)) is not None:
             inventory.obstacles[name] = obstacle
-            temporary = obstacle in (Obstacle.NOT_YET, Obstacle.BUSY)
-            return RECHECK_SECONDS if temporary else COVERED_SECONDS
+            if obstacle in (Obstacle.NOT_YET, Obstacle.BUSY):
+                return RECHECK_SECONDS
+            inventory.delayed_since.pop(name, None)
+            return COVERED_SECONDS
         cas = self.authorities.candidates(name)
         first = ca_index(stored.record.failures, len(cas))
         candidates = (*cas[first:], *cas[:first])
@@ -225,25 +157,30 @@ class OrderRunner:
             # meantime. A renewal must be tried, and reported if it fails.
             can_wait = site.app_id is None and not stored.record.chain
             if can_wait and txt_name and await self._proofs.awaits_delegation(txt_name):
-                txt_name = None
+                since = max(inventory.delayed_since.setdefault(name, now), stored.record.failed_at)
+                if now < since + UNDELEGATED_SECONDS and not stored.record.renewal_requested:
+                    txt_name = None
             site = replace(site, txt_name=txt_name)
             if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE
                 return RECHECK_SECONDS if changes == self.zone_changes else PROPAGATION_SECONDS
         inventory.obstacles.pop(name, None)
+        record = replace(stored.record, names=site.names, tenant=tenant)
+        if ca in PUBLIC_CAS:
+            # The first call loads the public suffix list, which would block the event loop.
+            await asyncio.to_thread(registered_domain, proof_domain(name))
         # No other await until the order is tracked, so that concurrent attempts count each other.
-        is_new = site.under_base and not stored.record.chain
-        if is_new and limits_exhausted(await self._usage(site, tenant, ca)):
-            # Any number of apps may be waiting, so they are turned down without a write.
+        if (delay := self._limit_delay(site, record, ca)) > 0:
+            # Any number of names may be waiting, so they cause no write and are checked in turn.
             inventory.obstacles[name] = Obstacle.LIMITS
-            return RECHECK_SECONDS if self.recent.in_progress(now) else COVERED_SECONDS
+            max_delay = RECHECK_SECONDS if self.recent.in_progress(now) else COVERED_SECONDS
+            spread = SECONDS_PER_REPAIR_CHECK * len(inventory.delayed_since)
+            return min(delay, max_delay) + random.uniform(0, spread)
         is_automatic = not stored.record.renewal_requested
         if is_automatic and stored.record.is_premature(now) and not self._admit_premature(name):
             inventory.obstacles[name] = Obstacle.NOT_YET
             return RECHECK_SECONDS
-        await self._order(
-            site, stored.record, revision, tenant=tenant, ca=ca, candidates=candidates
-        )
+        await self._order(site, record, revision, ca=ca, candidates=candidates)
         return 0.0
 
     async def _order(
@@ -252,19 +189,17 @@ class OrderRunner:
         record: CertificateRecord,
         revision: int,
         *,
-        tenant: str,
         ca: str,
         candidates: Sequence[str],
     ) -> None:
         """Take the lease on an order and run it, then pause or resume the tenant's orders."""
         inventory = self._inventory
+        name, tenant = site.names[0], record.tenant
         started = replace(
             record,
-            names=site.names,
             holder=self._settings().gateway,
             answers=(),
             preflight_requested=False,
-            tenant=tenant,
         )
         order = OrderLease(inventory.bucket, started, revision)
         self.recent.track(started, time.time())
@@ -272,13 +207,19 @@ class OrderRunner:
             await order.write(started)
             # Another gateway may have begun an order that this gateway has not seen yet.
             await inventory.bucket.catch_up(order.revision)
-            usage = await self._usage(site, tenant, ca, before=order.revision)
-            decision = await self._orderer.order(order, site, ca, usage)
+            if self._limit_delay(site, record, ca, before=order.revision) > 0:
+                decision = None
+                await order.write(started.preflight_failed(Obstacle.LIMITS.value, int(time.time())))
+            else:
+                self._forced.discard(name)
+                inventory.delayed_since.pop(name, None)
+                orders = self.recent.account_orders(time.time()) if ca in PUBLIC_CAS else 0
+                decision = await self._orderer.order(order, site, ca, orders)
         except asyncio.CancelledError:
             await order.release()
             raise
         except Conflict:
-            self.recent.track(inventory.get(site.names[0]).record, time.time())
+            self.recent.track(inventory.get(name).record, time.time())
             raise
         self.recent.track(order.record, time.time())
         if not order.record.reason:
@@ -303,28 +244,38 @@ class OrderRunner:
         attempts[name] = now
         return True
 
-    async def _usage(
-        self, site: Site, tenant: str, ca: str, *, before: float = math.inf
-    ) -> RateLimitUsage:
-        """Return the rate limit usage. Tenants share the registered domain of a base domain."""
-        if ca not in PUBLIC_CAS:
-            return RateLimitUsage()
-        name = site.names[0]
-        # In a thread, because the first call loads the public suffix list.
-        domain = await asyncio.to_thread(registered_domain, proof_domain(name))
-        shared = domain in map(registered_domain, self._settings().base_domains)
-        usage = self.recent.usage(name, time.time(), tenant, shared=shared, before=before)
-        # Apps must not use up the limit for the wildcard certificate that would replace theirs.
-        return with_reserve(usage) if site.app_id is None else usage
+    def _limit_delay(
+        self, site: Site, record: CertificateRecord, ca: str, *, before: float = math.inf
+    ) -> float:
+        """Return the seconds for which the limits for new names delay an order, or 0.
+
+        The operator's own orders never wait, because apps leave part of each limit to them.
+        """
+        name, now = site.names[0], time.time()
+        is_forced = record.renewal_requested and name in self._forced
+        if ca not in PUBLIC_CAS or site.app_id is None or is_forced:
+            return 0.0
+        delayed_since = self._inventory.delayed_since
+        allowed_at = self.recent.allowed_at(
+            record,
+            now,
+            waiting_since=delayed_since.get(name, now),
+            base_domains=self._settings().base_domains,
+            before=before,
+        )
+        if allowed_at <= now:
+            return 0.0
+        delayed_since.setdefault(name, now)
+        return allowed_at - now
 
     async def renew(self, name: str, *, ends_pause: bool = True) -> bool:
         """Request a new certificate now. Return False if no certificate has this name.
 
-        If the preflight checks blocked the last order, they are skipped, because some routers block
-        connections from inside the network to its public address.
+        If a preflight check held back the last order, the CA is asked anyway.
 
         Args:
-            ends_pause: Whether to end a pause in ordering, which affects other names too.
+            ends_pause: Whether the request is the operator's. It then also ends a pause in ordering
+                and overrides the limits for new names, both of which affect other names.
 
         Raises:
             Conflict: An order is in progress.
@@ -347,6 +298,7 @@ class OrderRunner:
         )
         # The write wakes the scheduler, which would go back to sleep if it still saw the pause.
         if ends_pause:
+            self._forced.add(name)
             self._resume(self._inventory.tenant(site))
         await self._inventory.write(name, requested)
         return True

@@ -149,15 +149,17 @@ class PropagationTracker:
         """Return an error from the other clusters' preflight checks, or "" if they passed.
 
         The checks pass when `clusters` other clusters succeed, or all of them if there are fewer.
+        A cluster that does not report in time cannot tell, so it causes no error.
         """
         other_clusters = {peer.cluster for _, peer in self._live_reports()} - {self._report.cluster}
         required = min(clusters, len(other_clusters))
 
         def results_by_cluster() -> dict[str, str]:
-            results = dict.fromkeys(other_clusters, "the check timed out")
+            results = dict[str, str]()
             for _, peer in self._live_reports():
                 # A cluster passes if any one of its gateways succeeds.
-                if token in peer.seen and results.get(peer.cluster):
+                is_undecided = peer.cluster in other_clusters and results.get(peer.cluster) != ""
+                if token in peer.seen and is_undecided:
                     results[peer.cluster] = peer.seen[token]
             return results
 
@@ -171,9 +173,8 @@ class PropagationTracker:
         await self._wait_until(decided, REPORT_TIMEOUT)
         if [*results_by_cluster().values()].count("") >= required:
             return ""
-        return next(
-            f"{error} (from {cluster})" for cluster, error in results_by_cluster().items() if error
-        )
+        errors = results_by_cluster().items()
+        return next((f"{error} (from {cluster})" for cluster, error in errors if error), "")
 
     def _live_reports(self) -> Iterator[tuple[str, GatewayReport]]:
         since = time.time() - 2 * HEARTBEAT_SECONDS

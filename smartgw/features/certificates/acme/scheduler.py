@@ -317,8 +317,11 @@ class OrderScheduler:
             _log.error("certificates: ignoring the invalid record for %s: %s", name, error)
             if isinstance(error, NewerVersion):
                 self._inventory.newer.add(key)
-        if stored is not None and self._inventory.obstacles.get(name) is Obstacle.NO_CHALLENGE:
-            del self._inventory.obstacles[name]  # another gateway has found a way
+        obstacle = self._inventory.obstacles.get(name)
+        if stored is not None and obstacle in (Obstacle.NO_CHALLENGE, Obstacle.LIMITS):
+            del self._inventory.obstacles[name]  # another gateway may have found a way
+        if stored is not None and not stored.record.is_new_name:
+            self._inventory.delayed_since.pop(name, None)
         self._schedule(name, stored=stored)
         if stored is not None:
             self._runner.recent.track(stored.record, time.time(), stored.revision)
@@ -365,6 +368,7 @@ class OrderScheduler:
         inventory.waiting.discard(name)
         if site is None or certificate_key(name) in inventory.newer:
             inventory.obstacles.pop(name, None)
+            inventory.delayed_since.pop(name, None)
             self.overview.update(name, None, now)
             if not stored.exists:
                 inventory.planned.pop(name, None)

@@ -14,6 +14,7 @@ from pydantic import Field
 from smartgw.base.codec import OPTIONAL, Codec, NewerVersion
 from smartgw_certs.schedule import (
     CLOCK_TOLERANCE,
+    DAY,
     HOUR,
     MAX_FAILURES_PER_HOUR,
     RETRY_DELAYS,
@@ -24,6 +25,7 @@ from smartgw_certs.schedule import (
     earliest_reissue,
     earliest_retry,
     next_attempt,
+    next_override,
     next_preflight,
 )
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -37,6 +39,11 @@ MAX_BYTES: Final = 60_000
 ORDER_WINDOW_SECONDS: Final = 3 * HOUR
 """How long an order counts toward the limit of a CA account."""
 _MAX_RECENT_FAILURES: Final = MAX_FAILURES_PER_HOUR * ORDER_WINDOW_SECONDS // HOUR
+_MAX_ISSUE_HISTORY: Final = 5
+_NO_EARLIER_ISSUE: Final = 0
+"""Precedes a name's first certificate in `issued_at`. It is not a field of its own, because earlier
+versions would stop serving a certificate whose record has an unknown field.
+"""
 _MAX_VALUES: Final = 1_000
 _MAX_KEY_CHARS: Final = 5_000
 """The maximum length of an encrypted key in characters, enough for 4,096-bit RSA."""
@@ -93,9 +100,10 @@ class CertificateRecord:
             seconds, or 0 for the defaults. They are stored so that all gateways agree.
         reason, since: Why the last attempt failed, and when the failures began.
         uploaded: Whether it was uploaded. It is replaced when 1/6 of its lifetime is left.
-        issued_at: The issuance times in the last 7 days.
+        issued_at: The issuance times in the 7 days up to the last one. See `first_issued_at`.
         renewal_requested: Whether a renewal was requested manually.
-        skip_preflight: Whether to order even if the HTTP preflight check fails.
+        skip_preflight: Whether to order even if a preflight check fails. It lasts until the checks
+            pass, or until the CA confirms their result.
         tenant: The tenant charged for the last order, or empty for the platform. It is stored so
             that deleting a domain does not reset the tenant's usage.
         uploader: The tenant that uploaded the certificate, or empty. Such a certificate is served
@@ -141,9 +149,38 @@ class CertificateRecord:
     def _window(self) -> Period | None:
         return Period(*self.window) if any(self.window) else None
 
-    def renews(self, now: float) -> bool:
-        """Return whether `now` is in the suggested renewal window, where no rate limit applies."""
-        return self.issued is not None and self.window[0] <= now <= self.window[1]
+    @property
+    def is_new_name(self) -> bool:
+        """Whether the next order is subject to the limits for new names.
+
+        A tenant's upload is no exemption, or tenants could exceed their share by uploading first.
+        """
+        return not self.issued_at and (not self.chain or bool(self.uploader))
+
+    @property
+    def first_issued_at(self) -> int | None:
+        """When the name got its first certificate, if that counted toward those limits recently."""
+        is_marked = len(self.issued_at) > 1 and self.issued_at[0] == _NO_EARLIER_ISSUE
+        return self.issued_at[1] if is_marked else None
+
+    @property
+    def _issue_times(self) -> list[int]:
+        return [at for at in self.issued_at if at != _NO_EARLIER_ISSUE]
+
+    def issue_history(self, ca: str, now: int, *, is_limited: bool) -> tuple[int, ...]:
+        """Return `issued_at` for the next certificate. `is_limited` says whether we count it."""
+        is_first = self.ca != ca if self.ca else not self.issued_at
+        if is_first and is_limited:
+            return _NO_EARLIER_ISSUE, now
+        recent = (at for at in self._issue_times if now - 7 * DAY < at <= now + CLOCK_TOLERANCE)
+        history = (*recent, now)[-_MAX_ISSUE_HISTORY:]
+        return (_NO_EARLIER_ISSUE, *history) if history[0] == self.first_issued_at else history
+
+    def overrides_checks(self, now: float, account_orders: int) -> bool:
+        """Return whether to ask the CA although a preflight check fails."""
+        last_order = max(self.recent_failures, default=0)
+        is_overdue = now >= next_override(self.since, last_order, account_orders)
+        return self.skip_preflight or (self.preflight_failures > 0 and is_overdue)
 
     def is_stalled(self, now: float) -> bool:
         """Return whether orders fail, and less than 1/6 of the certificate's lifetime is left."""
@@ -167,7 +204,7 @@ class CertificateRecord:
             earliest_retry(self.recent_failures),
             0
             if self.renewal_requested
-            else earliest_reissue(self.issued_at, Period(self.not_before, self.not_after)),
+            else earliest_reissue(self._issue_times, Period(self.not_before, self.not_after)),
             next_preflight(self.preflight_failures, self.preflight_failed_at, self.max_check_delay),
         )
 
@@ -185,17 +222,32 @@ class CertificateRecord:
         ended = self._without_lease(reason, now)
         if not decision.failed:
             return ended
-        counted = (at for at in self.recent_failures if at > now - ORDER_WINDOW_SECONDS)
         return replace(
             ended,
             renewal_requested=False,
             failures=self.failures + 1,
             failed_at=now,
             retry_after=decision.wait,
-            recent_failures=(*counted, now)[-_MAX_RECENT_FAILURES:],
+            recent_failures=self._failures_with(now),
             max_order_delay=max_delay,
             preflight_failures=0,
         )
+
+    def override_failed(self, reason: str, now: int, *, max_delay: int = 0) -> Self:
+        """Return the updated record after the CA has confirmed a failed check.
+
+        The checks keep their own schedule, so that a repair is noticed as quickly as before.
+        """
+        return replace(
+            self.preflight_failed(reason, now, max_delay=max_delay),
+            skip_preflight=False,
+            failures=self.failures + 1,
+            recent_failures=self._failures_with(now),
+        )
+
+    def _failures_with(self, now: int) -> tuple[int, ...]:
+        counted = (at for at in self.recent_failures if at > now - ORDER_WINDOW_SECONDS)
+        return (*counted, now)[-_MAX_RECENT_FAILURES:]
 
     def rechecked(self, now: int, *, by_operator: bool = False) -> Self:
         """Return the record without its backoff, after the owner has corrected the domain.

@@ -27,8 +27,9 @@ from smartgw.features.apps.queries import ROUTING
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.certificates.acme import accounts as authorities
 from smartgw.features.certificates.acme import inventory, orders, propagation, scheduler
-from smartgw.features.certificates.acme.attempt import PreflightChecks
+from smartgw.features.certificates.acme.attempt import Orderer
 from smartgw.features.certificates.acme.order_lease import OrderLease
+from smartgw.features.certificates.acme.preflight import PreflightChecks
 from smartgw.features.certificates.advice import advise
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import (
@@ -52,8 +53,7 @@ from smartgw.state.interface import Conflict
 from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.telemetry.problem import ProblemType, Severity
-from smartgw_certs import account, admission, schedule
-from smartgw_certs.admission import RateLimitUsage
+from smartgw_certs import account, admission, limits, schedule
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.local import LEAF_LIFETIME, new_local_ca
 from smartgw_certs.pending import PendingOrder
@@ -676,6 +676,33 @@ async def test_a_manual_renewal_skips_the_check_that_failed(fleet: Fleet, pebble
     await gateway.certificate(after=first)
 
 
+@pytest.mark.parametrize("check", ["no_address", "caa"])
+async def test_the_ca_overrules_a_check_that_keeps_failing(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch, check: str
+) -> None:
+    monkeypatch.setattr(schedule, "FIRST_PREFLIGHT_DELAY", 1)
+    monkeypatch.setattr(schedule, "FIRST_OVERRIDE_DELAY", 1)
+    if check == "caa":
+        monkeypatch.setattr(Orderer, "_caa_error", AsyncMock(return_value="caa: forbidden"))
+    fleet.resolves = False
+    gateway = await fleet.start(pebble)
+    await gateway.wait_for(lambda record: record.reason.startswith(check))
+    assert (await gateway.certificate()).skip_preflight, "renewals do not wait for the check again"
+
+
+async def test_an_order_that_confirms_a_check_keeps_the_checks_reason(fleet: Fleet) -> None:
+    fleet.resolves = False
+    async with Pebble(dns_port=fleet.resolver.address[1]) as ca:
+        gateway = await fleet.start(ca)
+        await gateway.wait_for(lambda record: record.preflight_failures and not record.holder)
+        assert await gateway.orders.renew(NAME)
+        record = await gateway.wait_for(lambda record: record.recent_failures)
+        assert ca.orders() == 1
+    assert record.reason.startswith("no_address: ")
+    assert "; the CA reports " in record.reason
+    assert not record.overrides_checks(time.time(), 0)
+
+
 async def test_a_key_that_cannot_be_decrypted_is_reported(fleet: Fleet) -> None:
     name = PRIVATE_CA_NAME
     gateway = await fleet.start(hostnames=[name])
@@ -786,7 +813,7 @@ async def test_concurrent_first_orders_share_one_account_and_the_weekly_limit(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each gateway knows different apps, so the gateways begin different orders at once."""
-    monkeypatch.setattr(admission, "LIMITS", RateLimitUsage(300, 5, 5))
+    monkeypatch.setattr(limits, "DOMAIN_CERTIFICATES", limits.Limit(5, 7 * DAY, DAY))
     monkeypatch.setattr(PreflightChecks, "check_http", AsyncMock(return_value=""))
     names = [f"app{number}.example.com" for number in range(10)]
     async with Pebble(PEBBLE_VA_ALWAYS_VALID="1") as ca:
@@ -797,8 +824,13 @@ async def test_concurrent_first_orders_share_one_account_and_the_weekly_limit(
             await gateway.certificate(BASE_DOMAIN)
         for number, name in enumerate(names):
             await (first, second)[number % 2].add_app("saas", name)
-        for name in names:
-            await first.wait_for(lambda record: record.chain or record.reason == "limits", name)
+
+        def is_settled(name: str) -> bool:
+            view = (first, second)[names.index(name) % 2].service.view
+            return bool(first.record(name).chain) or view.coverage(name).error == "limits"
+
+        await until(lambda: all(map(is_settled, names)))
+        await until(lambda: sum(bool(first.record(name).chain) for name in names) == 4)
         assert ca.orders() == 4
         assert first.orders.authorities.urls() == second.orders.authorities.urls() != {}
 
@@ -984,7 +1016,7 @@ async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
     """The share holds for a burst of apps, and the apps that must wait cause no writes."""
     base = "apps.example.com"
     monkeypatch.setitem(authorities.PUBLIC_CAS, pebble.directory, pebble.directory)
-    monkeypatch.setattr(admission, "LIMITS", RateLimitUsage(300, 10, 5))
+    monkeypatch.setattr(limits, "DOMAIN_CERTIFICATES", limits.Limit(10, 7 * DAY, DAY))
     monkeypatch.setattr(PreflightChecks, "check_http", AsyncMock(return_value=""))
     gateway = await fleet.start(pebble, hostnames=())
     gateway.settings = gateway.settings.model_copy(update={"base_domains": (base,)})
@@ -1024,8 +1056,7 @@ async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
 
     # Other names in the same registered domain come out of the same share.
     await runner.run(replace(site, names=("greedy.example.com",), under_base=False))
-    refused = await gateway.wait_for(lambda record: record.reason, "greedy.example.com")
-    assert refused.reason.startswith("limits")
+    assert inventory.obstacles["greedy.example.com"] is admission.Obstacle.LIMITS
     await add_apps("modest", f"shop.{base}")
     await gateway.certificate(f"shop.{base}")
 
@@ -1036,3 +1067,18 @@ async def test_a_tenant_gets_half_of_the_certificates_under_a_base_domain(
     gateway.settings = gateway.settings.model_copy(update={"hostnames": (f"api.{base}",)})
     gateway.scheduler.configure()
     await gateway.certificate(f"api.{base}")
+
+    # A renewal never waits. For a new name, only the operator's request overrides our count.
+    name = next(name for name in names if gateway.record(name).chain)
+    before = gateway.record(name)
+    assert await runner.renew(name, ends_pause=False)
+    await gateway.certificate(name, after=before)
+    name = min(limited())
+    assert await runner.renew(name, ends_pause=False)
+    await gateway.wait_for(lambda record: record.renewal_requested, name)
+    waiting = inventory.site(name)
+    assert waiting is not None
+    assert await runner.run(waiting) > 0
+    assert not gateway.record(name).chain
+    assert await runner.renew(name)
+    await gateway.certificate(name)

@@ -1,4 +1,4 @@
-"""Tests for when certificates are ordered: rate limits and CAA records."""
+"""Tests for when certificates are ordered: failures, CAA records and DNS challenges."""
 
 import subprocess
 import sys
@@ -6,27 +6,20 @@ from collections.abc import Iterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock
 
+import dns.flags
 import dns.message
 import dns.rdatatype
 import dns.rrset
 import pytest
 
 from smartgw.features.certificates.acme import dns_challenge
-from smartgw.features.certificates.acme.attempt import PreflightChecks
 from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher
 from smartgw.features.certificates.acme.order_lease import PreflightFailed
-from smartgw.features.certificates.acme.orders import RecentOrders
-from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.acme.preflight import PreflightChecks
+from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.features.dns.service import Nameserver
-from smartgw_certs.admission import (
-    ChallengeType,
-    Obstacle,
-    OrderCandidate,
-    RateLimitUsage,
-    admit,
-    limits_exhausted,
-)
 from smartgw_certs.caa import CaaIssuer, CaaVerdict
 from smartgw_certs.schedule import DAY, HOUR, NextAction, RetryDecision
 from smartgw_dns.authority import NameServerClient
@@ -102,71 +95,6 @@ def test_a_certificate_stays_valid_throughout_a_simulated_year(
                 issued_at=(*(at for at in record.issued_at if at > now - 7 * DAY), now)[-5:],
             )
     assert orders / names < 1_000
-
-
-def test_limits_are_counted_per_registered_domain() -> None:
-    """A CA limits certificates both per registered domain and per name."""
-    recent = RecentOrders()
-    for name in ("a.example.co.uk", "*.b.example.co.uk", "other.co.uk"):
-        recent.track(CertificateRecord((name,), issued_at=(NOW - 6 * DAY, NOW - HOUR)), NOW)
-    recent.track(CertificateRecord(("old.example.co.uk",), issued_at=(NOW - 8 * DAY,)), NOW)
-    assert recent.usage("a.example.co.uk", NOW) == RateLimitUsage(3, 4, 2)
-
-
-def test_a_tenant_cannot_use_up_the_orders_of_the_account() -> None:
-    """The counts come from stored records, so they outlast the domain and a restart."""
-    recent = RecentOrders()
-
-    def order(name: str, tenant: str) -> bool:
-        verdict = admit(
-            OrderCandidate(name, served=True, retired=False, next_at=0),
-            NOW,
-            enabled=True,
-            others=(),
-            usable_types=[ChallengeType.HTTP],
-            caa=[ChallengeType.HTTP],
-            usage=recent.usage(name, NOW, tenant),
-        )
-        if verdict is not Obstacle.LIMITS:
-            stored = CertificateRecord((name,), recent_failures=(NOW,), tenant=tenant).encode()
-            recent.track(CertificateRecord.decode(certificate_key(name), stored), NOW)
-        return verdict is not Obstacle.LIMITS
-
-    assert sum(order(f"noisy{number}.com", "noisy") for number in range(300)) == 120
-    assert order("quiet.com", "quiet")
-    assert sum(order(f"platform{number}.com", "") for number in range(300)) == 119
-
-
-def test_a_share_includes_the_orders_of_other_gateways() -> None:
-    recent = RecentOrders()
-    for number in range(20):
-        recent.track(CertificateRecord((f"a{number}.example.com",), holder="gw-2", tenant="a"), NOW)
-    assert limits_exhausted(recent.usage("new.example.com", NOW, "a", shared=True))
-    assert not limits_exhausted(recent.usage("new.example.com", NOW, "b", shared=True))
-    assert not limits_exhausted(recent.usage("new.example.com", NOW + HOUR, "a", shared=True))
-
-
-def test_an_order_counts_the_running_orders_that_began_before_it() -> None:
-    """Of two orders that compete for the last certificate, exactly one gets it."""
-    recent = RecentOrders()
-    first, second, other = (
-        CertificateRecord((name,), holder="gw", tenant="a")
-        for name in ("first.example.com", "second.example.com", "example.net")
-    )
-    recent.track(second, NOW)  # this gateway's order, which is not stored yet
-    for revision, record in enumerate((first, other, second, first), start=1):
-        recent.track(record, NOW, revision)
-    assert recent.usage("first.example.com", NOW, "a", before=1) == RateLimitUsage()
-    assert recent.usage("second.example.com", NOW, "a", before=3) == RateLimitUsage(2, 1, 0, 2)
-
-
-def test_a_tenants_renewals_do_not_use_up_a_shared_domain() -> None:
-    recent = RecentOrders()
-    for number in range(60):
-        record = CertificateRecord((f"a{number}.example.com",), issued_at=(NOW - DAY,), tenant="a")
-        recent.track(record, NOW)
-    assert limits_exhausted(recent.usage("new.example.com", NOW, "a", shared=True))
-    assert not limits_exhausted(recent.usage("new.example.com", NOW, "b", shared=True))
 
 
 def _caa(query: dns.message.Message) -> dns.message.Message:
@@ -267,8 +195,7 @@ async def test_a_zone_at_another_server_is_updated() -> None:
         proofs = DnsChallengePublisher(lambda: nameserver, authority, lambda: [updated])
         challenge_name = await proofs.record_name("shop.example.com")
         assert challenge_name == "_acme-challenge.shop.example.com"
-        await proofs.put(challenge_name, ["one", "two"])
-        await proofs.wait_until_visible(challenge_name, ["one", "two"])
+        assert not (await proofs.publish(challenge_name, ["one", "two"])).lagging
         result = await authority.query(challenge_name, "TXT", "example.com")
         assert [sorted(server_answer.texts) for server_answer in result.servers.values()] == [
             [b"one", b"two"]
@@ -338,7 +265,7 @@ async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
     Otherwise the CA may query a lagging server and fail (acme-dns-certbot 26).
     """
     monkeypatch.setattr(dns_challenge, "PROPAGATION_SECONDS", 0.0)
-    monkeypatch.setattr(dns_challenge, "_MAX_POLLS", 3)
+    monkeypatch.setattr(dns_challenge, "put_txt", AsyncMock())
     servers = {"ns1.example.com.": "127.0.0.1", "ns2.example.com.": "127.0.0.77"}
 
     def delegate(query: dns.message.Message) -> dns.message.Message:
@@ -349,18 +276,21 @@ async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
             answer.answer.append(dns.rrset.from_text(name, 60, "IN", kind, *values))
         return answer
 
-    def answer_with_record(query: dns.message.Message) -> dns.message.Message:
+    def answer_without_record(query: dns.message.Message) -> dns.message.Message:
         answer = dns.message.make_response(query)
+        answer.flags |= dns.flags.AA
+        return answer
+
+    def answer_with_record(query: dns.message.Message) -> dns.message.Message:
+        answer = answer_without_record(query)
         answer.answer.append(dns.rrset.from_text(query.question[0].name, 60, "IN", "TXT", "one"))
         return answer
 
     lagging_responses = [
-        respond_nxdomain,
-        respond_nxdomain,
+        answer_without_record,
+        answer_without_record,
         answer_with_record,
-        respond_nxdomain,
-        respond_nxdomain,
-        respond_nxdomain,
+        answer_without_record,
     ]
     resolver, first = Resolver(delegate), Resolver(answer_with_record)
     port = first.address[1]
@@ -371,10 +301,11 @@ async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
     nameserver = cast(Nameserver, SimpleNamespace(zones=SimpleNamespace(catalog=ZoneCatalog())))
     zone = UpdatedZone("example.com", first.address, KEY_NAME, SECRET)
     proofs = DnsChallengePublisher(lambda: nameserver, authority, lambda: [zone])
-    await proofs.wait_until_visible("_acme-challenge.example.com", ["one"])
-    assert len(lagging_responses) == 3
-    with pytest.raises(PreflightFailed, match=r"^not_everywhere: ns2\.example\.com$"):
-        await proofs.wait_until_visible("_acme-challenge.example.com", ["one"])
+    assert not (await proofs.publish("_acme-challenge.example.com", ["one"])).lagging
+    assert len(lagging_responses) == 1
+    monkeypatch.setattr(dns_challenge, "_UPDATE_SECONDS", 0.0)
+    visible = await proofs.publish("_acme-challenge.example.com", ["one"])
+    assert visible.lagging == ["ns2.example.com"]
     for server in (resolver, first, second):
         server.close()
 

@@ -4,8 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from smartgw.features.certificates.acme.accounts import retry_delay
 from smartgw.features.certificates.data.records import CertificateRecord
-from smartgw_certs.admission import RateLimitUsage, limits_exhausted
+from smartgw_certs.account import OrderFailed
+from smartgw_certs.limits import ACCOUNT_ORDERS
 from smartgw_certs.schedule import (
     DAY,
     HOUR,
@@ -65,7 +67,7 @@ def test_many_blocked_names_leave_room_in_the_account() -> None:
                 records[index] = fail_validation(record, now, len(orders))
                 orders.append(now)
         # At first, only the admission check limits the orders.
-        assert now < NOW + 2 * DAY or not limits_exhausted(RateLimitUsage(len(orders)))
+        assert now < NOW + 2 * DAY or len(orders) < ACCOUNT_ORDERS.allowance
 
 
 def test_only_the_operator_can_retry_a_long_failure_at_once() -> None:
@@ -98,12 +100,30 @@ def test_a_requested_renewal_is_due_immediately(uploaded: bool) -> None:
     assert record.next_at(NOW) == NOW
 
 
-@pytest.mark.parametrize(("day", "exempt"), [(59, False), (60, True), (62, True), (63, False)])
-def test_only_a_renewal_inside_the_window_is_exempt_from_rate_limits(
-    day: int, exempt: bool
-) -> None:
-    record = replace(VALID, window=(NOW + 60 * DAY, NOW + 62 * DAY))
-    assert record.renews(NOW + day * DAY) is exempt
+def test_a_check_that_keeps_failing_lets_an_order_through_now_and_then() -> None:
+    record, orders = MISSING, []
+    for now in range(NOW, NOW + 10 * DAY, 5 * MINUTE):
+        assert record.next_at(now) == now, "a failed order does not slow down the checks"
+        if record.overrides_checks(now, 0):
+            orders.append(now - NOW)
+            record = record.override_failed("no_address", now, max_delay=2 * MINUTE)
+        else:
+            record = record.preflight_failed("no_address", now, max_delay=2 * MINUTE)
+    assert orders[:4] == [15 * MINUTE, 30 * MINUTE, HOUR, 2 * HOUR]
+    assert orders[-1] - orders[-2] == DAY
+    last = NOW + orders[-1]
+    assert not record.overrides_checks(last + 2 * DAY, 120)
+    assert record.overrides_checks(last + 7 * DAY, 10_000)
+
+
+def test_a_registration_backs_off_and_follows_retry_after() -> None:
+    def delay(action: NextAction, failures: int, wait: int = 0) -> float:
+        return retry_delay(OrderFailed("", RetryDecision(action, wait)), failures)
+
+    assert [delay(NextAction.PAUSE_ALL, count) for count in (0, 1, 2, 10**4)] == [20, 40, 80, HOUR]
+    assert delay(NextAction.PAUSE_ALL, 0, wait=900) == 900
+    assert delay(NextAction.RETRY_LATER, 0) == HOUR
+    assert delay(NextAction.RETRY_LATER, 0, wait=DAY) == DAY
 
 
 def test_a_certificate_from_the_future_is_due_unless_it_is_about_to_become_valid() -> None:
