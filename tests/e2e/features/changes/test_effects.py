@@ -102,10 +102,10 @@ def test_omitting_a_protection_needs_force(
         assert api.get(path)[field] == value
     assert api.post(f"{V3}/changes", {**change, "dry_run": True})["warnings"][0]["needs_force"]
 
-    is_guard = field == "policy"
+    always_needs_force = field in ("policy", "tenant")
     for deliberate in (
         {**change, "force": True},
-        {"apps": {field: {field: default}}, "force": is_guard},
+        {"apps": {field: {field: default}}, "force": always_needs_force},
     ):
         api.put(path, {field: value})
         api.post(f"{V3}/changes", deliberate)
@@ -114,7 +114,9 @@ def test_omitting_a_protection_needs_force(
     assert api.put(f"{path}?force=true", {})[field] == default
     api.put(path, {field: value})
     assert (
-        patch(api, f"apps/{field}?force={json.dumps(is_guard)}", {field: None}).body[field]
+        patch(api, f"apps/{field}?force={json.dumps(always_needs_force)}", {field: None}).body[
+            field
+        ]
         == default
     )
 

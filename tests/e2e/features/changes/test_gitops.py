@@ -304,7 +304,7 @@ def test_apply_enforces_tenant_permissions_and_quotas(platform: Platform) -> Non
     for change, status in refused:
         assert platform.call("POST", "changes", change, red).status == status, change
     apply(platform, red, manager="same", apps={"red-2": {}}, domains={"a.example.org": own})
-    platform.call_ok("PUT", "apps/red-2", {"tenant": "blue"})
+    platform.call_ok("PUT", "apps/red-2?force=true", {"tenant": "blue"})
     pruned = apply(platform, red, manager="same", prune=True, force=True)
     assert actions(pruned) == {"apps/red-1": "delete", "domains/red-1/a.example.org": "delete"}
     assert (

@@ -441,7 +441,7 @@ def test_a_token_loses_a_deleted_or_transferred_app_for_good(site: Site) -> None
     assert site.roll_back(site.call("DELETE", "apps/one")).status == 200
     assert site.call("GET", "apps/one", token=token).status == 403
     site.ok("GET", "apps/two", token=token)
-    assert site.roll_back(site.call("PUT", "apps/two", {"tenant": "beta"})).status == 200
+    assert site.roll_back(site.call("PUT", "apps/two?force=true", {"tenant": "beta"})).status == 200
     assert not site.is_valid(token)
 
 

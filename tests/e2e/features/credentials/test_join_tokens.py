@@ -51,7 +51,7 @@ def test_a_host_serves_only_its_app_until_the_app_changes_hands(
         assert platform.call("GET", "apps/fresh").status == 404
         (listed,) = platform.call_ok("GET", "join-tokens?app=shop", token=ACME)["tokens"]
         assert listed["hosts"][0].startswith(JoinToken.parse(created["join"]).prefix)
-        platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "beta"})
+        platform.call_ok("PUT", "apps/shop?wait=30&force=true", {"tenant": "beta"})
         wait_until(lambda: status_of(platform, "shop") == 503)
     assert platform.call_ok("GET", "join-tokens?app=shop", token=BETA)["tokens"] == []
 

@@ -126,7 +126,7 @@ def test_tenant_cannot_change_exposure_of_another_tenants_app(platform: Platform
     platform.call_ok("PUT", "tenants/acme", {})
     for app in ("unregistered", "rival", "shared"):
         platform.cluster.host(serve, app)
-    put(platform, "rival", {"tenant": "beta"})
+    platform.call_ok("PUT", "apps/rival?wait=60&force=true", {"tenant": "beta"})
     for app in ("unregistered", "rival"):
         assert platform.call("PUT", "apps/acme", catalog(app), ACME).status == 404
         assert status(platform, app) == 200

@@ -170,7 +170,9 @@ def test_a_stolen_token_cannot_change_the_recipient(site: Site) -> None:
 def test_a_certificate_is_withdrawn_when_its_app_leaves(site: Site) -> None:
     site.upload("leaving", "acme", "leaving.test")
     wait_until(lambda: site.served("leaving.test"))
-    site.platform.call_ok("PUT", "apps/leaving", {"tenant": "beta", "hostnames": ["leaving.test"]})
+    site.platform.call_ok(
+        "PUT", "apps/leaving?force=true", {"tenant": "beta", "hostnames": ["leaving.test"]}
+    )
     wait_until(lambda: "the certificate for leaving.test was withdrawn" in site.edge.log())
 
 

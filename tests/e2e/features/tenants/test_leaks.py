@@ -84,6 +84,7 @@ def test_the_platform_still_gets_tokens(platform: Platform, server: Upstream) ->
         "apps": {host.app: {"tenant": "beta"}},
         "rules": {host.app: {"literal_paths": True}},
         "plugins": [{"forward_auth": {"url": f"{server.address}/login"}}],
+        "force": True,
     }
     platform.call_ok("POST", "changes?wait=30", change)
     try:

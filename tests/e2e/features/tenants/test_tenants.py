@@ -456,7 +456,7 @@ def test_secret_is_revealed_only_to_the_app(
     host = platform.cluster.host(echo)
     path, fields = f"apps/{host.app}/rules", {"set": {"X-Key": "Bearer secret:stripe"}}
     rules = {"plugins": [{"headers": {"request": fields}}]}
-    platform.call_ok("PUT", f"apps/{host.app}", {"tenant": "acme"})
+    platform.call_ok("PUT", f"apps/{host.app}?force=true", {"tenant": "acme"})
     platform.call_ok("PUT", "secrets/stripe", {"value": "hush-of-beta"}, BETA)
     assert platform.call("PUT", path, rules).outcome == (409, "unknown_secret")
     monkeypatch.setattr("sys.stdin", io.StringIO("hush-1\n"))
