@@ -107,12 +107,12 @@ def test_omitting_a_protection_needs_force(
         {**change, "force": True},
         {"apps": {field: {field: default}}, "force": always_needs_force},
     ):
-        api.put(path, {field: value})
+        api.put(f"{path}?force=true", {field: value})
         api.post(f"{V3}/changes", deliberate)
         assert api.get(path)[field] == default
-    api.put(path, {field: value})
+    api.put(f"{path}?force=true", {field: value})
     assert api.put(f"{path}?force=true", {})[field] == default
-    api.put(path, {field: value})
+    api.put(f"{path}?force=true", {field: value})
     assert (
         patch(api, f"apps/{field}?force={json.dumps(always_needs_force)}", {field: None}).body[
             field
