@@ -32,7 +32,7 @@ from smartgw.features.models.feature import ModelsFeature
 from smartgw.features.remote.feature import RemoteFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
-from smartgw.features.sign_in.feature import SignInFeature, end_sessions_of
+from smartgw.features.sign_in.feature import SignInFeature, end_link_session, end_sessions_of
 from smartgw.features.status.feature import StatusFeature
 from smartgw.features.tenants.feature import StoredTenancy, TenantsFeature
 from smartgw.features.traffic.feature import TrafficFeature
@@ -92,7 +92,9 @@ def create_features(context: Context) -> Features:
     )
     tunnels: TunnelsFeature = TunnelsFeature(context, hosts)
     distribution = DistributionFeature(context, tunnels)
-    credentials = CredentialsFeature(context, tunnels, distribution, end_sessions_of)
+    credentials = CredentialsFeature(
+        context, tunnels, distribution, end_sessions_of, end_link_session
+    )
     sign_in = SignInFeature(context, credentials)
     dns = DnsFeature(context)
     domains = DomainsFeature(context, dns)

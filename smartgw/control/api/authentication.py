@@ -9,7 +9,7 @@ listener. The CLI sends the token only after the listener has proven that it alr
 
 A dashboard sign-in exchanges a one-time code for a token that is either read-only or has the
 permissions of the code's creator. The token is not stored: every gateway with the same identity can
-verify it, even after a restart.
+verify it, even after a restart. Signing out stores a record that ends it.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ import re
 import secrets
 import ssl
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import blake2b
 from itertools import filterfalse
@@ -112,6 +112,7 @@ class Operator:
 CODE_SECONDS: Final = 120.0
 TOKEN_SECONDS: Final = 12 * 3600.0
 MAX_CODES: Final = 64
+_MAX_ENDED_HERE: Final = 1_000
 READ_ONLY_ISSUER: Final = "dashboard"
 """The issuer name of read-only dashboard sessions."""
 _CONTEXT: Final = b"smartgw/dashboard/v1"
@@ -121,11 +122,22 @@ _DASHBOARD_TOKEN: Final = re.compile(
 )
 
 
+@dataclass(frozen=True, slots=True)
+class LinkSession:
+    """The session of a sign-in link. `started` is in Unix seconds."""
+
+    id: str
+    started: float
+
+
 class DashboardSignIn:
     """Issues and verifies dashboard sign-in codes and tokens.
 
     Without an `identity`, tokens are valid only for the life of this process. Times are Unix
     seconds.
+
+    Attributes:
+        sign_out_checks: Each returns whether a session has been ended through any gateway.
     """
 
     def __init__(self, identity: Identity | None) -> None:
@@ -134,6 +146,8 @@ class DashboardSignIn:
         secret = secrets.token_bytes(32) if identity is None else identity.sign(_CONTEXT, b"")
         self._key = blake2b(secret, digest_size=32).digest()
         self._codes: dict[str, tuple[float, Caller | None]] = {}
+        self.sign_out_checks: list[Callable[[LinkSession], bool]] = []
+        self._ended_here: deque[LinkSession] = deque(maxlen=_MAX_ENDED_HERE)
 
     def code(self, now: float, creator: Caller | None = None) -> str:
         """Return a new sign-in code, evicting the oldest code if there are too many.
@@ -166,7 +180,7 @@ class DashboardSignIn:
         match = _DASHBOARD_TOKEN.fullmatch(header)
         if match is None or not hmac.compare_digest(self._proof(match[1]), match[5]):
             return None
-        if int(match[2]) <= now:
+        if int(match[2]) <= now or self._has_ended(_link_session(match)):
             return None
         reader = (READ_ONLY_ISSUER, match[3], *ALL_PERMISSIONS - {Permission.READ})
         claims = reader if match[4] is None else json.loads(decode64(match[4]))
@@ -174,14 +188,24 @@ class DashboardSignIn:
         permissions = Permissions(granted=ALL_PERMISSIONS.difference(denied, [Permission.ADMIN]))
         return Caller(Role.SERVICE, issuer, subject, subject, permissions=permissions)
 
-    def issued_at(self, header: str) -> float:
-        """Return when the token in a header that `caller` accepts was issued."""
+    def session(self, header: str) -> LinkSession | None:
+        """Return the session in an authenticated request's header, or None if it has no link's."""
         match = _DASHBOARD_TOKEN.fullmatch(header)
-        assert match is not None
-        return int(match[2]) - TOKEN_SECONDS
+        return None if match is None else _link_session(match)
+
+    def end_here(self, session: LinkSession) -> None:
+        """End a session in this process, for when the shared state cannot be changed."""
+        self._ended_here.append(session)
+
+    def _has_ended(self, session: LinkSession) -> bool:
+        return session in self._ended_here or any(check(session) for check in self.sign_out_checks)
 
     def _proof(self, text: str) -> str:
         return hmac.new(self._key, text.encode(), "sha256").hexdigest()
+
+
+def _link_session(token: re.Match[str]) -> LinkSession:
+    return LinkSession(token[3], int(token[2]) - TOKEN_SECONDS)
 
 
 URL_POLL_SECONDS = 300.0
@@ -420,11 +444,8 @@ class Credentials:
         caller = self.page.caller(headers[0], time.time())
         since = self._stale_since()
         # Since then, only the operator has been able to get a sign-in link here.
-        if (
-            caller is not None
-            and since is not None
-            and self.page.issued_at(headers[0]) < int(since)
-        ):
+        session = None if caller is None else self.page.session(headers[0])
+        if session is not None and since is not None and session.started < int(since):
             self.refuse_if_stale()
         return caller
 

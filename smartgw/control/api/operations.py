@@ -51,6 +51,7 @@ BODY_SECONDS: Final = 30.0
 """The base timeout for reading a request body. Large bodies get additional time."""
 _MIN_BYTES_PER_SECOND: Final = 256 << 10
 """The minimum upload rate for a large body."""
+SIGN_OUT_PATH: Final = "/api/v3/sessions/current"
 _REJECTION_DELAY_SECONDS: Final = 0.005
 """Minimum time before a 401 is sent. It exceeds the duration of any credential check, so timing
 reveals nothing.
@@ -439,7 +440,8 @@ class AccessGuard:
         if access is Access.GATEWAY:
             caller = self._authenticate_gateway(request)
         elif caller is not None:
-            if caller.issuer == READ_ONLY_ISSUER and request.method not in ("GET", "HEAD"):
+            is_write = request.method not in ("GET", "HEAD") and request.path != SIGN_OUT_PATH
+            if caller.issuer == READ_ONLY_ISSUER and is_write:
                 message = "this dashboard session is read-only; run: smartgw dashboard --write"
                 raise ApiError(403, "read_only", message)
         elif self.internal and not auth_headers and NONCE_HEADER in request.headers:

@@ -31,7 +31,7 @@ from smartgw.features.credentials.tokens.records import (
     verify_api_token,
 )
 from smartgw.features.credentials.tokens.sessions import grant_ids
-from smartgw.features.credentials.tokens.sessions_api import SessionsApi
+from smartgw.features.credentials.tokens.sessions_api import EndLinkSession, SessionsApi
 from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
@@ -77,6 +77,7 @@ class CredentialsFeature(Feature):
         tunnels: TunnelsFeature,
         distribution: DistributionFeature,
         end_app_sessions: EndAppSessions,
+        end_link_session: EndLinkSession,
     ) -> None:
         super().__init__(context)
         self._join_tokens = JoinTokensApi(context, tunnels.service, distribution.api)
@@ -85,12 +86,13 @@ class CredentialsFeature(Feature):
         self._published: dict[str, tuple[str, ...]] = {}
         """The digests that the data planes have, by record key."""
         self._end_app_sessions = end_app_sessions
+        self._end_link_session = end_link_session
         self._service_tokens: list[ApiToken] = []
         self._use_check: asyncio.Task[bool] | None = None
         self._next_use_check = 0.0
 
     def routes(self) -> Iterable[BoundOperation]:
-        sessions = SessionsApi(self.context, lambda: self.provider)
+        sessions = SessionsApi(self.context, lambda: self.provider, self._end_link_session)
         return (
             *KeysApi(self.context).routes(),
             *BudgetGroupsApi(self.context).routes(),

@@ -10,6 +10,7 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from smartgw.control.api.authentication import TOKEN_SECONDS, LinkSession
 from smartgw.control.api.operations import AccessGuard
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
@@ -19,7 +20,7 @@ from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.api import SignInPages, is_sign_in
-from smartgw.features.sign_in.data.sign_outs import SIGN_OUTS, SignOut, plan_sign_out
+from smartgw.features.sign_in.data.sign_outs import SIGN_OUTS, SignOut, keys_for, plan_sign_out
 from smartgw.features.sign_in.data.tickets import Tickets
 from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT, SIGN_OUT_RECORDS
 from smartgw.proxy.plugins.sign_in import EMAIL
@@ -47,6 +48,8 @@ SIGN_OUTS_KIND: Final = Kind(
     versioned=False,
     is_restored=lambda _: False,
 )
+_LINK_REALM: Final = "dashboard"
+"""The realm of the sessions from sign-in links. They have no tenant, and are their own user."""
 _STORE_SECONDS: Final = 8.0
 _REPLICATION_SECONDS: Final = 2.0
 
@@ -113,6 +116,7 @@ class SignInFeature(Feature):
         self.context.data_plane.handlers.subscribe(DENIED, self._audit_denial)
         self.context.data_plane.handlers.handle(CLAIM_CODE, self.context.credential_use.claim)
         self.context.data_plane.handlers.handle(SIGN_OUT, self._sign_out)
+        self.context.credentials.page.sign_out_checks.append(self._has_link_ended)
         if self.context.store is not None:
             self.context.store.checks.append(check_provider)
 
@@ -127,6 +131,11 @@ class SignInFeature(Feature):
         if (encryptor := load_encryptor(context.settings)) is not None:
             tickets = Tickets(encryptor, context.settings.section(OidcConfig))
             self._pages = SignInPages(context, provider, tickets, self._sign_out)
+
+    def _has_link_ended(self, session: LinkSession) -> bool:
+        keys = keys_for("", _LINK_REALM, session.id)
+        records = (self.context.state.get(key, SignOut) for key in keys)
+        return any(record.ends(_start_of(session)) for record in records if record is not None)
 
     def _audit_denial(self, details: dict[str, str]) -> None:
         if self._pages is not None:
@@ -162,6 +171,22 @@ def end_sessions_of(state: ConfigState, name: str, now: float) -> StateChange:
         return {}
     user = name if is_subject else name.lower()
     return _plan(state, SignOut(user=user, until=int(now * 1000)))
+
+
+def end_link_session(state: ConfigState, session: LinkSession) -> StateChange:
+    """Plan to end the dashboard session of a sign-in link."""
+    ended = SignOut(
+        realm=_LINK_REALM,
+        user=session.id,
+        sessions=(_start_of(session),),
+        lifetime=int(TOKEN_SECONDS),
+    )
+    return _plan(state, ended)
+
+
+def _start_of(session: LinkSession) -> int:
+    """Round up to Unix milliseconds, so that a link works right after all sessions were ended."""
+    return int(session.started + 1) * 1000
 
 
 def _plan(state: ConfigState, ended: SignOut) -> StateChange:

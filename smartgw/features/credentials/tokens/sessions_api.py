@@ -14,9 +14,10 @@ from smartgw.base.client_ip import client_ip_key
 from smartgw.base.clock import SECOND
 from smartgw.base.hostnames import canonical_origin
 from smartgw.control.api.anonymous import wait_outside_allowance
-from smartgw.control.api.authentication import SESSION_ISSUER
+from smartgw.control.api.authentication import SESSION_ISSUER, LinkSession
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
+    SIGN_OUT_PATH,
     Access,
     ApiRequest,
     Endpoints,
@@ -47,7 +48,14 @@ from smartgw.features.credentials.tokens.sessions import (
 )
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import (
+    ChangePlan,
+    ChangeRefused,
+    Conflict,
+    StateStore,
+    StateUnavailable,
+)
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 ATTEMPTS_PER_MINUTE: Final = 30
@@ -56,10 +64,12 @@ MAX_CONCURRENT_ATTEMPTS: Final = 32
 _MAX_CLIENTS: Final = 10_000
 _REPLICATION_SECONDS: Final = 2.0
 _WAITING_GROUP: Final = "dashboard sign-in"
-_PATH: Final = "/api/v3/sessions"
 _OIDC_PATH: Final = "/api/v3/sign-in/oidc"
 _NOT_OFFERED: Final = ResponseSpec(404, "This address offers no single sign-on.")
 _PROVIDER_FAILED: Final = ResponseSpec(502, "The identity provider is unavailable.")
+
+EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
+"""Plans to end the session of a sign-in link."""
 
 _log = logging.getLogger(__name__)
 
@@ -147,7 +157,13 @@ def reporting_failures(log: RateLimitedLogger) -> Iterator[None]:
 class SessionsApi(Endpoints, tag="tokens"):
     """The sign-in and session endpoints. `provider` returns the configured provider, or None."""
 
-    def __init__(self, context: Context, provider: Callable[[], OidcProvider | None]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        provider: Callable[[], OidcProvider | None],
+        end_link_session: EndLinkSession,
+    ) -> None:
+        self._end_link_session = end_link_session
         self._context = context
         self._provider = provider
         self._limiter = AttemptLimiter()
@@ -240,7 +256,7 @@ class SessionsApi(Endpoints, tag="tokens"):
 
     @endpoint(
         "DELETE",
-        f"{_PATH}/current",
+        SIGN_OUT_PATH,
         ResponseSpec(204, "The session has ended, or the caller has none."),
         access=Access.SIGNED_IN,
         stateless=True,  # a suspended tenant must be able to sign out
@@ -249,14 +265,32 @@ class SessionsApi(Endpoints, tag="tokens"):
     async def delete_own_session(self, call: ApiRequest) -> Reply:
         """Sign out.
 
-        Ends the caller's single sign-on session. Any other credential stays valid.
+        Ends the caller's session from single sign-on or from a sign-in link, on every gateway. Any
+        other credential stays valid.
         """
         caller = call.service
-        if caller.issuer == SESSION_ISSUER:
+        links = self._context.credentials.page
+        if (link := links.session(call.request.headers.get("Authorization", ""))) is not None:
+            links.end_here(link)
+            if self._context.store is not None:
+                await self._end_everywhere(lambda state: self._end_link_session(state, link))
+            details = {"id": link.id, "issuer": caller.issuer}
+            self._audit(call, "session.end", caller.subject, details)
+        elif caller.issuer == SESSION_ISSUER:
+            key = token_key(TokenRole.SESSION.full_name(caller.session_id))
             with self._writing() as store:
-                await store.delete(token_key(TokenRole.SESSION.full_name(caller.session_id)))
+                await store.delete(key)
+            await self._wait_for_gateways(store.state.generation)
             self._audit(call, "session.end", caller.subject, {"id": caller.session_id})
         return Reply(None, 204)
+
+    async def _end_everywhere(self, plan: ChangePlan) -> None:
+        with self._writing() as store:
+            committed = await store.commit(plan)
+        await self._wait_for_gateways(committed.generation)
+
+    async def _wait_for_gateways(self, generation: int) -> None:
+        await self._context.acks.wait(generation, _REPLICATION_SECONDS, tenants=(None,))
 
     def _offered_provider(self, call: ApiRequest) -> OidcProvider | None:
         provider = self._provider()
@@ -300,8 +334,7 @@ class SessionsApi(Endpoints, tag="tokens"):
                 await store.delete(old.key)
             written = await store.write(session, 0)
         # The browser's next request may reach another gateway, where a 401 would sign it out.
-        generation = written.revision + store.state.generation_offset
-        await self._context.acks.wait(generation, _REPLICATION_SECONDS, tenants=(None,))
+        await self._wait_for_gateways(written.revision + store.state.generation_offset)
 
     @contextmanager
     def _writing(self) -> Iterator[StateStore]:
@@ -320,4 +353,4 @@ class SessionsApi(Endpoints, tag="tokens"):
             "request_id": call.request_id,
             "client_ip": call.request[CLIENT],
         }
-        self._context.audit.event(action, details | fields)
+        self._context.audit.event(action, fields | details)

@@ -11,6 +11,7 @@ import { closeMenu, layout } from "./shell/layout.js";
 import { activeProblems, updateProblems } from "./shell/problems.js";
 import { handleShortcut } from "./shell/shortcuts.js";
 import { closeDialog } from "./ui/dialog.js";
+import { toast } from "./ui/toast.js";
 import { NOT_FOUND, ROUTES, SIGN_IN } from "./views/index.js";
 
 const POLL_INTERVAL_MS = 5000;
@@ -124,11 +125,12 @@ function openView() {
 }
 
 async function start() {
+  let linkError = "";
   if (location.hash.startsWith(LINK_PREFIX)) {
     const code = location.hash.slice(LINK_PREFIX.length);
     // Keep the code out of the address bar and the browser history.
     history.replaceState(null, "", "#/");
-    await redeemLinkCode(code);
+    linkError = await redeemLinkCode(code);
   }
   try {
     await restoreSession();
@@ -138,6 +140,8 @@ async function start() {
     setTimeout(start, nextDelay(screen));
     return;
   }
+  // Without a session, the sign-in page shows the error.
+  if (linkError && session.signedIn) toast(linkError, "critical");
   openView();
 }
 

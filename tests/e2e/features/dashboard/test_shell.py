@@ -3,13 +3,14 @@
 import json
 import signal
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 from tests.support.browser import Chromium
-from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, open_dashboard, open_url
+from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, TOKEN_KEY, open_dashboard, open_url
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.programs import run
 from tests.support.servers import Nats
@@ -90,6 +91,28 @@ async def test_dashboard_shows_problems(
             assert await dashboard.text("h1") == "Overview"
         async with open_url(chromium, link) as second_tab:
             await second_tab.wait_text("link has already been used")
+
+
+async def test_signing_out_ends_a_links_session_on_every_gateway(
+    cluster: Cluster, chromium: Chromium
+) -> None:
+    with Gateway(cluster) as first, Gateway(cluster) as second:
+        link = run("dashboard", "--endpoint", f"127.0.0.1:{first.internal_port}")[1].strip()
+        async with open_url(chromium, link) as dashboard:
+            await dashboard.wait_text("Overview", "h1")
+            await dashboard.page.evaluate(f"location.href = {json.dumps(link)}")
+            await dashboard.wait_text("link has already been used", "#toasts")
+            token = await dashboard.page.evaluate(f"sessionStorage.getItem('{TOKEN_KEY}')")
+            assert whoami_status(second, token) == 200
+            await dashboard.click("Sign out")
+            await dashboard.wait_text("smartgw dashboard")
+            assert [whoami_status(gateway, token) for gateway in (first, second)] == [401, 401]
+
+
+def whoami_status(gateway: Gateway, token: str) -> int:
+    with closing(HTTPConnection("127.0.0.1", gateway.internal_port, timeout=10)) as connection:
+        connection.request("GET", "/api/v3/whoami", headers={"Authorization": f"Bearer {token}"})
+        return connection.getresponse().status
 
 
 @pytest.mark.slow

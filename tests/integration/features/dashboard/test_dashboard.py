@@ -21,6 +21,7 @@ from smartgw.control.api.authentication import (
     Operator,
 )
 from smartgw.control.api.openapi import document
+from smartgw.control.api.operations import SIGN_OUT_PATH
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.registry.records import HostRecord
@@ -97,7 +98,7 @@ async def test_a_sign_in_link_is_single_use_and_read_only(visitor: DashboardClie
 
 
 async def test_a_read_only_token_cannot_write(visitor: DashboardClient) -> None:
-    """Every write is rejected for a read-only dashboard (Envoy 42347).
+    """Every write but signing out is rejected for a read-only dashboard (Envoy 42347).
 
     No write uses GET, which an image on any site could trigger in a browser (Envoy 2769).
     """
@@ -109,7 +110,7 @@ async def test_a_read_only_token_cannot_write(visitor: DashboardClient) -> None:
         (method.upper(), path, operations)
         for path, operations in openapi["paths"].items()
         for method, operation in operations.items()
-        if method != "get" and operation.get("security")
+        if method != "get" and operation.get("security") and path != SIGN_OUT_PATH
     ]
     assert len(writes) > 20
     for method, path, operations in writes:

@@ -10,7 +10,7 @@ import {
 } from "./api.js";
 
 const WHOAMI = "api/v3/whoami";
-const SESSION_TOKEN = /^sgw_servicetoken_[0-9a-f]+_session\./;
+const SESSION_TOKEN = /^(sgw_servicetoken_[0-9a-f]+_session\.|smartgw-dashboard-)/;
 const NOTICE_KEY = "smartgw-notice";
 
 export const session = {
@@ -78,7 +78,7 @@ export async function setToken(token) {
   sessionEvents.dispatchEvent(new Event("change"));
 }
 
-/** Forgets the token, and ends a single sign-on session. An API token stays valid elsewhere. */
+/** Forgets the token, and ends its session everywhere. An API token stays valid elsewhere. */
 export async function signOut() {
   let notice = "";
   if (SESSION_TOKEN.test(storedToken.get() ?? "")) {
@@ -105,15 +105,17 @@ export async function restoreSession() {
 
 /**
  * Exchanges the code in a link from `smartgw dashboard` for a token. A link that was already used
- * does not end an existing session.
+ * does not end an existing session. Returns why the link does not work, or "".
  * @param {string} code
  */
 export async function redeemLinkCode(code) {
   try {
     const { token } = await request("dashboard/token", { method: "POST", token: code });
     storedToken.set(token);
+    return "";
   } catch (error) {
     session.notice = errorMessage(error);
+    return session.notice;
   }
 }
 

@@ -1,0 +1,42 @@
+"""Signing out of the session of a sign-in link."""
+
+import time
+
+import pytest
+import pytest_asyncio
+
+from smartgw.control.api.authentication import Operator
+from smartgw.state.interface import StateUnavailable
+from tests.support.in_process_gateway import in_process_gateway
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def gateway():
+    async with in_process_gateway({}) as running:
+        yield running
+
+
+def new_token(gateway, creator=None):
+    links = gateway.core.credentials.page
+    return links.token(links.code(time.time(), creator), time.time())
+
+
+@pytest.mark.parametrize("creator", [None, Operator.caller], ids=["read", "write"])
+async def test_the_shared_state_ends_only_that_session(gateway, creator):
+    token, other = new_token(gateway, creator), new_token(gateway, creator)
+    assert (await gateway.call("DELETE sessions/current", token=token)).status == 204
+    gateway.core.credentials.page._ended_here.clear()  # as on another gateway
+    assert (await gateway.call("GET apps", token=token)).status == 401
+    assert (await gateway.call("GET apps", token=other)).status == 200
+
+
+async def test_without_the_shared_state_the_session_still_ends_here(gateway, monkeypatch):
+    async def fail(plan):
+        raise StateUnavailable("no connection")
+
+    monkeypatch.setattr(gateway.core.store, "commit", fail)
+    token = new_token(gateway)
+    assert (await gateway.call("DELETE sessions/current", token=token)).status == 503
+    assert (await gateway.call("GET apps", token=token)).status == 401
