@@ -14,6 +14,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_REQUIRED, SETTING_MISSING
 from smartgw.settings.gateway import Settings
+from smartgw.settings.guards import safe_fallbacks
 from smartgw.settings.keys import load_encryptor
 from smartgw.settings.load import (
     SHARED_SOURCE,
@@ -138,16 +139,17 @@ class SettingsResolver:
     def resolve(self, state: ConfigState) -> Settings:
         """Return the settings for a state.
 
-        A value that this gateway cannot honor is replaced by the last good one, or else by the
-        default. All other values still apply.
+        A value that this gateway cannot honor is replaced by the last good one, unless that
+        reopens access, or else by the default. All other values still apply.
         """
         rejected = self.problems_in(state)
         for problem in set(rejected).difference(self.rejected):
             _log.error("%s", problem)
         self.rejected = rejected
-        fallbacks = {**(self.shared or {}), **_STRICTEST}
+        last_good = self.shared or {}
         is_readable = SETTINGS_KEY not in state.unreadable
-        values = stored_settings(state).values if is_readable else dict(fallbacks)
+        values = stored_settings(state).values if is_readable else {**last_good, **_STRICTEST}
+        fallbacks = {**safe_fallbacks(last_good, values), **_STRICTEST}
         while True:
             try:
                 self._active = combine(self.machine, values, partial(self._last_secret, state))

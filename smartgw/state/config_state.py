@@ -542,7 +542,8 @@ class Staging:
 
     Attributes:
         with_facts: Returns the first record with the facts of the second.
-        with_narrower_facts: Like `with_facts`, but copies only the facts that restrict access.
+        with_placement: Returns the first record with the owner of the second, on which all
+            gateways must agree.
         with_later_facts: Returns the first record with the facts that changed between the second
             and the third.
         missing_file: Returns a plugin file that the record under a key needs and the gateway lacks.
@@ -553,10 +554,42 @@ class Staging:
     """
 
     with_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
-    with_narrower_facts: Callable[[Any, Any], Record | None] = lambda old, _: old
+    with_placement: Callable[[Any, Any], Record | None] = lambda old, _: old
     with_later_facts: Callable[[Any, Any, Any], Record | None] = lambda old, _before, _after: old
     missing_file: Callable[[ConfigState, str, HasFile], str | None] | None = None
     locked: Callable[[ConfigState, CanDecrypt], Iterable[tuple[str, str]]] = lambda *_: ()
+
+
+@dataclass(frozen=True, slots=True)
+class GoingBack:
+    """The two states that `going_back.go_back` combines.
+
+    Attributes:
+        now: The Unix time. Credentials that have expired by then are not worth a message.
+        runs_new_code: Whether the result may use Python plugins that only `newest` has.
+    """
+
+    older: ConfigState
+    newest: ConfigState
+    now: float
+    runs_new_code: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """Something that stays closed although the state goes back.
+
+    Attributes:
+        key: The record that the message is about.
+        message: A lowercase clause that names its subject. Empty if nobody needs to be told.
+        change: The records to use instead of the older ones.
+        is_unavailable: Whether requests get 503, because the two states cannot be combined.
+    """
+
+    key: str
+    message: str
+    change: StateChange
+    is_unavailable: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -572,6 +605,8 @@ class LinkedKind(Kind[T]):
             checks, because the author may not have permission to write them.
         effects: Given the states before and after a change and a changed key, yields what the
             change destroys or exposes. The API returns these as warnings.
+        keep_closed: Given the key of a record that goes back to an earlier version, yields what
+            must stay closed. By default, that is the record itself if it is a credential.
         staging: None if changes always take effect immediately.
         remote_keys: Given a remote gateway's tenants, returns the keys to copy into its bundle,
             for records that do not belong to a single tenant.
@@ -581,6 +616,7 @@ class LinkedKind(Kind[T]):
     index: Callable[[Draft, str, Entry | None, Entry | None], None] | None = None
     implied: Callable[[ConfigState, StateChange], StateChange] | None = None
     effects: Callable[[ConfigState, ConfigState, str], Iterable[Effect]] | None = None
+    keep_closed: Callable[[GoingBack, str], Iterable[Kept]] | None = None
     staging: Staging | None = None
     remote_keys: Callable[[ConfigState, Collection[str]], Iterable[str]] | None = None
 

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 from smartgw.base.codec import NewerVersion
 from smartgw.base.secrets import find_secret_references, secret_key
+from smartgw.settings.guards import reopening_settings
 from smartgw.settings.scope import flatten
-from smartgw.state.config_state import ConfigState, LinkedKind
+from smartgw.state.config_state import ConfigState, GoingBack, Kept, LinkedKind
 from smartgw.state.effects import Effect
 
 SETTINGS: Final = "settings"
@@ -69,6 +70,13 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
             yield Effect(key, "removed", f"apps lose their hostnames under {domain}")
 
 
+def _keep_closed(back: GoingBack, key: str) -> Iterator[Kept]:
+    older, newest = stored_settings(back.older), stored_settings(back.newest).values
+    if names := reopening_settings(older.values, newest):
+        settings = older.updated({name: newest.get(name) for name in names})
+        yield Kept(key, f"the settings keep the current {', '.join(names)}", {key: settings})
+
+
 SETTINGS_KIND: Final = LinkedKind(
     prefix=SETTINGS,
     model=SharedSettings,
@@ -80,5 +88,6 @@ SETTINGS_KIND: Final = LinkedKind(
     # The checks of a write also depend on the secrets and the global plugins.
     is_exclusive=lambda *_: True,
     effects=_effects,
+    keep_closed=_keep_closed,
     history="kept",
 )

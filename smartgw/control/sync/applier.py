@@ -29,7 +29,7 @@ from smartgw.control.health.heartbeat import (
 from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity
-from smartgw.state.config_state import ConfigState, Skipped, StateDiff, linked_kinds
+from smartgw.state.config_state import ConfigState, Kept, Skipped, StateDiff, linked_kinds
 from smartgw.state.disk.bundle import MAX_HEADER_BYTES, SignedFormat, signer_of
 from smartgw.state.disk.folder import retired_keys
 from smartgw.state.interface import without_authorship
@@ -177,6 +177,7 @@ REPORT_PAUSE_SECONDS: Final = (1.0, 5.0)
 _RECORDS_PER_SECOND: Final = 20_000
 """Computing the state version takes time, so the pause grows by a second per this many records."""
 _RECENT_BATCHES: Final = 64
+_MAX_KEPT_SHOWN: Final = 3
 _PERSIST_SECONDS: Final = 0.05
 """How long a change may hold the event loop, so that it is saved before it can cause a crash."""
 
@@ -345,15 +346,18 @@ class ChangeApplier(BackgroundService):
             yield Finding(CHANGE_NOT_APPLIED, facts, severity=Severity.CRITICAL)
         elif refused := [item for item in self._refusals.refused if item.former]:
             generation = refused[-1].generations[-1]
+            kept = self._refusals.kept
             facts = {
                 "why": f"{settings.gateway} rejected generation {generation}: "
                 f"{refused[-1].reason}.",
-                "effect": "This gateway still serves the affected apps with their previous "
-                "configuration, unlike the other gateways.",
+                "effect": _describe_effect(kept),
                 "next": "Run smartgw gateways for details. "
                 f"To undo the change: smartgw rollback {generation}",
             }
-            yield Finding(CHANGE_NOT_APPLIED, facts)
+            is_outage = any(item.is_unavailable for item in kept)
+            yield Finding(
+                CHANGE_NOT_APPLIED, facts, severity=Severity.CRITICAL if is_outage else None
+            )
         if (
             report is not None
             and since is not None
@@ -483,6 +487,17 @@ class ChangeApplier(BackgroundService):
                 self._audit("change.reject", refusal.model_dump(exclude_none=True))
         if report != before:
             self.on_report()
+
+
+def _describe_effect(kept: Sequence[Kept]) -> str:
+    """Say how a gateway serves the apps of the changes that it rejects."""
+    effect = "This gateway still serves the affected apps with their previous configuration"
+    if not kept:
+        return f"{effect}, unlike the other gateways."
+    messages = [item.message for item in sorted(kept, key=lambda item: not item.is_unavailable)]
+    more = len(messages) - _MAX_KEPT_SHOWN
+    suffix = f"; and {more:,} more" if more > 0 else ""
+    return f"{effect}, but {'; '.join(messages[:_MAX_KEPT_SHOWN])}{suffix}."
 
 
 def _generation_of(key: str, written: int, batches: _Batches) -> int:

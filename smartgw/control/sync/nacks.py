@@ -1,7 +1,8 @@
 """Decides which changes a gateway rejects, and what stays active instead.
 
-The records of a rejected change keep their previous values. Later changes still apply, unless they
-depend on the rejected change, in which case they are evaluated together with it.
+The records of a rejected change keep their previous values, except for what the change has closed.
+Later changes still apply, unless they depend on the rejected change, in which case they are
+evaluated together with it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,12 +12,14 @@ from typing import Final
 
 from smartgw.state.config_state import (
     ConfigState,
+    Kept,
     Staging,
     StateChange,
     StateDiff,
     linked_kinds,
     links_at,
 )
+from smartgw.state.going_back import go_back
 from smartgw.state.interface import MAX_CHANGE
 from smartgw.state.kinds import HasFile, Record, claims_of, describe_key, kind_at
 
@@ -69,12 +72,14 @@ class ChangeFilter:
 
     Attributes:
         refused: The changes that are not applied.
+        kept: What stays closed although those changes are not applied.
         probation: The latest change, for as long as a crash would be attributed to it.
     """
 
     def __init__(self, has_file: HasFile) -> None:
         self.target = self.active = ConfigState()
         self.refused: list[TrackedChange] = []
+        self.kept: list[Kept] = []
         self.probation: TrackedChange | None = None
         self._has_file = has_file
         self._initialized = False
@@ -302,12 +307,14 @@ class ChangeFilter:
 
     def _activate(self, diff: StateDiff) -> StateDiff:
         target = self.active = self.target
-        held = {
-            key: _staging(key).with_narrower_facts(record, target.record(key))
+        former = {
+            key: _staging(key).with_placement(record, target.record(key))
             for item in self.refused
             for key, record in item.former.items()
             if key not in target.unreadable
         }
+        # A Python plugin that only the rejected change has is missing, or may have crashed.
+        held, self.kept = go_back(target, former, runs_new_code=False)
         released, self._holding = self._holding, StateDiff()
         if held:
             state, holding = target.with_change(held)

@@ -36,36 +36,45 @@ def with_facts(old: Record | None, new: Record | None) -> Record | None:
     return old if after == old else after
 
 
-def with_narrower_facts(old: Record | None, new: Record | None) -> Record | None:
-    """Return `old` updated with only the immediate settings of `new` that restrict access.
-
-    This is used while a change is held back. Relaxing access early would be unsafe, because the
-    change may rely on another safeguard that has not been applied yet. The placement is always
-    copied, because all gateways must agree on the owner.
-    """
-    if not isinstance(old, App) or not isinstance(new, App):
-        return old
+def with_narrower_facts(old: App, new: App) -> App:
+    """Return `old` with those immediate settings of `new` that restrict access."""
     old_access, new_access = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
     common = AppAccessConfig(
-        anyone=False,
+        anyone=old_access.anyone and new_access.anyone,
         keys=old_access.keys and new_access.keys,
         sessions=old_access.sessions and new_access.sessions,
         issuers=tuple(rule for rule in old_access.issuers if rule in new_access.issuers),
     )
-    if old_access.anyone:
-        common = new_access
-    elif new_access.anyone or not common.checks_credentials:
+    if new_access.anyone and not old_access.anyone:
         common = old_access
+    elif not new_access.anyone and (old_access.anyone or not common.checks_credentials):
+        common = new_access  # an app must accept some kind of caller
     access = replace(
         common,
         internal=old_access.internal or new_access.internal,
-        public=old_access.public and new_access.public,
+        public=old_access.public and not new_access.internal,
     )
     state = old.state if new.state is AppState.ACTIVE else new.state
-    if old.policy is None and new.policy is not None:
-        # If the policy itself is held back, the app is closed instead of staying public.
-        old = replace(old, policy=new.policy)
-    return with_facts(old, App(new.app_id, state=state, access=access).with_placement_of(new))
+    merged = with_facts(old, App(new.app_id, state=state, access=access).with_placement_of(old))
+    assert isinstance(merged, App)
+    return merged
+
+
+def opens_access(old: App, new: App) -> bool:
+    """Return whether the immediate settings of `new` admit a caller whom `old` refuses."""
+    before, after = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
+    adds_callers = (
+        after.anyone
+        or after.keys > before.keys
+        or after.sessions > before.sessions
+        or not {*after.issuers} <= {*before.issuers}
+    )
+    return (
+        (new.state is AppState.ACTIVE and old.state is not AppState.ACTIVE)
+        or (adds_callers and not before.anyone)
+        or after.internal < before.internal
+        or after.public > before.public
+    )
 
 
 def with_later_facts(old: App, before: App, after: App) -> Record | None:

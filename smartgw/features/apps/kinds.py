@@ -14,7 +14,13 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.deleted import DELETED_APP_KIND, was_deleted
 from smartgw.features.apps.effects import app_effects
-from smartgw.features.apps.facts import with_facts, with_later_facts, with_narrower_facts
+from smartgw.features.apps.facts import with_facts, with_later_facts
+from smartgw.features.apps.going_back import (
+    CLOSED_RECORDS,
+    is_closed,
+    keep_app_closed,
+    keep_policy_closed,
+)
 from smartgw.features.apps.holders import disagreement_of
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAME_KIND
 from smartgw.features.apps.policy_history import (
@@ -187,6 +193,24 @@ def _index_upstreams(draft: Draft, key: str, head: Record | None) -> None:
             part.content for part in parts if isinstance(part, RulesPart)
         )
     _index_sender(draft, key, frozenset(upstream_apps(document).values()))
+    _index_closed(draft, key, document)
+
+
+def _index_policy(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> None:
+    draft.mark_later(ROUTING, apps_with_policies, key)
+    policy = record_of(new)
+    _index_closed(draft, key, policy.content if isinstance(policy, Policy) else b"")
+
+
+def _index_closed(draft: Draft, key: str, document: bytes) -> None:
+    if is_closed(document):
+        draft.index(CLOSED_RECORDS).put(key, None)
+    else:
+        draft.index(CLOSED_RECORDS).drop(key)
+
+
+def _with_placement(old: App | None, new: App | None) -> App | None:
+    return old if old is None or new is None else old.with_placement_of(new)
 
 
 def _tenant_of(app: Record | None) -> str | None:
@@ -307,9 +331,10 @@ KINDS: Final = (
         # A pin is valid only as long as no host has been enrolled.
         is_exclusive=lambda old, new: new.owner != old.owner and not (old.owner or old.moving_to),
         history="kept",
+        keep_closed=keep_app_closed,
         staging=Staging(
             with_facts=with_facts,
-            with_narrower_facts=with_narrower_facts,
+            with_placement=_with_placement,
             with_later_facts=with_later_facts,
         ),
         quota="apps",
@@ -333,6 +358,7 @@ KINDS: Final = (
         ),
         index=_index_rules,
         effects=rule_effects,
+        keep_closed=keep_app_closed,
         frees_quota=lambda _: False,
         parts=lambda head: (rules_part_key(head.app_id, name) for name in head.parts),
         history="kept",
@@ -360,11 +386,12 @@ KINDS: Final = (
         describe=lambda name: f"policy {name.removeprefix(f'{DEFAULT_TENANT}.').replace('.', '/')}",
         tenants=lambda policy: (policy.tenant,),
         listed=lambda _: True,
-        index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_with_policies, key),
+        index=_index_policy,
         frees_quota=lambda _: False,
         history="kept",
         staging=Staging(missing_file=_missing_file),
         effects=policy_effects,
+        keep_closed=keep_policy_closed,
         quota="policies",
         ends_with_tenant=True,
         path=_policy_path,

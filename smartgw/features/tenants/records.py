@@ -19,7 +19,16 @@ from smartgw.control.tenants.records import (
 from smartgw.features.apps.queries import ROUTING, TENANT_CONFIGS, TenantConfig, apps_using
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.former_hosts import revoke_tenant_grants
-from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
+from smartgw.features.tenants.going_back import keep_deletion, keep_guard_secret, keep_suspension
+from smartgw.state.config_state import (
+    ConfigState,
+    Draft,
+    Entry,
+    LinkedKind,
+    Skipped,
+    StateChange,
+    record_of,
+)
 from smartgw.state.effects import Effect, name_some
 
 DELETED_TENANTS: Final = "deleted_tenants"
@@ -60,6 +69,8 @@ def _index_tenant(draft: Draft, key: str, _old: Entry | None, new: Entry | None)
     config = None
     if isinstance(tenant, Tenant) and (tenant.suspended or tenant.networks):
         config = TenantConfig(tenant.suspended, tenant.networks)
+    elif isinstance(new, Skipped) and b'"suspended":true' in new.value:
+        config = TenantConfig(suspended=True)  # a field that is unknown here must not resume it
     configs = draft.index(TENANT_CONFIGS)
     if config != configs.get(name):
         draft.mark_later(ROUTING, _apps_of, name)
@@ -125,6 +136,7 @@ KINDS: Final = (
         tenants=lambda tenant: (tenant.tenant,),
         index=_index_tenant,
         effects=_tenant_effects,
+        keep_closed=keep_suspension,
     ),
     LinkedKind(
         prefix=DELETED_TENANTS,
@@ -132,6 +144,7 @@ KINDS: Final = (
         key=attrgetter("key"),
         describe="deleted tenant {}".format,
         effects=_marker_effects,
+        keep_closed=keep_deletion,
         is_part=True,
     ),
     LinkedKind(
@@ -144,6 +157,7 @@ KINDS: Final = (
         tenants=lambda secret: () if secret.tenant is None else (secret.tenant,),
         listed=lambda _: True,
         index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_using, key),
+        keep_closed=keep_guard_secret,
         history="none",
         quota="secrets",
         ends_with_tenant=True,
