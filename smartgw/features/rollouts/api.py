@@ -63,7 +63,7 @@ from smartgw.features.rollouts.service import RolloutEvents, Rollouts, advance
 from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.strategy import Strategy, adapt_strategy
 from smartgw.features.rollouts.writes import (
-    check_order,
+    check_nothing_opens,
     check_rollout_quota,
     initial_records,
     next_id,
@@ -319,9 +319,9 @@ class RolloutsApi(Endpoints, tag="changes"):
             for check in durable.checks:
                 check(desired, change)
             facts, rest = split(desired, change)
+            check_nothing_opens(desired, facts)
             if not rest:
                 return facts
-            check_order(desired, facts, rest)
             _check_domains(desired, facts)
             tenants = _tenants(desired, rest)
             gateways = _choose_gateways(call, rollouts.tracker, strategy, tenants)

@@ -122,6 +122,11 @@ class RolloutProgress(RolloutValue):
         answers = (member.answer for member in self.members.values())
         return self.state is RolloutState.PAUSED and WaveStatus.ACKED not in answers
 
+    @property
+    def is_aborted(self) -> bool:
+        """Whether someone asked for the rollback, as opposed to a failure causing it."""
+        return self.state.is_reverted and "aborted by " in self.why
+
     def share(self, gateway: str) -> int:
         """Return the percentage of a gateway's callers that should get the change now."""
         if self.state.is_reverted:

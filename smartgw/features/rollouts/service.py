@@ -36,6 +36,7 @@ from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.hosts.former_hosts import keeping_access
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import VariantCount, total
+from smartgw.features.rollouts.going_back import guards_to_keep
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import (
@@ -283,6 +284,8 @@ async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
 
             await advance(durable, rollout.id, undo)
             return False
+    elif rollout.progress.wave and not rollout.progress.is_aborted:
+        await _keep_guards(durable, rollout, pinned, gateway)
     head = rollout.piece(stored_as=stored_as)
 
     def release(desired: ConfigState) -> StateChange:
@@ -313,6 +316,23 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     return (
         committed.generation if last is None else last.revision + committed.before.generation_offset
     )
+
+
+async def _keep_guards(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> None:
+    """Store the guards of a rollout that failed. Only an abort is a request to drop them."""
+
+    def plan(desired: ConfigState) -> StateChange:
+        if not _is_unchanged(desired, rollout):
+            return {}
+        return guards_to_keep(desired, pinned.merged_with(desired))
+
+    note = f"the guards of rollout {rollout.id}, which was rolled back"
+    try:
+        with _as_author(rollout, gateway=gateway, note=note):
+            await durable.commit(plan)
+    except (ChangeRefused, Conflict, NameTaken) as error:
+        # Its author may have lost the permission to change these records.
+        _log.warning("cannot keep %s: %s", note, error)
 
 
 def _machine(desired: ConfigState, rollout: Rollout) -> RolloutMachine:

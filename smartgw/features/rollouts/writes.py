@@ -9,15 +9,14 @@ from typing import Final
 
 from smartgw.base.secrets import Secret
 from smartgw.control.tenants.quotas import Quota
-from smartgw.control.tenants.records import tenant_in
+from smartgw.control.tenants.records import Tenant, tenant_in
 from smartgw.control.tenants.refusals import QuotaExceeded
 from smartgw.features.apps.domain_keys import without_claims
-from smartgw.features.apps.facts import is_fact, with_facts, with_narrower_facts
+from smartgw.features.apps.facts import is_fact, opens_access, with_facts
 from smartgw.features.apps.queries import (
     apps_of_keys,
     effective_rules,
     get_app,
-    keyed_providers,
     policies_using,
     policy_keys_of,
     referenced_apps,
@@ -31,7 +30,6 @@ from smartgw.features.apps.records import (
     app_key,
     app_of_key,
     app_of_rules_key,
-    rules_key,
 )
 from smartgw.features.rollouts.records import (
     FIRST_PINNED_PIECE,
@@ -89,25 +87,27 @@ def _with_facts(old: Record | None, new: Record | None) -> Record | None:
     return replace(merged, tenant=new.tenant)
 
 
-def check_order(desired: ConfigState, facts: StateChange, rest: StateChange) -> None:
-    """Raise ChangeRefused if a change would open an app before its new rules protect it."""
-    for key, app in facts.items():
+def check_nothing_opens(desired: ConfigState, facts: StateChange) -> None:
+    """Raise ChangeRefused if the immediate part of a rollout admits more callers.
+
+    They would all get in at once, and aborting the rollout would not shut them out again.
+    """
+    for key, new in facts.items():
         old = desired.record(key)
-        widens_access = with_facts(old, app) != with_narrower_facts(old, app)
-        if widens_access and isinstance(app, App) and _changes_guards(desired, app, rest):
+        if isinstance(old, App) and isinstance(new, App):
+            opens = opens_access(old, new)
+        else:
+            opens = isinstance(old, Tenant) and old.suspended and not _is_suspended(new)
+        if opens:
             raise ChangeRefused(
                 "would_expose_app",
-                f"{describe_key(key)} would immediately accept more callers while still using its "
-                "old rules; change its state, callers and exposure after the rollout instead",
+                f"{describe_key(key)} would immediately accept more callers, which an abort could "
+                "not undo; change its state, callers and exposure without a rollout",
             )
 
 
-def _changes_guards(desired: ConfigState, app: App, change: StateChange) -> bool:
-    keys = {rules_key(app.app_id), rules_key(PLATFORM), *policy_keys_of(desired, app.app_id)}
-    new = change.get(app_key(app.app_id))
-    if isinstance(new, App) and keyed_providers(app) - keyed_providers(new):
-        return True  # the new callers could spend a key that the change removes
-    return not keys.isdisjoint(change) or (isinstance(new, App) and new.policy != app.policy)
+def _is_suspended(tenant: Record | None) -> bool:
+    return isinstance(tenant, Tenant) and tenant.suspended
 
 
 def check_later_facts(desired: ConfigState, rollout_id: str, pinned: Pinned) -> None:
