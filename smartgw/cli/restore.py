@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import shlex
 import sys
 import time
 from contextlib import suppress
@@ -26,6 +27,7 @@ from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
+from smartgw.features.changes.backup.kept import with_reopened
 from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, Target, make_plan
 from smartgw.features.changes.backup.restore import (
     has_lost_all_apps,
@@ -47,8 +49,8 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.settings.gateway import Settings
 from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
-from smartgw.state.config_state import KeyValueEntry
-from smartgw.state.kinds import encode, key_of
+from smartgw.state.config_state import Kept, KeyValueEntry
+from smartgw.state.kinds import encode, key_of, path_of
 from smartgw_hosts.files import remove_file
 
 _SWITCH_TIMEOUT: Final = 15.0
@@ -75,8 +77,9 @@ _REFUSALS: Final = {
 EXAMPLES = """\
 Run this on a gateway's machine, and keep the gateways running: they switch to
 the restored state in one step. Nothing is written unless the whole file is
-authentic and this gateway has the encryption keys that it needs. The command
-lists what it exposes or removes, and the credentials that become valid again.
+authentic and this gateway has the encryption keys that it needs. Revocations,
+suspensions, changed passwords and stricter guards stay as they are. The command
+lists them, each with the command that reopens it, and also what it removes.
 If a restore is interrupted, run it again. Machines and clusters stay as they
 are now. To rebuild on a new machine, use `smartgw init --restore`.
 
@@ -86,6 +89,7 @@ examples:
   smartgw backup restore --only usage monday.backup
   smartgw backup restore --dry-run monday.backup    show what would change
   smartgw backup restore --force monday.backup    go back to Monday's state
+  smartgw backup restore --reopen apps/wiki monday.backup    also drop its later guards
 """
 
 
@@ -99,6 +103,11 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("--force needs FILE or --from-gateway; --empty only refills lost buckets")
     if args.backup_key is not None and args.file is None:
         args.usage_error("--backup-key needs FILE")
+    if args.reopen:
+        if args.file is None or args.only:
+            args.usage_error("--reopen needs FILE, and cannot be combined with --only")
+        args.only = [BucketKind.STATE.label]
+        args.force = True  # naming the records is the confirmation
     settings = load_settings(args)
     backup = None if args.file is None else open_backup(args)
     result = with_nats(
@@ -107,7 +116,8 @@ def run(args: argparse.Namespace) -> int:
     has_restored_state = backup is not None and (
         not args.only or BucketKind.STATE.label in args.only
     )
-    if has_restored_state and not args.dry_run and (config := config_path(args)):
+    is_complete = has_restored_state and not (args.dry_run or args.reopen)
+    if is_complete and (config := config_path(args)):
         # This completes an `init --restore`, even one that was interrupted.
         marker = MachineDirectory(config.parent).restore_pending
         if marker.exists():
@@ -150,7 +160,9 @@ async def _choose_sources(
     kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not args.only or kind.label in args.only]
     targets = {kind: await _read_target(client, kind, settings) for kind in kinds}
     for kind, target in targets.items():
-        if backup is not None:
+        if backup is not None and args.reopen:
+            targets[kind] = _with_reopened_records(target, backup, args.reopen)
+        elif backup is not None:
             targets[kind] = _with_backup(kind, target, backup, settings, config_path(args))
         elif args.from_gateway:
             targets[kind] = _with_gateway_copy(kind, target, settings)
@@ -169,8 +181,26 @@ async def _choose_sources(
         if not may_discard:
             remnants = await _read_remnants(client, state)
     return Sources(
-        targets, backup, from_gateway=args.from_gateway, served=served, remnants=remnants
+        targets,
+        backup,
+        from_gateway=args.from_gateway,
+        served=served,
+        remnants=remnants,
+        may_reopen=bool(args.reopen) or _is_rebuild(config_path(args)),
     )
+
+
+def _is_rebuild(config: Path | None) -> bool:
+    return config is not None and MachineDirectory(config.parent).restore_pending.exists()
+
+
+def _with_reopened_records(target: Target, backup: Backup, paths: list[str]) -> Target:
+    """Choose the state's source for --reopen."""
+    kind = BucketKind.STATE
+    if needs_restore(kind, target.live) or target.damage is not None:
+        raise CommandError("the shared state is incomplete; restore it without --reopen first")
+    earlier = backup.buckets.get(kind, BucketSnapshot({}))
+    return replace(target, source=with_reopened(data_of(kind, target.live), earlier, paths))
 
 
 async def _read_target(client: BucketClient, kind: BucketKind, settings: Settings) -> Target:
@@ -261,7 +291,7 @@ def _keep_current(
     """Keep what a restore must not undo, using the gateway's copy if the bucket is lost."""
     served = _served_state(live, settings).records
     membership = served or _saved_membership(config)
-    is_rebuild = config is not None and MachineDirectory(config.parent).restore_pending.exists()
+    is_rebuild = _is_rebuild(config)
     if not is_rebuild:  # in a rebuild, the missing clusters return with the keys in the backup
         backup = without_ended_invitations(backup, membership)
     backup = with_membership_of(backup, {})
@@ -343,13 +373,29 @@ def _show_plan(
     report((f"warning: {warning['message']}" for warning in warnings), sys.stderr)
     for line in describe_revived(plan.revived):
         _print_progress(args, line)
+    kept = [_describe_kept(args, item) for item in plan.kept]
+    if kept:
+        _print_progress(args, "The restore does not reopen what was closed after the backup:")
+    for item in kept:
+        _print_progress(args, f"  {item['message']}\n    To reopen: {item['reopen']}")
     return {
         "changes": changes,
+        "kept_closed": kept,
         "revived": [asdict(credential) for credential in plan.revived],
         "warnings": warnings,
         "needs_force": bool(plan.force_reasons),
         "dry_run": args.dry_run,
     }
+
+
+def _describe_kept(args: argparse.Namespace, item: Kept) -> dict[str, str]:
+    """Return what stays closed, and the command that takes it from the backup after all."""
+    record = path_of(item.key)
+    options = {"--config": args.config, "--dir": args.dir, "--backup-key": args.backup_key}
+    given = (f"{name}={value}" for name, value in options.items() if value is not None)
+    words = ("smartgw", "backup", "restore", *given, "--reopen", record)
+    command = shlex.join((*words, str(args.file.absolute())))
+    return {"record": record, "message": item.message, "reopen": command}
 
 
 # ---- writing ----
@@ -441,6 +487,12 @@ COMMAND = Command(
             action="append",
             choices=[kind.label for kind in DURABLE_BUCKETS],
             help="restore only this bucket (repeatable)",
+        ),
+        argument(
+            "--reopen",
+            action="append",
+            metavar="RECORD",
+            help="restore only this record, even if that reopens access (repeatable)",
         ),
         argument("--force", action="store_true", help="overwrite and delete live records"),
         argument(

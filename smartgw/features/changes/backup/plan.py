@@ -6,6 +6,7 @@ from enum import Enum, auto
 
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import DamagedBucket, without_deletions
+from smartgw.features.changes.backup.kept import with_access_kept_closed
 from smartgw.features.changes.backup.restore import (
     RestorePlan,
     check_keeps_newer_records,
@@ -20,6 +21,7 @@ from smartgw.features.changes.backup.restore import (
 from smartgw.features.changes.backup.revived import Revived, revived_credentials
 from smartgw.features.changes.backup.sources import data_of, is_incomplete, needs_restore
 from smartgw.state.buckets import BucketKind
+from smartgw.state.config_state import Kept
 from smartgw.state.review import Review
 
 
@@ -50,6 +52,8 @@ class Sources:
         served: The state that this gateway serves, which is its own copy if the bucket is lost.
         remnants: The readable entries of a damaged or incomplete state, including deletions, or
             the error that reading them raised. Empty if the operator has agreed to lose them.
+        may_reopen: Whether the source is used as it is, even if it reopens access. That is so in a
+            rebuild, which cannot know what was closed, and if the operator has asked for it.
     """
 
     targets: Mapping[BucketKind, Target]
@@ -57,6 +61,7 @@ class Sources:
     from_gateway: bool
     served: BucketSnapshot
     remnants: Records | BackupError
+    may_reopen: bool = False
 
 
 class ForceReason(Enum):
@@ -89,12 +94,14 @@ class Plan:
         writes: The buckets that have a source and are not up to date, in order.
         only_on_gateway: The number of changes since the backup that only the gateways have.
         only_in_bucket: The number of changes that this gateway lacks and the restore discards.
+        kept: What has been closed since the backup, and stays closed.
         error: Why the restore is impossible even with `--force`. The plan is then incomplete.
     """
 
     writes: Mapping[BucketKind, BucketWrite]
     only_on_gateway: int = 0
     only_in_bucket: int = 0
+    kept: list[Kept] = field(default_factory=list)
     revived: list[Revived] = field(default_factory=list)
     review: Review = field(default_factory=lambda: Review(by_cause={}))
     error: BackupError | None = None
@@ -117,18 +124,40 @@ class Plan:
 
 def make_plan(sources: Sources, now: float) -> Plan:
     """Plan a restore at the Unix time `now`."""
+    kept: list[Kept] = []
+    state = sources.targets.get(BucketKind.STATE)
+    if state and state.source and sources.backup is not None and not sources.may_reopen:
+        source, kept = with_access_kept_closed(state.source, _newest_state(sources), now)
+        targets = {**sources.targets, BucketKind.STATE: replace(state, source=source)}
+        sources = replace(sources, targets=targets)
     writes = {
         kind: write
         for kind, target in sources.targets.items()
         if (write := _plan_bucket(kind, target, from_gateway=sources.from_gateway))
     }
     if BucketKind.STATE not in writes:
-        return Plan(writes)
-    plan = Plan(writes, only_on_gateway=_changes_only_on_gateway(sources))
+        return Plan(writes, kept=kept)
+    plan = Plan(writes, kept=kept, only_on_gateway=_changes_only_on_gateway(sources))
     try:
         return _with_state_reviewed(plan, sources, now)
     except BackupError as error:
         return replace(plan, error=error)
+
+
+def _newest_state(sources: Sources) -> BucketSnapshot:
+    """Return the served state, with the later changes that remain in a damaged bucket."""
+    served = sources.served
+    live = sources.targets[BucketKind.STATE].live
+    # What an interrupted restore has written is later, but not newer.
+    if isinstance(sources.remnants, BackupError) or not served.records or is_confirmed(live):
+        return served
+    last_write = max(entry.time for entry in served.records.values())
+    later = {
+        key: entry
+        for key, entry in sources.remnants.items()
+        if BucketKind.STATE.is_data(key) and entry.time > last_write
+    }
+    return replace(served, records=without_deletions({**served.records, **later}))
 
 
 def _plan_bucket(kind: BucketKind, target: Target, *, from_gateway: bool) -> BucketWrite | None:

@@ -52,13 +52,17 @@ _ATTEMPTS: Final = 5
 _RETRY_SECONDS: Final = 0.5
 
 
+def state_of(records: Records) -> ConfigState:
+    """Decode the entries of the shared state."""
+    draft = Draft(ConfigState())
+    for entry in records.values():
+        draft.apply_entry(entry)
+    return draft.build(max((entry.revision for entry in records.values()), default=0), "")[0]
+
+
 def review_restore(restored: Records, current: Records) -> Review:
     """Return the effects of replacing the shared state `current` with `restored`."""
-    draft = Draft(ConfigState())
-    for entry in current.values():
-        draft.apply_entry(entry)
-    before, _ = draft.build(max((entry.revision for entry in current.values()), default=0), "")
-
+    before = state_of(current)
     plan = plan_restore(BucketKind.STATE, restored, current)
     writes = [*(replace(entry, value=None) for entry in plan.delete), *plan.overwrite, *plan.add]
     draft = Draft(before)
@@ -238,27 +242,6 @@ def with_deletion_markers(backup: BucketSnapshot, current: Records) -> BucketSna
     return replace(backup, records={**backup.records, **later})
 
 
-def with_later_revocations(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
-    """Return a backup of the state whose join tokens still reject later hosts that were revoked.
-
-    The backup does not know these hosts, so they could join again without being listed as revived.
-    """
-    records = dict(backup.records)
-    for key, entry in backup.records.items():
-        if kind_of(key) != TOKENS or key not in current:
-            continue
-        with suppress(UnreadableRecord):
-            old = decode(key, entry.value or b"")
-            new = decode(key, current[key].value or b"")
-            assert isinstance(old, EnrollmentToken)
-            assert isinstance(new, EnrollmentToken)
-            known = {*old.revoked, *(host_key.key_id for _, host_key in old.hosts)}
-            if later := tuple(key_id for key_id in new.revoked if key_id not in known):
-                token = replace(old, revoked=old.revoked + later)
-                records[key] = replace(entry, value=encode(token))
-    return replace(backup, records=records)
-
-
 def without_ended_invitations(backup: BucketSnapshot, current: Records) -> BucketSnapshot:
     """Return a backup of the state without the invitations that a new cluster key has ended.
 
@@ -321,7 +304,6 @@ def with_lasting_changes(backup: BucketSnapshot, current: Records) -> BucketSnap
     for keep in (
         with_later_placements,
         with_deletion_markers,
-        with_later_revocations,
         with_later_zones,
     ):
         backup = keep(backup, current)
