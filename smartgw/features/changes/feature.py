@@ -6,22 +6,28 @@ from functools import partial
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.history import ChangesApi
 from smartgw.features.changes.api.settings import SettingsApi, check_settings
 from smartgw.features.changes.history import ChangeLog
 from smartgw.features.changes.managers import INVENTORY_KIND, Inventories
+from smartgw.features.changes.problems import GUARDS_NOT_COMBINED
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
+from smartgw.state.effects import name_some
+from smartgw.state.kinds import describe_key
 from smartgw.state.settings import SETTINGS_KIND
+from smartgw.telemetry.problem import Finding
 
 
 class ChangesFeature(Feature):
     """Declarative changes: apply, diff, history and rollback."""
 
     kinds = (SETTINGS_KIND, INVENTORY_KIND)
+    problems = (GUARDS_NOT_COMBINED,)
     api_tags = (Tag("changes", "Atomic multi-record changes and their history."),)
     path_parameters = (
         PathParameter(
@@ -47,6 +53,10 @@ class ChangesFeature(Feature):
         if context.store is not None:
             context.store.checks.append(partial(check_settings, context.resolver))
             context.store.prerequisites.append(Inventories().disown)
+
+    def findings(self) -> Iterable[Finding]:
+        if records := name_some(map(describe_key, self.context.state.index(CLOSED_RECORDS))):
+            yield Finding(GUARDS_NOT_COMBINED, {"records": records})
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

@@ -20,6 +20,7 @@ from smartgw.features.hosts.former_hosts import (
     revoke_former_grants,
     stop_app_tokens,
 )
+from smartgw.features.hosts.going_back import keep_join_token
 from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
     DRAINS,
@@ -147,6 +148,7 @@ TOKEN_KIND: Final = LinkedKind(
     describe="join token {}".format,
     credential=_credential,
     effects=_effects,
+    keep_closed=keep_join_token,
     implied=_implied,
     index=_index,
     references=token_policy_keys,

@@ -1,6 +1,7 @@
 """Who can read and write an installation's backups, and what a restore revives."""
 
 import json
+import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -69,7 +70,7 @@ def test_a_backup_cannot_be_verified_or_forged_without_a_secret_key(
     assert not elsewhere.exists()
 
 
-def test_a_restore_lists_the_credentials_that_it_revives(
+def test_a_restore_revives_a_credential_only_on_request(
     machine: InstalledMachine, tmp_path: Path
 ) -> None:
     file = str(tmp_path / "backup")
@@ -82,14 +83,15 @@ def test_a_restore_lists_the_credentials_that_it_revives(
         api.delete(f"/api/v3/{path}")
     api.post("/api/v3/tokens", {"name": "replaced", "permissions": ["read"]})
 
-    assert "  API token revoked\n" in _succeeds(machine.run("backup", "restore", "--dry-run", file))
-    assert json.loads(_succeeds(machine.run("backup", "restore", "--force", "--json", file)))[
-        "revived"
-    ] == [
-        {"kind": "API key", "id": key_id},
-        {"kind": "API token", "id": "replaced"},
-        {"kind": "API token", "id": "revoked"},
-    ]
+    preview = _succeeds(machine.run("backup", "restore", "--dry-run", file))
+    assert "  API token revoked stays revoked\n    To reopen: smartgw backup restore " in preview
+    report = json.loads(_succeeds(machine.run("backup", "restore", "--force", "--json", file)))
+    assert report["revived"] == []
+    commands = {item["record"]: item["reopen"] for item in report["kept_closed"]}
+    assert set(commands) == {f"keys/{key_id}", "api_tokens/replaced", "api_tokens/revoked"}
+    reopen = shlex.split(commands["api_tokens/revoked"])[1:]
+    report = json.loads(_succeeds(machine.run(*reopen, "--json")))
+    assert report["revived"] == [{"kind": "API token", "id": "revoked"}]
     # The gateway rejects writes until it has switched to the restored state.
     wait_until(lambda: api.request("DELETE", "/api/v3/tokens/revoked").status < 300)
 
@@ -109,7 +111,7 @@ def test_a_restore_keeps_the_zones_that_the_backup_lacks(
     assert api.get(zone)["serial"] == serial
 
 
-def test_a_restore_says_what_it_exposes_and_removes(
+def test_a_restore_says_what_it_keeps_closed_and_removes(
     machine: InstalledMachine, tmp_path: Path
 ) -> None:
     file = str(tmp_path / "backup")
@@ -130,21 +132,17 @@ def test_a_restore_says_what_it_exposes_and_removes(
 
     code, _, errors = machine.run("backup", "restore", file)
     assert code == 1
-    assert "warning: app vault no longer requires a credential\n" in errors
+    assert "warning: app newer is deleted\n" in errors
     report = json.loads(_succeeds(machine.run("backup", "restore", "--dry-run", "--json", file)))
     assert {warning["record"]: warning["code"] for warning in report["warnings"]} == {
-        "apps/vault": "exposed",
-        "apps/spam": "exposed",
-        "tenants/acme": "exposed",
-        "rules/wiki": "exposed",
         "apps/newer": "removed",
         "apps/sold": "revoked",
     }
+    kept = {item["record"] for item in report["kept_closed"]}
+    assert kept == {"apps/vault", "apps/spam", "apps/sold", "apps/wiki", "tenants/acme"}
 
 
-def test_a_restore_names_the_passwords_that_it_brings_back(
-    machine: InstalledMachine, tmp_path: Path
-) -> None:
+def test_a_restore_keeps_changed_passwords(machine: InstalledMachine, tmp_path: Path) -> None:
     file = str(tmp_path / "backup")
     kept, leaked, changed = (hash_password(word, bytes(16)) for word in (b"a", b"b", b"c"))
 
@@ -156,8 +154,12 @@ def test_a_restore_names_the_passwords_that_it_brings_back(
     set_passwords(leaked)
     _succeeds(machine.run("backup", "create", file))
     set_passwords(changed)
-    code, _, errors = machine.run("backup", "restore", file)
-    assert code == 1
+    report = json.loads(_succeeds(machine.run("backup", "restore", "--json", file)))
+    records = [item["record"] for item in report["kept_closed"]]
+    assert records == ["policies/staff", "secrets/default/bo"]
+    reopen = (f"--reopen={record}" for record in records)
+    code, _, errors = machine.run("backup", "restore", *reopen, file)
+    assert code == 0
     assert "warning: the earlier password of anna works again in policy staff\n" in errors
     assert "warning: an earlier password of bo may work again in policy staff, because" in errors
 

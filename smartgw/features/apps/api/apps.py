@@ -194,10 +194,11 @@ class AppsApi(Endpoints, tag="apps"):
     async def put_app(self, call: ApiRequest, body: AppWrite) -> Reply:
         """Register or replace an app.
 
-        Replaces the entire app, so omitted fields are reset to their defaults, except for `owner`,
-        which only a move can change, and a catalog's `callers`. Removing `callers`, internal
-        `exposure`, `policy` or `tenant` by omitting the field requires `force`, and so does moving
-        the app to another tenant. The change takes effect on every gateway within two seconds.
+        Replaces the entire app, so omitted fields are reset to their defaults, except for `state`,
+        a catalog's `callers`, and `owner`, which only a move can change. Removing `callers`,
+        internal `exposure`, `policy` or `tenant` by omitting the field requires `force`, and so
+        does moving the app to another tenant. The change takes effect on every gateway within two
+        seconds.
         """
         app_id = call.path["app_id"]
         app = app_of(app_id, body)
@@ -216,8 +217,11 @@ class AppsApi(Endpoints, tag="apps"):
         def make(current: Record | None) -> App:
             latest = store_of(self._context).state
             requested = app
-            if "callers" not in (body.model_fields_set if call.patched is None else call.patched):
+            named = body.model_fields_set if call.patched is None else call.patched
+            if "callers" not in named:
                 requested = with_catalog_callers(app, current if isinstance(current, App) else None)
+            if isinstance(current, App) and "state" not in named:
+                requested = replace(requested, state=current.state)
             # A patch resets a field only by naming it.
             if call.patched is None:
                 warn_about_omissions(latest, requested, body.model_fields_set)

@@ -59,6 +59,7 @@ from smartgw.features.changes.api.document import (
     pointer_to,
     read_document,
 )
+from smartgw.features.changes.api.later_guards import with_later_guards
 from smartgw.features.changes.api.pruning import (
     adoption_advice,
     assignments_for_apply,
@@ -576,6 +577,7 @@ class ApplyApi(Endpoints, tag="changes"):
             nonlocal planned, is_full
             planned = resolve(desired)
             change = planned.document.plan(desired)
+            change = with_later_guards(desired, change, planned.document.undone)
             change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
             # Put the inventories first, because the history names a change after its last record.

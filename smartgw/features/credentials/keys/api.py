@@ -215,7 +215,8 @@ class KeysApi(Endpoints, tag="keys"):
     async def put_key(self, call: ApiRequest) -> Reply:
         """Update an API key.
 
-        Replaces all of the key's settings but keeps its secret. This operation is idempotent.
+        Replaces all of the key's settings but keeps its secret. An expired key stays expired unless
+        the request has `expires`. This operation is idempotent.
         """
         return await self._change(call, lambda key: _apply_request(key, call))
 
@@ -343,6 +344,9 @@ def _apply_request(key: ApiKey, call: ApiRequest) -> ApiKey:
         "expires": None if request.expires is None else parse_unix_time(request.expires),
         "tenant": resolve_tenant(call.service.permissions, requested_tenant) or DEFAULT_TENANT,
     }
+    named = request.model_fields_set if call.patched is None else call.patched
+    if "expires" not in named and key.expires is not None and key.expires <= time.time():
+        converted["expires"] = key.expires
     return KEY_CODEC.load(KEY_CODEC.dump(key) | request.model_dump() | converted)
 
 

@@ -1,0 +1,59 @@
+"""Keeps a forced rollback from reopening what a later change has closed."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from smartgw.features.apps.facts import with_facts
+from smartgw.features.apps.queries import get_rules
+from smartgw.features.apps.records import App, Policy, app_of_rules_key
+from smartgw.features.apps.rule_parts import rules_records
+from smartgw.features.changes.history import Content
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.effects import Effect
+from smartgw.state.going_back import go_back
+from smartgw.state.interface import warn
+from smartgw.state.kinds import Record
+from smartgw.state.settings import SharedSettings
+
+
+def with_later_guards(
+    desired: ConfigState, rollback: StateChange, undone: Mapping[str, Content]
+) -> StateChange:
+    """Return a rollback that reopens only records that no later change has restricted.
+
+    Args:
+        undone: The content that the change to roll back wrote, by key.
+    """
+    written = {key: content for key, content in undone.items() if key in rollback}
+    _, since = go_back(desired, _as_written(desired, written))
+    restricted = {item.key for item in since}
+    change = dict(rollback)
+    for item in go_back(desired, rollback)[1] if restricted else ():
+        if item.key in restricted:
+            change.update(item.change)
+            message = (
+                f"{item.message}, because a later change restricted it; to reopen it, roll back "
+                "that change first, or edit it"
+            )
+            warn(desired, Effect(item.key, "ineffective", message))
+    return change
+
+
+def _as_written(desired: ConfigState, written: Mapping[str, Content]) -> StateChange:
+    """Return the records with guards as a change left them."""
+    records: dict[str, Record | None] = {}
+    for key, content in written.items():
+        current = desired.record(key)
+        if (app_id := app_of_rules_key(key)) is not None:
+            assert isinstance(content, bytes | None)
+            if content != get_rules(desired, app_id):
+                records |= rules_records(desired, app_id, content)
+        elif isinstance(current, App):
+            # A rollback already keeps later changes to an app's state and callers.
+            app = content if isinstance(content, App) else App(current.app_id)
+            records[key] = with_facts(replace(app, tenant=current.tenant), current)
+        elif isinstance(current, Policy):
+            records[key] = content or replace(current, content=b'{"plugins":[]}')
+        elif isinstance(current, SharedSettings):
+            records[key] = content
+    return records
