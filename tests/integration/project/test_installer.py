@@ -33,7 +33,7 @@ import os, sys
 
 def main():
     print(VERSION, flush=True)
-    if "--verify" in sys.argv and os.environ.get("BROKEN_VERSION") == VERSION:
+    if "--verify" in sys.argv and os.environ.get("BROKEN_RELEASE") == VERSION:
         sys.exit("cannot load a dependency")
     if "--wait" in sys.argv:
         sys.stdin.read()
@@ -208,10 +208,10 @@ def test_nothing_is_switched_to_an_environment_that_cannot_run(
 ) -> None:
     first, second = release(root, "1"), release(root, "2")
     run(first, "--role=host")
-    monkeypatch.setenv("BROKEN_VERSION", "2")
+    monkeypatch.setenv("BROKEN_RELEASE", "2")
     assert "cannot load a dependency" in run(second, code=1)
     assert (current(root), kept(root)) == ("1", ["1"])
-    monkeypatch.setenv("BROKEN_VERSION", "1")
+    monkeypatch.setenv("BROKEN_RELEASE", "1")
     run(second)
     for script in (first, root / "install"):
         assert "failed its check" in run(script, "--rollback", code=1)
