@@ -119,8 +119,11 @@ class DnsChallengePublisher:
                 break
         if allowed_alias is not None and name not in (f"{LABEL}.{domain}", allowed_alias):
             return None
-        is_managed = self._origin(name) is not None or self._external_zone(name) is not None
-        return name if is_managed else None
+        return name if self.is_managed(name) else None
+
+    def is_managed(self, name: str) -> bool:
+        """Return whether a name is in a hosted zone, or in one that accepts dynamic updates."""
+        return self._origin(name) is not None or self._external_zone(name) is not None
 
     async def awaits_delegation(self, name: str) -> bool:
         """Return whether a challenge record would go into a hosted zone that a CA cannot find."""

@@ -149,22 +149,28 @@ class OrderRunner:
         first = ca_index(stored.record.failures, len(cas))
         candidates = (*cas[first:], *cas[:first])
         ca = self._available(candidates, tenant) or candidates[0]
+        if site.txt_name is not None and not self._proofs.is_managed(site.txt_name):
+            # The CNAME record has proved the domain, but we cannot answer at its target.
+            fallback = ChallengeType.DNS if name.startswith(WILDCARD) else ChallengeType.HTTP
+            site = replace(
+                site, challenge_type=fallback, txt_name=None, allowed_alias=site.txt_name
+            )
+        is_undelegated = False
         if site.challenge_type is ChallengeType.DNS and site.txt_name is None and ca != LOCAL:
             changes = self.zone_changes
             domain = name.removeprefix(WILDCARD)
             txt_name = await self._proofs.record_name(domain, site.allowed_alias)
-            # Only a first wildcard waits, because its hostnames get their own certificates in the
-            # meantime. A renewal must be tried, and reported if it fails.
-            can_wait = site.app_id is None and not stored.record.chain
-            if can_wait and txt_name and await self._proofs.awaits_delegation(txt_name):
+            is_undelegated = await self._awaits_delegation(site, stored.record, txt_name)
+            if is_undelegated:
                 since = max(inventory.delayed_since.setdefault(name, now), stored.record.failed_at)
-                if now < since + UNDELEGATED_SECONDS and not stored.record.renewal_requested:
-                    txt_name = None
+                txt_name = txt_name if now >= since + UNDELEGATED_SECONDS else None
             site = replace(site, txt_name=txt_name)
             if site.txt_name is None and not await self._orderer.preflight.persistent_records(name):
                 inventory.obstacles[name] = Obstacle.NO_CHALLENGE
                 return RECHECK_SECONDS if changes == self.zone_changes else PROPAGATION_SECONDS
-        inventory.obstacles.pop(name, None)
+        # An order through an undelegated zone is expected to fail, so it must not raise a problem.
+        if not (is_undelegated and site.txt_name):
+            inventory.obstacles.pop(name, None)
         record = replace(stored.record, names=site.names, tenant=tenant)
         if ca in PUBLIC_CAS:
             # The first call loads the public suffix list, which would block the event loop.
@@ -182,6 +188,18 @@ class OrderRunner:
             return RECHECK_SECONDS
         await self._order(site, record, revision, ca=ca, candidates=candidates)
         return 0.0
+
+    async def _awaits_delegation(
+        self, site: Site, record: CertificateRecord, txt_name: str | None
+    ) -> bool:
+        """Return whether an order should wait until the zone of its challenge is delegated.
+
+        Only a first wildcard waits, because its hostnames get their own certificates in the
+        meantime. A renewal must be tried, and reported if it fails.
+        """
+        if txt_name is None or site.app_id is not None or record.chain or record.renewal_requested:
+            return False
+        return await self._proofs.awaits_delegation(txt_name)
 
     async def _order(
         self,

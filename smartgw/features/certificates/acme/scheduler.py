@@ -317,11 +317,11 @@ class OrderScheduler:
             _log.error("certificates: ignoring the invalid record for %s: %s", name, error)
             if isinstance(error, NewerVersion):
                 self._inventory.newer.add(key)
-        obstacle = self._inventory.obstacles.get(name)
-        if stored is not None and obstacle in (Obstacle.NO_CHALLENGE, Obstacle.LIMITS):
-            del self._inventory.obstacles[name]  # another gateway may have found a way
         if stored is not None and not stored.record.is_new_name:
+            # Another gateway has found a way.
             self._inventory.delayed_since.pop(name, None)
+            if self._inventory.obstacles.get(name) in (Obstacle.NO_CHALLENGE, Obstacle.LIMITS):
+                del self._inventory.obstacles[name]
         self._schedule(name, stored=stored)
         if stored is not None:
             self._runner.recent.track(stored.record, time.time(), stored.revision)

@@ -28,6 +28,7 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.certificates.acme import accounts as authorities
 from smartgw.features.certificates.acme import inventory, orders, propagation, scheduler
 from smartgw.features.certificates.acme.attempt import Orderer
+from smartgw.features.certificates.acme.dns_challenge import DnsChallengePublisher, Visibility
 from smartgw.features.certificates.acme.order_lease import OrderLease
 from smartgw.features.certificates.acme.preflight import PreflightChecks
 from smartgw.features.certificates.advice import advise
@@ -43,6 +44,7 @@ from smartgw.features.certificates.data.records import (
 from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.certificates.service import CertificateService
 from smartgw.features.certificates.settings import AcmeConfig
+from smartgw.features.certificates.sites import Site
 from smartgw.features.dns.service import Nameserver
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
@@ -701,6 +703,44 @@ async def test_an_order_that_confirms_a_check_keeps_the_checks_reason(fleet: Fle
     assert record.reason.startswith("no_address: ")
     assert "; the CA reports " in record.reason
     assert not record.overrides_checks(time.time(), 0)
+
+
+async def test_a_zone_that_seems_undelegated_is_tried_without_raising_a_problem(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base = "apps.example.com"
+    for method, result in (
+        ("record_name", f"_acme-challenge.{base}"),
+        ("awaits_delegation", True),
+        ("put", None),
+    ):
+        monkeypatch.setattr(DnsChallengePublisher, method, AsyncMock(return_value=result))
+    publish = AsyncMock(side_effect=lambda _name, values, **_: Visibility(values))
+    monkeypatch.setattr(DnsChallengePublisher, "publish", publish)
+    async with Pebble(dns_port=fleet.resolver.address[1]) as ca:
+        gateway = await fleet.start(ca, hostnames=[])
+        gateway.settings = gateway.settings.model_copy(update={"base_domains": (base,)})
+        gateway.scheduler.configure()
+        await until(lambda: gateway.service.view.describe(base)["reason"] == "no_challenge")
+        assert ca.orders() == 0
+
+        gateway.service.inventory.delayed_since[base] -= DAY
+        gateway.scheduler.configure()
+        await gateway.wait_for(lambda record: record.failures, base)
+        assert ca.orders() == 1
+        assert not gateway.problems(base)
+
+
+async def test_a_delegation_to_a_name_that_nobody_hosts_falls_back_to_http(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PreflightChecks, "check_http", AsyncMock(return_value=""))
+    gateway = await fleet.start(pebble, hostnames=[])
+    await gateway.certificate(BASE_DOMAIN)
+    await gateway.state.write(register(app_id="shop"))
+    target = f"token.acme.verify.{BASE_DOMAIN}"
+    await gateway.orders.run(Site((NAME,), admission.ChallengeType.DNS, "shop", target))
+    await gateway.certificate()
 
 
 async def test_a_key_that_cannot_be_decrypted_is_reported(fleet: Fleet) -> None:
