@@ -42,6 +42,7 @@ PRESTART = "bin/prestart"
 
 _SYSTEM_DIRECTORY = Path("/opt/smartgw")
 _USER_DIRECTORY = ".local/share/smartgw-install"
+_TOKEN = re.compile(rb"(?:sgw_|smartgw-(?:join|gateway):|\beyJ)[^\0]{20,}")
 _COMPLETE = "installed"
 """The last file written to an environment. It has the pid of the latest installer to use it."""
 _ADDED = "packages"
@@ -1038,6 +1039,29 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
+def _hide_tokens() -> None:
+    """Overwrite the tokens in this process's arguments, which every user can list with `ps`.
+
+    The installer waits for its command, which may serve for months. The command hides its own
+    arguments in the same way, in `smartgw.base.os.process_list`.
+    """
+    arguments = b"\0".join(map(os.fsencode, sys.orig_argv))
+    masked = _TOKEN.sub(lambda token: b"x" * len(token[0]), arguments)
+    if masked == arguments or sys.platform == "win32":
+        return
+    with suppress(ImportError, OSError, ValueError):
+        import ctypes
+
+        library = ctypes.CDLL(None)
+        if sys.platform == "darwin":
+            library._NSGetArgv.restype = ctypes.POINTER(ctypes.POINTER(ctypes.c_void_p))
+            start = library._NSGetArgv()[0][0]
+        else:
+            start = ctypes.c_void_p.in_dll(library, "program_invocation_name").value
+        if start and ctypes.string_at(start, len(arguments)) == arguments:
+            ctypes.memmove(start, masked, len(masked))
+
+
 def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> int:
     """Run the installer, and return its exit code.
 
@@ -1052,6 +1076,7 @@ def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> in
         _say(f"install: needs Python 3.11 or newer, but this is {platform.python_version()}")
         _say(PYTHON_ADVICE)
         return 1
+    _hide_tokens()
     args = _parse(argv)
     installation = _Installation()
     try:

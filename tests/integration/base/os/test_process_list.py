@@ -36,11 +36,21 @@ def test_other_arguments_stay_readable() -> None:
     assert [*mask_secrets(command)] == command
 
 
-def test_the_process_list_has_no_token_and_the_command_still_has_it() -> None:
-    script = "import sys, smartgw.__main__; print(sys.argv[3], flush=True); sys.stdin.read()"
-    command = [sys.executable, "-c", script, "host", "--join", SECRET, "é"]
+@pytest.mark.parametrize(
+    "start",
+    [
+        "import smartgw.__main__",
+        "from smartgw.base.build import installer; installer._install = lambda *_: 0; "
+        "installer.main(sys.argv[1:])",
+    ],
+    ids=["command", "installer"],
+)
+def test_the_process_list_has_no_token_and_the_program_still_has_it(start: str) -> None:
+    token = f"smartgw-join:{SECRET}"
+    script = f"import sys; {start}; print(sys.argv[3], flush=True); sys.stdin.read()"
+    command = [sys.executable, "-c", script, "host", "--join", token, "é"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        assert process.stdout.readline().decode().strip() == SECRET
+        assert process.stdout.readline().decode().strip() == token
         listed = os.fsdecode(Path(f"/proc/{process.pid}/cmdline").read_bytes()).split("\0")
-    assert listed[3:] == ["host", "--join", "x" * len(SECRET), "é", ""]
+    assert listed[3:] == ["host", "--join", "x" * len(token), "é", ""]
