@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from smartgw.cli.demo.model import MODELS, respond
+from tests.support.catalogs import open_if_catalog
 from tests.support.gateway import (
     BASE_DOMAIN,
     Cluster,
@@ -86,7 +87,7 @@ class BudgetGateway:
     def put(self, app: str, query: str = "", **record: Any) -> None:
         """Write an app's record and wait until the gateways have applied it."""
         marker = self.cluster.new_app("mark")
-        app_fields = {**record, "hostnames": [f"{marker}.example"]}
+        app_fields = {**open_if_catalog(record), "hostnames": [f"{marker}.example"]}
         status, body = self.gateway.internal(f"/api/v3/apps/{app}{query}", "PUT", app_fields)
         assert status in (200, 201), body
         path = f"/api/v3/explain?host={marker}.example"

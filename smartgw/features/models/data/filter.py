@@ -73,6 +73,7 @@ from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
     deployment_of,
+    owner_of,
     stored_call_of,
 )
 from smartgw.features.models.data.usage import UsageReader, is_event_stream
@@ -820,15 +821,13 @@ def _decompress(refusal: HeldRefusal) -> bool:
 
 
 def _isolate_caches(exchange: Exchange, call: MeteredCall, body: HeldBody) -> None:
-    """Stop a call to a catalog from naming another catalog's cache entries. Raises BadCall."""
+    """Stop a call to a catalog from naming another caller's cache entries. Raises BadCall."""
     deployed = exchange.deployed
     assert deployed is not None
-    assert exchange.vhost is not None
     if call.format is not None:
         remove_client_salts(body)
-    tenant = exchange.vhost.tenant or DEFAULT_TENANT
     # Fixed-price calls need this too, because tokenizing a message also caches its media.
-    body.replace_media_ids(partial(salted_media_id, deployed.media_salt, tenant))
+    body.replace_media_ids(partial(salted_media_id, deployed.media_salt, owner_of(exchange)))
 
 
 def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:

@@ -1,6 +1,8 @@
 """Derives the salts that isolate tenants' prompt and media caches, and adds them to calls."""
 
 import hmac
+import json
+from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -32,13 +34,16 @@ def _salt(key: bytes, *parts: bytes) -> str:
     return encode64(blake2b(text, digest_size=32, key=key, person=_PERSON).digest())
 
 
-def salted_media_id(media_salt: str, tenant: str, media_id: bytes) -> str:
+def salted_media_id(media_salt: str, owner: Sequence[str], media_id: bytes) -> str:
     """Return the ID that servers get in place of a client's media ID.
 
-    Servers ignore the header with the media salt, so the ID itself must differ between catalogs.
-    It also depends on the tenant, because a catalog's ID and salts can pass to another tenant.
+    Servers ignore the header with the media salt, so the ID itself must differ between callers.
+
+    Args:
+        owner: The result of `owner_of`. It includes the tenant, because a catalog's ID and salts
+            can pass to another tenant.
     """
-    message = b"%b\0%b" % (tenant.encode(), media_id)
+    message = b"%b\0%b" % (json.dumps(owner).encode(), media_id)
     return encode64(hmac.digest(media_salt.encode(), message, "sha256"))
 
 

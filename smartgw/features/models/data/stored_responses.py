@@ -125,7 +125,7 @@ class StoredResponses:
         if not is_local and exchange.forward_token is None:
             stored.peer = next((name for name in view.peers if tag_of(name) == home.cluster), None)
         if stored.peer is None:
-            if not self._keys.verify(_owner_of(exchange), parsed):
+            if not self._keys.verify(owner_of(exchange), parsed):
                 if is_local and not self._keys.has_key(parsed.key_id):
                     exchange.detail = _UNKNOWN_KEY
                 return Reason.RESPONSE_NOT_FOUND
@@ -143,7 +143,7 @@ class StoredResponses:
         has_body = exchange.request.method != b"HEAD" and head.status != 204
         if not has_body or not 200 <= head.status < 300:
             return
-        owner = _owner_of(exchange)
+        owner = owner_of(exchange)
         home = self._answering_host(exchange)
 
         def replace(upstream_id: str) -> str:
@@ -185,7 +185,7 @@ def _previous_id(body: HeldBody) -> str | None:
     return previous
 
 
-def _owner_of(exchange: Exchange) -> tuple[str, ...]:
+def owner_of(exchange: Exchange) -> tuple[str, ...]:
     """Return the called app and the caller. The client address is omitted because it can change."""
     vhost = exchange.vhost
     assert vhost is not None

@@ -167,6 +167,17 @@ def test_each_catalog_has_its_own_media_ids(metered: BudgetGateway, host: Host) 
             assert received_media_ids(host) == media_ids
 
 
+def test_each_caller_has_its_own_media_ids(metered: BudgetGateway, host: Host) -> None:
+    app = catalog(metered, host, callers=["keys"])
+    received = []
+    for _, key in (make_key(metered.gateway, app), make_key(metered.gateway, app)):
+        for _ in range(2):
+            response = post(metered, app, with_media_ids("scan-1"), f"Authorization: Bearer {key}")
+            assert response.status == 200
+            received += received_media_ids(host)
+    assert received[0] == received[1] != received[2] == received[3]
+
+
 def test_a_catalog_leaves_its_media_behind_when_it_changes_tenant(
     metered: BudgetGateway, host: Host
 ) -> None:
