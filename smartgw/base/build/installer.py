@@ -271,7 +271,8 @@ def _create_environment(environment: Path, *locks: Path) -> None:
         if "ensurepip is not" not in str(error):  # Debian's message
             raise
         # A minimal Debian has no sudo.
-        sudo = "sudo " if os.geteuid() or "SUDO_USER" in os.environ else ""
+        is_root = sys.platform == "linux" and os.geteuid() == 0
+        sudo = "" if is_root and "SUDO_USER" not in os.environ else "sudo "
         package = f"python3.{sys.version_info[1]}-venv"
         raise InstallError(
             "Python's venv package is missing. Run this, and try again:\n"
@@ -346,7 +347,8 @@ def _verify(environment: Path, *, fix: str) -> None:
 def _verify_existing(environment: Path) -> None:
     """Like `_verify`, for an environment that an earlier run has created."""
     folder = shlex.quote(str(environment))
-    _verify(environment, fix=f"Delete {folder}, and run ./install again in a clone or a release.")
+    command = f"./install --role {_role_of(environment)}"
+    _verify(environment, fix=f"Delete {folder}, and run `{command}` in a clone or a release.")
 
 
 def _write_scripts(environment: Path, *, is_root: bool) -> None:
