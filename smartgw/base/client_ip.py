@@ -1,7 +1,7 @@
 """Parses a client's IP address and maps it to a rate limit key."""
 
 import hashlib
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
 from socket import AF_INET, inet_pton
 from typing import Final
 
@@ -71,3 +71,12 @@ _IPV6_KEYS: Final[Memo[str, str]] = Memo(_ipv6_key, 2 * MIB, lambda address: 2 *
 def identity_key(*parts: str) -> str:
     """Hash an identity into a rate limit key that does not reveal the identity."""
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
+
+
+def unmapped_network(text: str) -> str:
+    """Return an IPv4-mapped network in IPv4 notation, and any other network as it is."""
+    network = ip_network(text)
+    mapped = network.network_address.ipv4_mapped if isinstance(network, IPv6Network) else None
+    if mapped is None:
+        return text
+    return str(mapped) if network.prefixlen == 128 else f"{mapped}/{network.prefixlen - 96}"

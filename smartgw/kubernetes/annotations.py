@@ -12,6 +12,7 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Any, Final, TypeVar
 
+from smartgw.base.client_ip import unmapped_network
 from smartgw.base.hostnames import canonical_origin
 from smartgw.base.secrets import find_secret_references
 from smartgw.kubernetes.backend_tls import read_ca, server_name
@@ -558,7 +559,9 @@ def _items(text: str) -> list[str]:
 
 
 def _networks(text: str) -> list[str]:
-    networks = sorted({str(ip_network(item, strict=False)) for item in _items(text)})
+    networks = sorted(
+        {unmapped_network(str(ip_network(item, strict=False))) for item in _items(text)}
+    )
     if not networks:
         raise ValueError("is empty; list networks such as 192.0.2.0/24, or remove it")
     return networks

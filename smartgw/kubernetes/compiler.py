@@ -5,16 +5,17 @@ compile to the same digest in every Kubernetes cluster.
 """
 
 import json
+import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hashlib import sha256
 from posixpath import normpath
 from typing import Any, Final
-from urllib.parse import quote_from_bytes, unquote_to_bytes
+from urllib.parse import quote, quote_from_bytes, unquote_to_bytes
 
 from smartgw.base.hostnames import canonical_origin, is_label
 from smartgw.base.secrets import find_secret_references
@@ -33,6 +34,11 @@ from smartgw.kubernetes.model import (
 from smartgw.proxy.app_rules import read as read_rules
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.routing.rules.document import RulesRefused
+from smartgw.routing.rules.mistakes import (
+    path_regex_mistake,
+    refuse_new_mistakes,
+    value_regex_mistake,
+)
 from smartgw.routing.rules.reader import (
     MAX_BYTES,
     MAX_MATCHES,
@@ -312,7 +318,7 @@ def _match(match: Match) -> Json:
     pattern = "/" + "/".join(first + _segments(match)) + ("{more}" if match.longer_segment else "")
     result: Json = {"path" if match.exact else "prefix": pattern}
     if match.regex is not None:
-        result = {"regex": match.regex}
+        result = {"regex": _whole(match.regex, path_regex_mistake)}
     if match.method is not None:
         result["methods"] = [match.method]
     if match.method == "GET":
@@ -329,7 +335,7 @@ def _match(match: Match) -> Json:
         if pairs:
             result[kind] = {name: {"exact": value} for name, value in pairs}
     for kind, name, regex in match.value_regexes:
-        result.setdefault(kind, {})[name] = {"regex": regex}
+        result.setdefault(kind, {})[name] = {"regex": _whole(regex, value_regex_mistake)}
     return result
 
 
@@ -338,7 +344,18 @@ def _segments(match: Match) -> list[str]:
     segments = match.path.removeprefix("/").split("/")
     if not match.exact and not segments[-1]:
         segments.pop()
-    return [quote_from_bytes(unquote_to_bytes(segment), _PATH_CHARACTERS) for segment in segments]
+    quoted = [quote_from_bytes(unquote_to_bytes(segment), _PATH_CHARACTERS) for segment in segments]
+    # Before a slash, a comma or a semicolon would look like a list of paths.
+    return [re.sub("[,;]$", lambda found: quote(found[0]), part) for part in quoted[:-1]] + quoted[
+        -1:
+    ]
+
+
+def _whole(regex: str, mistake_in: Callable[[str], str]) -> str:
+    """Return an expression with the same meaning, in a spelling that gateways accept."""
+    if not mistake_in(regex):
+        return regex
+    return "(?:{})$".format(re.sub(r"\\.|%", lambda at: r"\x25" if at[0] == "%" else at[0], regex))
 
 
 # ---- invalid and excess rules ----
@@ -351,6 +368,7 @@ def _error(document: Json) -> str:
         return "a value must not end in secret:NAME, which refers to a gateway secret; change it"
     try:
         read_rules(document)
+        refuse_new_mistakes(document, None)
     except RulesRefused as error:
         fault = error.faults[0]
         location = fault.pointer.removeprefix("/routes/0/").replace("match/0/", "match/")

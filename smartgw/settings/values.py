@@ -14,6 +14,7 @@ import idna
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo
 from pydantic_core import PydanticCustomError
 
+from smartgw.base.client_ip import unmapped_network
 from smartgw.base.secrets import split_secret_reference
 from smartgw.settings.cdn_networks import CDN_NETWORKS
 from smartgw_hosts import keyfile
@@ -216,6 +217,11 @@ def _network(value: object) -> object:
     except ValueError:
         refuse(f"{shown(value)} is not a network", 'write a CIDR: "10.0.0.0/8", "fd00::/8"')
     if str(network.network_address) != value.partition("/")[0].lower():
+        if (plain := unmapped_network(str(network))) != str(network):
+            refuse(
+                f"{shown(value)} is an IPv4 address in IPv6 notation",
+                f'write "{ip_network(plain)}"',
+            )
         refuse(f"{shown(value)} has host bits set beyond its prefix", f'write "{network}"')
     return network
 

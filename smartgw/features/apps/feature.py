@@ -17,6 +17,7 @@ from smartgw.features.apps.catalog_checks import check_catalogs
 from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.loading import check_loadable
+from smartgw.features.apps.mistakes import RULE_MISSPELLED, MistakeMonitor
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
 from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.apps.placement import check_placement
@@ -61,13 +62,14 @@ class AppsFeature(Feature):
     )
     kinds = KINDS
 
-    problems = (APP_NOT_SERVED, CATALOG_BYPASSED, ROUTES_DIFFER)
+    problems = (APP_NOT_SERVED, CATALOG_BYPASSED, ROUTES_DIFFER, RULE_MISSPELLED)
 
     def __init__(self, context: Context, deletions: AppDeletions) -> None:
         super().__init__(context)
         self.registered = RegisteredApps(context)
         self._deletions = deletions
         self._monitor = BypassMonitor(context)
+        self._mistakes = MistakeMonitor()
         self._executor = TenantExecutor()
         self._applied: ConfigState | None = None
 
@@ -113,6 +115,7 @@ class AppsFeature(Feature):
             changed_apps(changed),
             linked_apps(changed),
         )
+        self._mistakes.note(changed)
         before, self._applied = self._applied, state
         restricted = None if before is None else restricted_apps(before, state, changed)
         self.context.staleness.record_change(changed, restricted)
@@ -121,7 +124,8 @@ class AppsFeature(Feature):
         return await asyncio.to_thread(_unreadable_rules, self.context.state, keys)
 
     async def check(self, now: float) -> Sequence[Finding]:
-        return await self._monitor.check()
+        mistakes = await self._mistakes.check(self.context.state)
+        return [*await self._monitor.check(), *mistakes]
 
     def findings(self) -> Iterable[Finding]:
         state = self.context.state

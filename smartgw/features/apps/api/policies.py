@@ -26,6 +26,7 @@ from smartgw.features.apps.policies import policy_users
 from smartgw.features.apps.records import POLICIES, Policy, policy_key
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password, password_warning
+from smartgw.routing.rules.mistakes import refuse_new_mistakes
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState
 from smartgw.state.parts import MAX_PART_BYTES
@@ -144,9 +145,14 @@ class PoliciesApi(Endpoints, tag="apps"):
         Accepts JSON or TOML. The change reaches every app that uses the policy, on every gateway.
         """
         tenant, name = _tenant_and_name(call)
-        _, policy = await self._executor.run(
-            call.tenants, read_body, call, lambda value: policy_of(tenant, name, value)
-        )
+        stored = store_of(self._context).state.get(policy_key(tenant, name), Policy)
+
+        def read(value: object) -> Policy:
+            policy = policy_of(tenant, name, value)
+            refuse_new_mistakes(value, None if stored is None else stored.content)
+            return policy
+
+        _, policy = await self._executor.run(call.tenants, read_body, call, read)
         return await self._records.put(call, policy, {"policy": name})
 
     @endpoint(

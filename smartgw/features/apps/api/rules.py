@@ -49,6 +49,8 @@ from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
 from smartgw.routing.rules.document import AppUpstream, Rules, RulesRefused, RulesViolation
+from smartgw.routing.rules.mistakes import refuse_new_mistakes
+from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
 from smartgw.state.config_state import ConfigState, is_newer
@@ -230,6 +232,7 @@ class RulesApi(Endpoints, tag="apps"):
             rules = app_rules.read(value)
             if state is not None:
                 _check_apps(state, call.path["app_id"], rules)
+            refuse_new_mistakes(value, get_rules(durable.state, call.path["app_id"]))
             return rules
 
         return await self._executor.run(call.tenants, read_body, call, read)
@@ -307,9 +310,14 @@ class RulesApi(Endpoints, tag="apps"):
         Accepts JSON or TOML with a `plugins` list. Global plugins run for all apps, before each
         app's own plugins. An empty list removes them.
         """
-        value, plugins = await self._executor.run(
-            call.tenants, read_body, call, app_rules.read_platform
-        )
+        stored = get_rules(store_of(self._context).state, PLATFORM)
+
+        def read(value: object) -> tuple[PluginEntry, ...]:
+            plugins = app_rules.read_platform(value)
+            refuse_new_mistakes(value, stored)
+            return plugins
+
+        value, plugins = await self._executor.run(call.tenants, read_body, call, read)
         return await self._put(call, PLATFORM, value, Rules(plugins=plugins))
 
     async def _put(self, call: ApiRequest, app_id: str, value: object, rules: Rules) -> Reply:

@@ -32,6 +32,7 @@ from smartgw.features.apps.deleted import active_marker, with_former_placement
 from smartgw.features.apps.domain_keys import claim_of_key, domain_key
 from smartgw.features.apps.effects import warn_about_omissions
 from smartgw.features.apps.facts import with_facts, with_later_facts
+from smartgw.features.apps.mistakes import stored_document
 from smartgw.features.apps.placement import (
     check_same_owner,
     keep_placement,
@@ -76,6 +77,7 @@ from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused
+from smartgw.routing.rules.mistakes import Mistake, find_mistakes, new_mistakes
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
@@ -256,6 +258,8 @@ class ChangeDocument:
     Attributes:
         contents: The requested content by record key. Rules are complete documents.
         rules: The parsed rules by app ID.
+        mistakes: The pointer and the mistakes of rules and policies that have some, by key. A
+            rollback has none, because it returns to rules that were stored.
         errors: Validation errors that do not depend on the shared state.
         invalid: The keys of the records that have such errors.
         stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
@@ -274,6 +278,7 @@ class ChangeDocument:
 
     contents: dict[str, Content] = field(default_factory=dict)
     rules: dict[str, Rules] = field(default_factory=dict)
+    mistakes: dict[str, tuple[str, list[Mistake]]] = field(default_factory=dict)
     errors: list[BodyError] = field(default_factory=list)
     invalid: set[str] = field(default_factory=set)
     stateless: set[str] = field(default_factory=set)
@@ -308,7 +313,11 @@ class ChangeDocument:
 
     def plan(self, desired: ConfigState) -> StateChange:
         """Return the records to write. Raises BadBody with all validation errors."""
-        if errors := [*self.errors, *self._dangling_references(desired)]:
+        if errors := [
+            *self.errors,
+            *self._dangling_references(desired),
+            *self._new_mistakes(desired),
+        ]:
             raise BadBody(*errors, limit=MAX_CHANGE)
         change: dict[str, Record | None] = {}
         for grant in self.lost_grants:
@@ -446,6 +455,13 @@ class ChangeDocument:
             return replace(requested, state=current.state)
         return requested
 
+    def _new_mistakes(self, desired: ConfigState) -> Iterator[BodyError]:
+        """Yield the mistakes that the stored rules and policies don't have already."""
+        for key, (pointer, mistakes) in self.mistakes.items():
+            if key in self.contents:
+                for mistake in new_mistakes(mistakes, stored_document(desired, key)):
+                    yield pointer + mistake.pointer, mistake.message
+
     def _dangling_references(self, desired: ConfigState) -> Iterator[BodyError]:
         """Yield an error for each rule or domain that would refer to a missing app."""
 
@@ -541,6 +557,8 @@ def read_document(
                 document.invalid.add(key)
                 document.contents[key] = _content(document, section, name, value, tenant)
                 document.invalid.remove(key)
+                if section in ("rules", "policies") and (mistakes := list(find_mistakes(value))):
+                    document.mistakes[key] = json_pointer((section, name)), mistakes
     domains: set[str] = set()
     for name, value in body.domains.items():
         with _collect_errors(json_pointer(("domains", name)), document):
@@ -561,6 +579,7 @@ def read_document(
             value = {PLUGINS: body.plugins}
             document.rules[PLATFORM] = Rules(plugins=app_rules.read_platform(value))
             document.contents[rules_key(PLATFORM)] = canonical_json(value)
+            document.mistakes[rules_key(PLATFORM)] = "", list(find_mistakes(value))
     if body.settings:
         document.settings = body.settings
         document.contents[SETTINGS_KEY] = SharedSettings.of(body.settings)
