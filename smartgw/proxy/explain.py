@@ -9,6 +9,7 @@ to another process.
 import math
 import shlex
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Any, Final, cast
@@ -19,6 +20,7 @@ from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.plugins.consumers import RequireCallerPlugin
+from smartgw.proxy.plugins.destination import DestinationGuard
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
@@ -261,7 +263,11 @@ class Explanation:
 
     def _authenticate(self, exchange: Exchange) -> bool:
         assert exchange.vhost is not None
-        result = self._filters.callers.predict(exchange, self._query.key)
+        predict = partial(self._filters.callers.predict, key_id=self._query.key)
+        if exchange.routed is not None and exchange.routed.is_indirect:
+            result = self._filters.destinations.identify(exchange, predict)
+        else:
+            result = predict(exchange)
         if isinstance(result, FilterAction):
             self._recorder.depend("callers", "whether the key or token is accepted")
             self._has_unverified_token = exchange.consumer is None
@@ -278,10 +284,35 @@ class Explanation:
         routed = exchange.routed
         if routed is None:
             return True
+        if not self._passes_plugins(exchange, routed):
+            return False
+        if routed.is_indirect and not self._passes_destination(exchange, routed):
+            return False
+        return explain_body_limit(self._recorder, exchange, routed.max_body_bytes)
+
+    def _passes_destination(self, exchange: Exchange, routed: Routed) -> bool:
+        """Record the guards of the app or the page that the request leads to."""
+        guards = self._filters.destinations
+        if self._has_unverified_token:
+            self._recorder.depend("guard", "whether the destination accepts the token")
+            return True
+        if exchange.request.method == b"POST" and guards.has_guard_for_other_methods(exchange):
+            self._recorder.depend(
+                "guard", "whether a _method field in the body names a guarded method"
+            )
+        refusal = guards.add_guards(exchange, routed)
+        if refusal is not None:
+            detail = refusal.detail or ERROR_SPECS[refusal.reason].text
+            self._recorder.refuse("guard", refusal.reason, f"at the destination: {detail}")
+        return refusal is None and self._passes_plugins(exchange, routed)
+
+    def _passes_plugins(self, exchange: Exchange, routed: Routed) -> bool:
         while (result := self._filters.plugins.request(exchange, routed, dry_run=True)) is not None:
             plugin = cast("Plugin", routed.plugins[routed.next_plugin])
             is_hidden = self._is_hidden(plugin)
             name = "a platform rule" if is_hidden else f"the {plugin.name} plugin"
+            if isinstance(plugin, DestinationGuard):
+                name += f" of the destination in app {plugin.app_id}"
             if result is FilterAction.WAIT:
                 condition = name if is_hidden else f"{plugin.depends_on} ({plugin.name})"
                 self._recorder.depend("guard", condition)
@@ -302,7 +333,7 @@ class Explanation:
                 self._result.update(status=routed.answer.status, outcome="answered")
                 return False
             routed.next_plugin += 1
-        return explain_body_limit(self._recorder, exchange, routed.max_body_bytes)
+        return True
 
     def _is_hidden(self, plugin: PluginEntry) -> bool:
         return self._query.for_tenant and cast("Plugin", plugin).is_platform
@@ -439,9 +470,15 @@ class Explanation:
             self._recorder.step("upstream", f"{routed.upstream}, which the gateway answers itself")
             return vhost
         table = self._proxy.targets.table_of(exchange)
-        target = upstreams.next_upstream(routed, vhost, table)
+        guards = self._filters.destinations
+        # What is unknown about the destination's guards has been recorded as a condition.
+        is_unknown = self._has_unverified_token or any(
+            isinstance(plugin, DestinationGuard) for plugin in routed.plugins
+        )
+        refusal = (lambda *_: None) if is_unknown else guards.refusal
+        target = upstreams.next_upstream(exchange, routed, table, refusal)
         while routed.fallbacks and isinstance(target, VirtualHost) and not self._has_hosts(target):
-            target = upstreams.next_upstream(routed, vhost, table)
+            target = upstreams.next_upstream(exchange, routed, table, refusal)
         if self._result["route"] is not None:
             self._result["route"]["upstream"] = routed.upstream
             others = [name for name in dict.fromkeys(routed.fallbacks) if name != routed.upstream]

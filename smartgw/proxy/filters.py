@@ -34,6 +34,7 @@ from smartgw.base.hostnames import MACHINE_API_HOSTNAME, hostname_of
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.proxy import edge
 from smartgw.proxy.auth.filter import Authenticator, Recheck, signs_in
+from smartgw.proxy.destination_guards import DestinationGuards
 from smartgw.proxy.forwarded_charges import charged_app, receive_charge
 from smartgw.proxy.hooks import Filter
 from smartgw.proxy.https import HttpsRules
@@ -43,7 +44,7 @@ from smartgw.proxy.plugins.platform_passwords import without_platform_password
 from smartgw.proxy.plugins.runner import PluginRunner
 from smartgw.proxy.plugins.sign_in_cookies import without_sign_in_cookies
 from smartgw.proxy.targets import Targets
-from smartgw.proxy.upstreams import INACTIVE_REASONS
+from smartgw.proxy.upstreams import INACTIVE_REASONS, is_guarded
 from smartgw.routing import cors
 from smartgw.routing.app_config import AppState
 from smartgw.routing.canary import RolloutVariant
@@ -51,7 +52,7 @@ from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import Routed
-from smartgw.routing.rules.table import RouteMiss
+from smartgw.routing.rules.table import FoundRoute, RouteMiss
 from smartgw.routing.snapshot import Snapshot, VirtualHost, has_catalog, reaches_tenant
 from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_reserved
 from smartgw.telemetry.labels import TokenKind
@@ -60,6 +61,7 @@ from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
 from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.upstream.client_shares import AddressShares
 from smartgw_hosts.cache import MIB, Cache
+from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 
@@ -87,6 +89,7 @@ class Filters:
         receive_deployment: applies the `x-smartgw-deployment` header of a forwarded call.
         plugins: runs the plugins.
         callers: authenticates callers.
+        destinations: applies the guards of the app or the page that a request leads to.
         platform: the platform-wide plugins. If None, they failed to load and requests are rejected.
         select_variant: chooses the old or new rules for a request. None if no rollout is active.
         rollout_sign_ins: returns the `sign_in` entries that active rollouts give to an app.
@@ -114,6 +117,15 @@ class Filters:
             handler, self._configuration, recheck_for, issuers, on_key_used
         )
         self.plugins = PluginRunner(handler, targets.pools.dialer, lambda: self.limits.meter.store)
+        self.destinations = DestinationGuards(
+            handler,
+            targets,
+            self.callers,
+            self.plugins,
+            self.lines_for_routes,
+            lambda: self.sign_in_gate(),
+        )
+        targets.guards = self.destinations
         self.receive_deployment: Callable[[Exchange, ForwardToken, bytes], None] | None = None
         self.platform: tuple[PluginEntry, ...] | None = ()
         self.select_variant: Callable[[Exchange], RolloutVariant | None] | None = None
@@ -553,19 +565,14 @@ class Filters:
         if rules is None or not rules.rows or _reads_budgets(exchange, vhost):
             # The app has no routes, or the gateway answers itself. The plugins still run.
             exchange.routed = Routed(None, plugins)
+            exchange.routed.is_indirect = self._is_indirect(exchange, vhost, None)
             return None
         if rules.restricts_methods:
             # An override header would let the app run a method that the routes do not allow.
             exchange.request = headers.without_method_overrides(exchange.request)
         request = exchange.request
         sni = exchange.downstream.client_address.server_name
-        lines = self.callers.lines_for_routes(request, vhost)
-        # Routes could reveal a credential piece by piece by matching on it, so they see neither a
-        # visitor's session nor, in a tenant's app, the password of a platform plugin.
-        if has_sign_in:
-            lines = without_sign_in_cookies(lines)
-        if platform and reaches_tenant(vhost):
-            lines = without_platform_password(lines, platform)
+        lines = self.lines_for_routes(exchange, request)
         found = rules.find(
             request.method, exchange.hostname, sni, request.target, lines, exchange.client
         )
@@ -577,7 +584,41 @@ class Filters:
         routed.is_restricted = rules.is_restricted(
             found, request.method, exchange.hostname, sni, request.target
         )
+        routed.is_indirect = self._is_indirect(exchange, vhost, found)
         return None
+
+    def lines_for_routes(self, exchange: Exchange, request: RequestHead) -> list[bytes]:
+        """Return the header lines of a request that routes may match on.
+
+        Routes could reveal a credential piece by piece by matching on it, so they see neither a
+        visitor's session nor, in a tenant's app, the password of a platform plugin.
+        """
+        vhost = exchange.vhost
+        assert vhost is not None
+        rules = vhost.config.rules
+        platform = self.platform if exchange.variant is None else exchange.variant.platform
+        lines = self.callers.lines_for_routes(request, vhost)
+        if (rules is not None and len(rules.sign_ins) > 0) or (platform and signs_in(platform)):
+            lines = without_sign_in_cookies(lines)
+        if platform and reaches_tenant(vhost):
+            lines = without_platform_password(lines, platform)
+        return lines
+
+    def _is_indirect(
+        self, exchange: Exchange, vhost: VirtualHost, found: FoundRoute | None
+    ) -> bool:
+        """Return whether a request may reach a page or an app with guards other than its own."""
+        request, config = exchange.request, vhost.config
+        protection = config.protection
+        if protection is not None and protection.may_detour(found, request.method, request.target):
+            return True
+        if found is None or config.rules is None or not config.rules.apps:
+            return False
+        for app_id in config.rules.apps.get(found.route.name, ()):
+            app = self._targets.table_of(exchange).app(app_id)
+            if app is not None and is_guarded(app):
+                return True
+        return False
 
     def shared_plugins(self, exchange: Exchange) -> tuple[PluginEntry, ...]:
         """Return the platform and app plugins, which apply to every route."""
@@ -616,18 +657,28 @@ class Filters:
         ):
             if is_open and exchange.vhost is self._targets.own_vhost:
                 return None  # API tokens look like API keys, and the API verifies them itself.
-            result = self.callers.authenticate(exchange, access)
+            if exchange.routed is not None and exchange.routed.is_indirect:
+                result = self.destinations.identify(exchange, self._authenticate_for_app)
+            else:
+                result = self.callers.authenticate(exchange, access)
         if exchange.forward_token is None and reaches_tenant(exchange.vhost):
             # A tenant's hosts must not see credentials that are valid elsewhere on the platform.
             self.callers.strip_credentials(exchange)
         return result
 
+    def _authenticate_for_app(self, exchange: Exchange) -> Reason | FilterAction | None:
+        assert exchange.vhost is not None
+        return self.callers.authenticate(exchange, exchange.vhost.config.access)
+
     def run_plugins(self, exchange: Exchange) -> Reason | FilterAction | None:
-        """Run the plugins of the request's route, its app and the platform."""
+        """Run the plugins of the platform, the app and the route, then the destination's guards."""
         routed = exchange.routed
-        if routed is None or not routed.plugins:
+        if routed is None:
             return None
-        return self.plugins.request(exchange, routed)
+        result = self.plugins.request(exchange, routed) if routed.plugins else None
+        if result is None and routed.is_indirect:
+            return self.destinations.protect(exchange, routed)
+        return result
 
     def release_slot(self, exchange: Exchange) -> None:
         """Release the slot of an admitted exchange."""

@@ -320,9 +320,12 @@ class Proxy(ExchangeHandler):
     def body(self, exchange: Exchange, payload: bytes) -> None:
         """Send a part of the request body upstream, or buffer it until there is a connection."""
         exchange.received += len(payload)
+        routed = exchange.routed
+        scans_body = routed is not None and routed.scans_body
+        if scans_body and not self.filters.destinations.scan(exchange, payload):
+            return
         if exchange.call is not None and exchange.call.handler.request_body(exchange, payload):
             return  # the handler of the metered call has taken these bytes
-        routed = exchange.routed
         if (
             routed is not None
             and routed.max_body_bytes is not None
@@ -341,6 +344,8 @@ class Proxy(ExchangeHandler):
         exchange.buffer_body(payload)
         if exchange.pending_size > PENDING_LIMIT:
             exchange.downstream.pause_reading()
+            if scans_body:
+                self.filters.destinations.release(exchange)
 
     def body_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         """Finish the request body, and pass on the trailers that a host may see."""
@@ -355,6 +360,10 @@ class Proxy(ExchangeHandler):
                 # A trailer must not bring back a header that a plugin has removed or replaced.
                 trailers = without_names(trailers, exchange.routed.guarded)
         exchange.trailers = trailers
+        if exchange.routed is not None and exchange.routed.scans_body:
+            guards = self.filters.destinations
+            if not guards.scan(exchange, b"") or guards.release(exchange):
+                return
         if exchange.call is not None and exchange.call.holding:
             # The call was waiting for its complete body, and can now be routed.
             exchange.call.handler.request_end(exchange)

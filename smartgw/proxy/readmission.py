@@ -14,7 +14,7 @@ from smartgw.proxy.plugins.passwords import CheckPassword
 from smartgw.proxy.plugins.plugin import Decide, Plugin, PluginOperation, PluginRefusal
 from smartgw.proxy.plugins.rate_limit import ChargeOperation
 from smartgw.proxy.targets import Targets
-from smartgw.proxy.upstreams import INACTIVE_REASONS, skips_policy
+from smartgw.proxy.upstreams import INACTIVE_REASONS
 from smartgw.routing.consumer import WRONG_KIND, CallerRefusal, accepts_consumer, rule_for
 from smartgw.routing.rules.document import (
     HOSTS,
@@ -88,9 +88,10 @@ class AdmittedRequest:
         refusal = _state_refusal(app)
         if refusal is None and exchange.status and exchange.app_id not in ("", app.app_id):
             target = targets.table_of(probe).app(exchange.app_id)
-            if target is None or skips_policy(app, target):
+            if target is None:
                 return CallerRefusal(Reason.UNRESOLVED_UPSTREAM)
             refusal = _state_refusal(target)
+        refusal = refusal or self._guard_refusal()
         platform = filters.platform if probe.variant is None else probe.variant.platform
         is_unchanged = app.config is self._config and platform == self._platform
         if refusal is not None or (is_unchanged and exchange.consumer is self._consumer):
@@ -106,6 +107,18 @@ class AdmittedRequest:
             or _plugin_refusal(probe, exchange)
             or self._destination_refusal()
         )
+
+    def _guard_refusal(self) -> CallerRefusal | None:
+        """Apply the current guards of the app or the page that the request has been sent to."""
+        exchange, previous = self._exchange, self._exchange.target
+        if previous is None or exchange.routed is None:
+            return None
+        target = self._targets.table_of(exchange).app(previous.app_id)
+        if target is None:
+            return None
+        if previous.upstream is not None:
+            target = target.for_upstream(previous.upstream)
+        return self._targets.guards.refusal(exchange, target)
 
     def _destination_refusal(self) -> CallerRefusal | None:
         """Refuse a stream or a waiting write if its route now leads to another app or URL."""

@@ -17,7 +17,7 @@ the app's ownership epoch. These attributes of `Exchange` recur:
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky, upstreams
@@ -30,6 +30,7 @@ from smartgw.proxy.write_fence import WriteFence, is_owned_write
 from smartgw.routing.clusters.failover import Failover, RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.placement import is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler
 from smartgw.transport.upstream.peer_pool import PeerPools
@@ -39,6 +40,14 @@ from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 _MAX_OWNER_POLLS: Final = 40
 """How many times a rejected write polls for its app's new owner."""
+
+
+class DestinationRule(Protocol):
+    """Decides whether a request has passed its destination's guards; see `DestinationGuards`."""
+
+    def refusal(self, exchange: Exchange, destination: VirtualHost) -> CallerRefusal | None: ...
+
+    def forwarded_refusal(self, exchange: Exchange, destination: VirtualHost) -> Reason | None: ...
 
 
 class Targets(TargetSource):
@@ -55,7 +64,10 @@ class Targets(TargetSource):
         chooser: chooses the destination of each attempt.
         waiter: holds the requests whose host is restarting, and the writes that `fence` stops.
         router: runs the attempts.
+        guards: applies the guards of a request's destination. `Filters` sets it.
     """
+
+    guards: DestinationRule
 
     def __init__(
         self,
@@ -118,6 +130,11 @@ class Targets(TargetSource):
             # The sender's route may have chosen some hosts. A model call's deployment does instead.
             hosts = forward_token.hosts if exchange.deployed is None else None
             target = vhost if hosts is None else vhost.for_upstream(hosts)
+            if forward_token.hosts is not None and upstreams.restricts_callers(vhost):
+                reason = self.guards.forwarded_refusal(exchange, vhost)
+                if reason is not None:
+                    self._handler.fail(exchange, reason)
+                    return
             if is_behind(target.config, forward_token.owner_epoch):
                 # Gateways apply a move milliseconds apart, and the sender was first.
                 exchange.target = target
@@ -160,10 +177,9 @@ class Targets(TargetSource):
 
     def route_to_next(self, exchange: Exchange) -> None:
         """Send a request to the next upstream of its route, or give up if none is left."""
-        assert exchange.vhost is not None
         assert exchange.routed is not None
         target_or_reason = upstreams.next_upstream(
-            exchange.routed, exchange.vhost, self.table_of(exchange)
+            exchange, exchange.routed, self.table_of(exchange), self.guards.refusal
         )
         if isinstance(target_or_reason, VirtualHost):
             self._route_to(exchange, target_or_reason)
@@ -328,8 +344,8 @@ class Targets(TargetSource):
     def refresh(self, exchange: Exchange) -> VirtualHost | None:
         """Replace the request's target with its version in the current routing table.
 
-        Returns None if the app is gone, belongs to another tenant, or now requires a policy that
-        the request has not passed.
+        Returns None if the app is gone, belongs to another tenant, or now has a policy or a guard
+        that the request has not passed.
         """
         # A host may have moved, or may have lost its enrollment and must not get requests.
         previous = exchange.target
@@ -342,11 +358,15 @@ class Targets(TargetSource):
             return None
         if previous.upstream is None:
             # This is the app itself, unless a model call has chosen one of its deployments.
-            exchange.target = self.for_call(exchange, target)
+            target = self.for_call(exchange, target)
         else:
             # A route chose some of the app's hosts, or a URL, so keep that choice.
-            exchange.target = target.for_upstream(previous.upstream)
-        return exchange.target
+            target = target.for_upstream(previous.upstream)
+        has_changed = target.config is not previous.config
+        if has_changed and self.guards.refusal(exchange, target) is not None:
+            return None
+        exchange.target = target
+        return target
 
     def for_call(self, exchange: Exchange, app: VirtualHost) -> VirtualHost:
         """Narrow an app to the hosts that may serve the request's deployment, if it has one.

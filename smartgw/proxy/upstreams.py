@@ -2,7 +2,7 @@
 
 import random
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Final, cast
 
@@ -13,6 +13,7 @@ from smartgw.proxy.plugins.header_syntax import escape_path
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.rewrite import placeholder_value
 from smartgw.routing.app_config import AppState, StickyBy
+from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.rules.document import HOSTS, AppUpstream, StatusUpstream
 from smartgw.routing.rules.paths import path_after
 from smartgw.routing.rules.routed import PluginAnswer, Routed
@@ -137,27 +138,61 @@ def target_of(exchange: Exchange, routed: Routed) -> bytes | None:
     return path_after(path, match.matched_segments) + separator + query
 
 
-def next_upstream(routed: Routed, vhost: VirtualHost, snapshot: Snapshot) -> VirtualHost | Reason:
-    """Return the next available upstream, or the reason why none is left.
+def next_upstream(
+    exchange: Exchange,
+    routed: Routed,
+    snapshot: Snapshot,
+    refusal_at: Callable[[Exchange, VirtualHost], CallerRefusal | None],
+) -> VirtualHost | Reason:
+    """Return the next upstream that is available to the request, or why none is left.
 
-    `vhost` is the app whose rules define the upstreams.
+    `refusal_at` is `DestinationGuards.refusal`.
     """
+    vhost = exchange.vhost
+    assert vhost is not None
     upstream: VirtualHost | Reason = Reason.NO_UPSTREAM
     while routed.fallbacks and not isinstance(upstream, VirtualHost):
         routed.upstream = routed.fallbacks.pop(0)
-        upstream = _resolve_upstream(routed, vhost, snapshot)
+        upstream = resolve_upstream(routed, routed.upstream, vhost, snapshot)
+        if isinstance(upstream, VirtualHost) and may_meet_guards(routed, vhost, upstream):
+            refusal = refusal_at(exchange, upstream)
+            if refusal is not None:
+                upstream = refusal.reason
     return upstream
 
 
-def _resolve_upstream(
-    routed: Routed, vhost: VirtualHost, snapshot: Snapshot
+def may_meet_guards(routed: Routed, vhost: VirtualHost, destination: VirtualHost) -> bool:
+    """Return False if `DestinationGuards.refusal` has nothing to check, which is much faster."""
+    return routed.is_indirect or (destination.app_id != vhost.app_id and is_guarded(destination))
+
+
+def is_guarded(app: VirtualHost) -> bool:
+    """Return whether an app may refuse requests that other apps send to it."""
+    config = app.config
+    return (
+        config.protection is not None or config.named_policy is not None or restricts_callers(app)
+    )
+
+
+def restricts_callers(app: VirtualHost) -> bool:
+    """Return whether other apps' requests need a credential for an app.
+
+    For an internal app, they count as callers inside the platform, who need none.
+    """
+    access = app.config.access
+    return access is not None and not (access.anyone or access.internal or app.config.catalog_only)
+
+
+def resolve_upstream(
+    routed: Routed, name: str, vhost: VirtualHost, snapshot: Snapshot
 ) -> VirtualHost | Reason:
+    """Return where an upstream in the rules of `vhost` leads, or why it leads nowhere."""
     if routed.deployed is not None:
         if routed.deployed.provider is not None:
             return vhost.for_upstream(routed.deployed.provider)
         deployed = snapshot.app(routed.deployed.app_id)
         return Reason.NO_UPSTREAM if deployed is None or skips_policy(vhost, deployed) else deployed
-    name, rules, match = routed.upstream, vhost.config.rules, routed.found
+    rules, match = vhost.config.rules, routed.found
     if name == HOSTS:
         if rules is None or match is None or match.route.name not in rules.others:
             return vhost
@@ -170,12 +205,7 @@ def _resolve_upstream(
     other = snapshot.app(upstream.app_id)
     if other is None and not snapshot.complete:
         return Reason.NOT_READY
-    if (
-        other is None
-        or other.tenant != vhost.tenant
-        or other.config.catalog_only
-        or skips_policy(vhost, other)
-    ):
+    if other is None or other.tenant != vhost.tenant or other.config.catalog_only:
         return Reason.UNRESOLVED_UPSTREAM
     return INACTIVE_REASONS.get(other.config.state, other)
 

@@ -9,6 +9,7 @@ from smartgw.base.secrets import Secret
 from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
+from smartgw.routing.rules.protection import Protection
 from smartgw.routing.rules.table import RouteTable
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.placement import Placement
@@ -98,6 +99,7 @@ class AppConfig:
         sticky: sticky session settings, None if disabled.
         plain_http: the app is also served over plain HTTP, without a redirect to HTTPS.
         rules: the app's routes and plugins, None without any (15).
+        protection: what the guards in `rules` protect, or None if they turn nobody away.
         access: the app's access config, None if it has none.
         networks: the non-public networks that the app's URL upstreams may reach. None for the
             platform's apps, which can also reach `host_networks`.
@@ -140,6 +142,7 @@ class AppConfig:
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
     avoid_bad_hosts: bool = True
+    protection: Protection | None = None
 
     def networks_for(self, urls: Iterable[UpstreamUrl]) -> Networks | None:
         """Return the `networks` that apply to the URLs of an upstream or a login service."""

@@ -129,7 +129,7 @@ _NEVER_TRAILERS = frozenset(
     )
 )
 
-_METHOD_OVERRIDES: Final = frozenset(
+METHOD_OVERRIDES: Final = frozenset(
     (b"x-http-method-override", b"x-http-method", b"x-method-override")
 )
 
@@ -324,9 +324,18 @@ def without_method_overrides(request: RequestHead) -> RequestHead:
         line
         for line in request.lines
         if line[0] not in b"Xx"
-        or normalize_header_name(line[: line.index(b":")]) not in _METHOD_OVERRIDES
+        or normalize_header_name(line[: line.index(b":")]) not in METHOD_OVERRIDES
     ]
     return request if len(lines) == len(request.lines) else with_lines(request, lines)
+
+
+def continue_response() -> ResponseHead:
+    """Build a 100 Continue response."""
+    head = ResponseHead()
+    head.status = 100
+    head.phrase = b" Continue"
+    head.lines = []
+    return head
 
 
 def upstream_head(

@@ -109,8 +109,9 @@ class InProcessProxy:
         request: str = "GET /",
         client: str = "192.0.2.1",
         inside: bool = False,
+        body: bool = False,
     ) -> Exchange:
-        """Build a new bodyless request without passing it to the proxy."""
+        """Build a request without passing it to the proxy. With `body`, it has not ended yet."""
         address = ClientAddress(ForwardedHeaders("c1", ()), self.verifier, b"http", client)
         address.private = inside
         lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]
@@ -118,7 +119,8 @@ class InProcessProxy:
         head = parse_request("\r\n".join(lines).encode(), self.proxy.request_names, HeadLimits())
         now = asyncio.get_running_loop().time()
         exchange = Exchange(cast("Downstream", Client(address)), head, now, 30.0)
-        exchange.end_request()
+        if not body:
+            exchange.end_request()
         return exchange
 
     async def outcome(self, exchange: Exchange) -> str:

@@ -5,10 +5,9 @@ app's route table. Every warning, problem and report about access asks this modu
 counts as more public than it is.
 """
 
-from collections.abc import Iterable, Iterator, Set
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import StrEnum
-from hashlib import sha256
 from sys import getsizeof
 from threading import Lock
 from typing import Final, NamedTuple
@@ -17,7 +16,6 @@ from pydantic import Field
 
 from smartgw.control.api.models import Model
 from smartgw.control.context import Context
-from smartgw.features.apps.guards import plugin_guards, route_guards
 from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.apps.queries import (
     SENDERS,
@@ -98,19 +96,12 @@ class _Route:
     """A route that gets requests.
 
     Attributes:
-        guards: The text of each guard that its requests pass, apart from the platform's.
         apps: The other apps that it sends requests to.
-        guards_for_apps: Those of `guards` that mean the same for the paths that these apps get.
-        mappings: A digest of each of its matches, with the settings that change the path. Equal
-            digests lead to the same pages of another app. Empty if `apps` is.
     """
 
     name: str
     reach: _Reach
-    guards: frozenset[str] = frozenset()
     apps: frozenset[str] = frozenset()
-    guards_for_apps: frozenset[str] = frozenset()
-    mappings: frozenset[bytes] = frozenset()
 
 
 DEFAULT_ROUTE: Final = Route("(default)", (RouteMatch(PathPattern()),))
@@ -168,8 +159,7 @@ class _RouteCache:
 
 
 def _route_size(route: _Route) -> int:
-    sets = (route.guards, route.apps, route.guards_for_apps, route.mappings)
-    return 200 + sum(map(getsizeof, sets)) + 80 * len(route.mappings)
+    return 200 + getsizeof(route.apps)
 
 
 _ROUTES: Final = _RouteCache()
@@ -195,9 +185,15 @@ def access_view(state: ConfigState, app: App, others: Iterable[ConfigState]) -> 
 
 
 def app_access(state: ConfigState, app: App) -> Access:
-    """Return who can reach an app, directly or through another app's route or catalog."""
+    """Return who can reach an app, directly or through another app's route or catalog.
+
+    Other apps' requests must pass the app's guards, so they can only open an internal app.
+    """
     access = direct_access(state, app.app_id)
-    if access.is_open:
+    if access.level is not AccessLevel.INTERNAL:
+        return access
+    reaches = (reach for _, reach in _reach_by_route(state, app.app_id))
+    if all(reach.level is AccessLevel.PRIVATE for reach in reaches):
         return access
     keys = state.index(SENDERS).get(app.app_id) or frozenset()
     if len(keys) > _MAX_SENDERS:
@@ -230,62 +226,6 @@ def apps_routing_to(state: ConfigState, target: str) -> list[str]:
     """Return the IDs of a limited number of apps whose rules name an app as an upstream."""
     keys = sorted(state.index(SENDERS).get(target) or ())
     return [app_id for key in keys if (app_id := app_of_rules_key(key))][:_MAX_SENDERS]
-
-
-def new_bypasses(
-    before: ConfigState, after: ConfigState, sender: str, targets: Set[str]
-) -> Iterator[tuple[str, set[str]]]:
-    """Yield each target whose guards `sender` newly skips, with the names of the routes."""
-    old, new = (_open_routes_by_target(state, sender, targets) for state in (before, after))
-    for target in sorted(new):
-        accepted: set[bytes] = set()
-        # Whoever let a route skip a blocked path has not agreed that it skips a later password.
-        if not _stops_being_public(before, after, target):
-            for route in _bypassing_routes(before, sender, target, old.get(target, [])):
-                accepted |= route.mappings
-        bypassing = _bypassing_routes(after, sender, target, new[target])
-        if names := {route.name for route in bypassing if not route.mappings <= accepted}:
-            yield target, names
-
-
-def _stops_being_public(before: ConfigState, after: ConfigState, app_id: str) -> bool:
-    was_public = direct_access(before, app_id).level is AccessLevel.PUBLIC
-    return was_public and direct_access(after, app_id).level is not AccessLevel.PUBLIC
-
-
-def _open_routes_by_target(
-    state: ConfigState, sender: str, targets: Set[str]
-) -> dict[str, list[_Route]]:
-    """Return the routes that may pass requests without a credential to each of `targets`."""
-    routes: dict[str, list[_Route]] = {}
-    if targets and direct_access(state, sender).is_open:
-        for route, reach in _reach_by_route(state, sender):
-            if reach.level is not AccessLevel.PRIVATE:
-                for target in route.apps & targets:
-                    routes.setdefault(target, []).append(route)
-    return routes
-
-
-def _bypassing_routes(
-    state: ConfigState, sender: str, target: str, open_routes: list[_Route]
-) -> list[_Route]:
-    """Return those of an app's open routes to `target` that lack one of its guards.
-
-    An internal target does not count, because a route is the usual way to publish it.
-    """
-    source, app = get_app(state, sender), get_app(state, target)
-    if source is None or app is None:
-        return []
-    if source.effective_tenant != app.effective_tenant or bypasses_policy(source, app):
-        return []  # the gateway refuses these requests
-    level = direct_access(state, target).level
-    if level is AccessLevel.INTERNAL:
-        return []
-    if level is AccessLevel.PRIVATE:
-        return open_routes
-    # Even a public app can have guards, such as a blocked path or a list of denied addresses.
-    guards = {guard for route, _ in _reach_by_route(state, target) for guard in route.guards}
-    return [route for route in open_routes if not guards <= route.guards_for_apps]
 
 
 def direct_access(state: ConfigState, app_id: str) -> Access:
@@ -348,7 +288,6 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
         return
     table = RouteTable("", rules)
     shared = _reach(rules.plugins)
-    shared_guards = frozenset(guard.text for guard in plugin_guards(rules.plugins))
     shadowed = shadowed_routes(table)
     for route in rules.routes or (DEFAULT_ROUTE,):
         if route.name in shadowed:
@@ -358,26 +297,7 @@ def _read_routes(document: bytes) -> Iterator[_Route]:
             reach = reach.then(_FIXED_ERROR)
         upstreams = (table.upstreams.get(name) for name, _ in route.to)
         apps = frozenset(each.app_id for each in upstreams if isinstance(each, AppUpstream))
-        guards = shared_guards | {guard.text for guard in route_guards(table, route)}
-        summary = _Route(route.name, reach, guards, apps)
-        yield _with_path_changes(summary, route, rules.plugins) if apps else summary
-
-
-def _with_path_changes(summary: _Route, route: Route, shared: Iterable[PluginEntry]) -> _Route:
-    """Add the fields that describe which pages of other apps a route leads to."""
-    plugins = (*shared, *route.plugins)
-    rewrites = [plugin.text for plugin in plugins if plugin.rewrites]
-    guards_for_apps = summary.guards
-    if route.strip_path or rewrites:
-        # A path that `sign_in` exempts here can become one that it guards in the other app.
-        guards_for_apps -= {plugin.text for plugin in plugins if plugin.signs_in}
-    path_changes = _digest(route.strip_path, rewrites)
-    mappings = frozenset(_digest(match, path_changes) for match in route.matches)
-    return replace(summary, guards_for_apps=guards_for_apps, mappings=mappings)
-
-
-def _digest(*values: object) -> bytes:
-    return sha256(repr(values).encode()).digest()
+        yield _Route(route.name, reach, apps)
 
 
 def _reach(plugins: Iterable[PluginEntry]) -> _Reach:

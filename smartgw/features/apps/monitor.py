@@ -64,7 +64,7 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
                 f"is public and {weakness}",
                 _make_internal_command(app_id),
             )
-    # A route to another app's hosts bypasses that app's caller restrictions and budgets.
+    # A route to another app's hosts passes that app's guards, but bypasses its budgets.
     for head in desired.all_of(RulesHead) if public else ():
         source = get_app(desired, head.app_id)
         if source is None:
@@ -72,7 +72,11 @@ def _bypass_findings(desired: ConfigState) -> Iterator[Finding]:
         for app_id in upstream_apps(get_rules(desired, head.app_id)).values():
             if app_id not in public or public[app_id].effective_tenant != source.effective_tenant:
                 continue
-            if weakness := _missing_protection(desired, source, catalogs[app_id]):
+            if direct_access(desired, app_id).is_open:
+                weakness = _missing_protection(desired, source, catalogs[app_id])
+            else:
+                weakness = _missing_budget(source, catalogs[app_id])
+            if weakness:
                 description = f'has a route to "{app_id}" and {weakness}'
                 yield _bypass_finding(
                     source, catalogs[app_id], description, _make_internal_command(app_id)
@@ -105,11 +109,15 @@ def _missing_protection(state: ConfigState, app: App, catalogs: Sequence[App] = 
 
     A model app needs a budget only if one of `catalogs` has a budget.
     """
+    if app.state is AppState.ACTIVE and direct_access(state, app.app_id).is_open:
+        return "requires no key"
+    return _missing_budget(app, catalogs)
+
+
+def _missing_budget(app: App, catalogs: Sequence[App]) -> str | None:
     terms = app.access or OPEN_ACCESS
     if terms.internal or app.state is not AppState.ACTIVE:
         return None
-    if direct_access(state, app.app_id).is_open:
-        return "requires no key"
     lacks_budget = not _has_budget(app) and any(map(_has_budget, catalogs))
     return "has no token budgets" if terms.llm is None or lacks_budget else None
 

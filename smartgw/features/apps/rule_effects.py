@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from smartgw.base.secrets import Secret, split_secret_reference
 from smartgw.features.apps.double_passwords import double_password_effects, policy_password_effects
-from smartgw.features.apps.exposure import AccessLevel, apps_routing_to, direct_access, new_bypasses
+from smartgw.features.apps.exposure import AccessLevel, apps_routing_to, direct_access
 from smartgw.features.apps.guard_changes import guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.parsed import readable_rules
@@ -50,7 +50,6 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
     yield from double_password_effects(before, after, key, app_id)
     listed = (app.app_id for app in after.listed_records(APPS, App))
     yield from spending_effects(before, after, listed if app_id == PLATFORM else [app_id])
-    yield from cross_app_effects(before, after, app_id)
     for target in sorted({*upstream_apps(new).values()} - {*upstream_apps(old).values()}):
         # A Kubernetes backend is internal only so that its site is the one way to reach it.
         if app_id.startswith(SITE_PREFIX) and target.startswith(BACKEND_PREFIX):
@@ -63,45 +62,16 @@ def rule_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[
 
 
 def cross_app_effects(before: ConfigState, after: ConfigState, app_id: str) -> Iterator[Effect]:
-    """Yield the effects of a change to an app on the routes between it and other apps."""
+    """Yield a warning for each route to an app that the app's new policy refuses."""
     if (app := get_app(after, app_id)) is None:
         return
-    # The effects belong to this app, because its author may have no access to the other one.
-    key = app_key(app_id)
-    targets = {*upstream_apps(get_rules(after, app_id)).values()}
-    for message in _describe_bypasses(before, after, app_id, targets):
-        yield Effect(key, "exposed", message, needs_force=True)
     old = get_app(before, app_id)
-    lost_policy = None if old is None or old.policy_key == app.policy_key else old.policy
     for sender in apps_routing_to(after, app_id):
         source = get_app(after, sender)
         if source is None or source.effective_tenant != app.effective_tenant:
             continue  # a tenant must not learn the names of other tenants' apps
-        was_refused = bypasses_policy(get_app(before, sender), old)
-        is_refused = bypasses_policy(source, app)
-        if is_refused and not was_refused:
+        if bypasses_policy(source, app) and not bypasses_policy(get_app(before, sender), old):
             yield bypass_effect(sender, app_id)
-        # Giving the sender this app's policy also opens the route, but that policy still applies.
-        if lost_policy and was_refused and not is_refused:
-            message = (
-                f"app {sender} can now send requests to app {app_id}, because {app_id} loses "
-                f"policy {lost_policy}"
-            )
-            yield Effect(key, "exposed", message, needs_force=True)
-        # Adding a guard never needs force, even if it leaves a way in.
-        for message in _describe_bypasses(before, after, sender, {app_id}):
-            yield Effect(key, "exposed", message)
-
-
-def _describe_bypasses(
-    before: ConfigState, after: ConfigState, sender: str, targets: set[str]
-) -> Iterator[str]:
-    for target, routes in new_bypasses(before, after, sender, targets):
-        noun = "route" if len(routes) == 1 else "routes"
-        yield (
-            f"requests can skip the guards of app {target} "
-            f"through {noun} {name_some(routes)} of app {sender}"
-        )
 
 
 def spending_effects(
@@ -151,8 +121,6 @@ def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
     if new is None or not (users := apps_with_policies(before, {key})):
         return
     yield from spending_effects(before, after, users)
-    for app_id in users:
-        yield from cross_app_effects(before, after, app_id)
     apps = name_some(users)
     if old is None:
         yield Effect(key, "notice", f"{describe_key(key)} now applies to {apps}")

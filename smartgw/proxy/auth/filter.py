@@ -8,7 +8,7 @@ The gateway's credentials are stripped here, so they are never forwarded to host
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.errors import Reason
@@ -271,12 +271,15 @@ def _apply_key(
     assert vhost is not None
     if key.tenant != (vhost.tenant or DEFAULT_TENANT):
         return _UNAUTHORIZED
-    refusal = check_key_access(key, credential.expires_at, vhost.app_id, now)
+    routed = exchange.routed
+    request = exchange.request
+    app_id, target = vhost.app_id, request.target
+    if routed is not None and routed.identified_for is not None:
+        app_id, target = routed.identified_for
+    refusal = check_key_access(key, credential.expires_at, app_id, now)
     if refusal is not None:
         return refusal
-    request = exchange.request
-    routed = exchange.routed
-    if not scopes_allow(key.scopes, request.method, request.target):
+    if not scopes_allow(key.scopes, request.method, target):
         return _NO_LONGER_ALLOWED
     if requires_caller(routed) and not old_consumer.groups <= new_consumer.groups:
         return _NO_LONGER_ALLOWED
@@ -541,6 +544,21 @@ class Authenticator:
         assert self._auth is not None
         return FilterAction.WAIT if _issuers(self._auth) else _UNAUTHORIZED
 
+    def key_refusal(self, exchange: Exchange, key_id: str) -> CallerRefusal | None:
+        """Return why a verified key is not valid for the request's `vhost` and target, or None."""
+        return self._predict_key(exchange, _ANY_CREDENTIAL, key_id)
+
+    def key_allows_methods(self, exchange: Exchange, methods: Collection[bytes]) -> bool:
+        """Return whether the caller's API key, if any, allows its path with all of the methods."""
+        consumer = exchange.consumer
+        if not methods or consumer is None or consumer.kind is not ConsumerKind.KEY:
+            return True
+        key, _ = self._keys.get(consumer.name, (None, None))
+        routed, target = exchange.routed, exchange.request.target
+        if routed is not None and routed.identified_for is not None:
+            target = routed.identified_for[1]
+        return key is not None and all([scopes_allow(key.scopes, each, target) for each in methods])
+
     def _predict_key(
         self, exchange: Exchange, access: AppAccessConfig, key_id: str
     ) -> CallerRefusal | None:
@@ -549,6 +567,7 @@ class Authenticator:
         key, consumer = self._keys.get(key_id, (None, None))
         if key is None or key.tenant != (vhost.tenant or DEFAULT_TENANT):
             return _UNAUTHORIZED
+        _check_method_fields(exchange, access)
         refusal = check_key_access(key, key.expires, vhost.app_id, time.time())
         if refusal is None and not scopes_allow(key.scopes, request.method, request.target):
             refusal = _OUT_OF_SCOPE
@@ -577,6 +596,7 @@ class Authenticator:
             return _OUT_OF_SCOPE
         if valid.restricts_methods:
             exchange.request = headers.without_method_overrides(request)
+            _check_method_fields(exchange, access)
         return None if optional or access.keys else WRONG_KIND
 
     def _verify_key(
@@ -652,6 +672,15 @@ class Authenticator:
 
     def _resume(self, exchange: Exchange, refusal: CallerRefusal | None) -> None:
         self._handler.resume(exchange, self._record_result(exchange, refusal))
+
+
+def _check_method_fields(exchange: Exchange, access: AppAccessConfig) -> None:
+    """Have `DestinationGuards` look for a `_method` field, which model servers don't read."""
+    request = exchange.request
+    if access.llm is None and (request.method == b"POST" or b"?" in request.target):
+        if exchange.routed is None:
+            exchange.routed = Routed(None, ())
+        exchange.routed.is_indirect = True
 
 
 def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":

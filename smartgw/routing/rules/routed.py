@@ -191,6 +191,11 @@ class Routed:
         visit: the `sign_in.Visit` of a request to an app whose visitors sign in, or None.
         is_still_allowed: given the exchange, returns whether the visitor's session is still valid.
         public_cors: a rule allows every origin to read the response, instead of the app's list.
+        is_indirect: the request may reach a page or an app with guards other than `plugins`.
+        clearance: the request's progress with those guards (see `destination_guards.py`), or None.
+        identified_for: the app ID and target that the caller's credential was verified for, if
+            only the destination has asked for it.
+        scans_body: the body is being searched for a method override.
     """
 
     __slots__ = (
@@ -199,6 +204,7 @@ class Routed:
         "answer",
         "caller",
         "charged_app",
+        "clearance",
         "deployed",
         "encoder",
         "fallbacks",
@@ -206,7 +212,9 @@ class Routed:
         "guarded",
         "guarded_in_response",
         "held",
+        "identified_for",
         "io_result",
+        "is_indirect",
         "is_restricted",
         "is_still_allowed",
         "max_body_bytes",
@@ -216,6 +224,7 @@ class Routed:
         "plugins",
         "public_cors",
         "received",
+        "scans_body",
         "scheme",
         "target",
         "timeout",
@@ -255,3 +264,7 @@ class Routed:
         self.visit: object = None
         self.is_still_allowed: Callable[[Any], bool] | None = None
         self.public_cors = False
+        self.is_indirect = False
+        self.clearance: object = None
+        self.identified_for: tuple[str, bytes] | None = None
+        self.scans_body = False

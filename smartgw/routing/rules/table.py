@@ -12,6 +12,7 @@ from smartgw.base.errors import Reason
 from smartgw.routing.rules.document import (
     HOSTS,
     MAX_EXCLUDED_UPSTREAMS,
+    AppUpstream,
     HostSubset,
     Route,
     RouteMatch,
@@ -159,6 +160,7 @@ class RouteTable:
         readable: if False, all requests must be rejected, because the guards are unknown.
         rows: one row per match, hostname and SNI name, in precedence order.
         upstreams: the named upstreams, excluding `HOSTS`.
+        apps: per route, the other apps that it leads to. Routes without any are left out.
         statuses: the status of each upstream that the gateway answers itself, or None if none is.
         others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
             This keeps a new version from getting more than its share of callers.
@@ -183,8 +185,11 @@ class RouteTable:
             if isinstance(upstream, StatusUpstream)
         } or None
         self.others: dict[str, HostSubset] = {}
+        self.apps: dict[str, list[str]] = {}
         for route in rules.routes:
             named = [self.upstreams.get(name) for name, _ in route.to]
+            if apps := [each.app_id for each in named if isinstance(each, AppUpstream)]:
+                self.apps[route.name] = apps
             subset = [each for each in named if isinstance(each, HostSubset) and not each.group]
             if subset and HOSTS in dict(route.to):
                 self.others[route.name] = HostSubset(without=tuple(subset[:MAX_EXCLUDED_UPSTREAMS]))
@@ -221,9 +226,9 @@ class RouteTable:
         )
         closed = [route for route in rules.routes if self._is_closed(route)]
         self._closed_routes = {route.name for route in closed}
-        # Such a route can catch the requests that lack a header, and leave the rest to any other.
-        self._closes_by_header = any(
-            match.headers or match.cookies for route in closed for match in route.matches
+        # Such a route can catch the requests that lack a secret, and leave the rest to any other.
+        self._closes_by_value = any(
+            _tests_values(match) for route in closed for match in route.matches
         )
         # Whether a host could interpret a path as belonging to a route with different guards.
         self._guarded = self._guards_differ and not rules.literal_paths
@@ -295,14 +300,15 @@ class RouteTable:
     ) -> bool:
         """Return whether only some visitors reach a route. The arguments are those of `find`.
 
-        A header or a cookie acts as a credential if the same request is turned away without it.
+        A header, cookie or query parameter acts as a credential if the same request is turned away
+        without it.
         """
         match = found.match
         if match.clients:
             return True
-        if not (match.headers or match.cookies or self._closes_by_header):
+        if not (_tests_values(match) or self._closes_by_value):
             return False
-        public = self.find(method, hostname, sni, target, lines=())
+        public = self.find(method, hostname, sni, target.partition(b"?")[0], lines=())
         if isinstance(public, RouteMiss):
             return True
         return public.route is not found.route and public.route.name in self._closed_routes
@@ -430,6 +436,10 @@ class RouteTable:
         ]
         lookup.values.spend(len(hidden) * len(lookup.hosts))
         return lookup.first(hidden) is not None
+
+
+def _tests_values(match: RouteMatch) -> bool:
+    return bool(match.headers or match.cookies or match.query)
 
 
 def _has_cased_regex(row: MatchRow) -> bool:

@@ -18,7 +18,7 @@ from smartgw.features.models.data.model_list import retrieved_model
 from smartgw.features.models.data.providers import key_line
 from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.targets import Targets
-from smartgw.proxy.upstreams import skips_policy
+from smartgw.proxy.upstreams import is_guarded, skips_policy
 from smartgw.routing.access_config import LLM_IDLE_TIMEOUT, LlmConfig
 from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.forward_tokens import ForwardToken
@@ -113,6 +113,12 @@ class Catalogs:
             return Reason.MODEL_NOT_FOUND
         view = self._targets.view
         assert exchange.vhost is not None
+        refusals = [self._refusal(exchange, deployment) for deployment in deployments]
+        if any(refusals):
+            pairs = zip(deployments, refusals, strict=True)
+            deployments = tuple(deployment for deployment, refusal in pairs if refusal is None)
+            if not deployments:
+                return refusals[0]
         standings = self._standings(exchange.vhost, deployments)
         peers = bool(view.peers) and view.failover
         order = candidates(deployments, standings, random.random, peers=peers)
@@ -131,6 +137,16 @@ class Catalogs:
         first.others = others
         routed.deployed = first
         return None
+
+    def _refusal(self, exchange: Exchange, deployment: Deployment) -> Reason | None:
+        """Return why the guards of a deployment's app refuse a call, or None."""
+        assert exchange.vhost is not None
+        is_app = deployment.provider is None
+        app = self._targets.snapshot.app(deployment.app_id) if is_app else None
+        if app is None or not is_guarded(app) or skips_policy(exchange.vhost, app):
+            return None  # with another policy, the deployment is unavailable to every call
+        refusal = self._targets.guards.refusal(exchange, app)
+        return None if refusal is None else refusal.reason
 
     def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
         """Pin a call to a deployment. Return the reason on failure, otherwise None."""

@@ -9,9 +9,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from smartgw.features.apps.effects import app_effects
-from smartgw.features.apps.exposure import AccessLevel, direct_access
+from smartgw.features.apps.exposure import AccessLevel, app_access, direct_access
 from smartgw.features.apps.guard_changes import GuardChange, compare_rules
-from smartgw.features.apps.records import App, Policy, RulesHead, app_key, rules_key
+from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
 from smartgw.features.apps.rule_effects import rule_effects
 from smartgw.proxy.app_rules import read
 from smartgw.proxy.plugins.plugin import Plugin
@@ -28,7 +28,6 @@ GUARD = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
 USERS = {"anna": hash_password(b"secret", bytes(16))}
 PASSWORD = [{"basic_auth": {"users": USERS}}]
 EXEMPT_HOOKS = [{"sign_in": {"users": USERS, "exempt": ["/hooks"]}}]
-BYPASS = "requests can skip the guards of app shop through route rest of app blog"
 TO_SHOP = {"routes": [{"name": "rest", "to": "shop"}], "upstreams": {"shop": {"app": "shop"}}}
 REST = {"name": "rest"}
 
@@ -175,35 +174,26 @@ def with_rules(state: ConfigState, app_id: str, rules: Json) -> ConfigState:
     return state.with_change({app_key(app_id): App(app_id), rules_key(app_id): head})[0]
 
 
+@pytest.mark.parametrize("plugins", [GUARD, PASSWORD])
+def test_a_route_to_a_guarded_app_exposes_nothing(plugins: list[Json]) -> None:
+    guarded = with_rules(ConfigState(), "shop", {"plugins": plugins})
+    routed = with_rules(with_rules(ConfigState(), "shop", {}), "blog", TO_SHOP)
+    both = with_rules(guarded, "blog", TO_SHOP)
+    assert not list(rule_effects(guarded, both, rules_key("blog")))
+    assert not list(rule_effects(routed, both, rules_key("shop")))
+    assert app_access(both, App("shop")) == direct_access(guarded, "shop")
+
+
 @pytest.mark.parametrize(
-    ("target", "plugins", "warns"),
-    [
-        ({"plugins": GUARD}, [], True),
-        ({"routes": [ADMIN, REST]}, [], True),
-        ({"plugins": GUARD}, GUARD, False),
-        ({"plugins": GUARD}, EXEMPT_HOOKS, True),
-        ({"plugins": PASSWORD}, EXEMPT_HOOKS, True),
-        ({"plugins": PASSWORD}, GUARD, True),
-        ({"plugins": PASSWORD}, PASSWORD, False),
-        ({"plugins": GUARD}, [{"ip_filter": {"allow": ["8.0.0.0/8"]}}], True),
-        ({"plugins": GUARD}, GUARD + EXEMPT_HOOKS, False),
-        ({"plugins": EXEMPT_HOOKS + GUARD}, GUARD, True),
-        ({"plugins": EXEMPT_HOOKS}, EXEMPT_HOOKS, False),
-        ({"plugins": EXEMPT_HOOKS}, [{"sign_in": {"users": USERS, "exempt": ["/admin"]}}], True),
-        ({"routes": [REST]}, [], False),
-        ({"plugins": DENY_LIST}, DENY_LIST, False),
-    ],
+    ("plugins", "level"), [([], AccessLevel.PARTLY_PUBLIC), (PASSWORD, AccessLevel.INTERNAL)]
 )
-def test_a_route_past_another_apps_guard_is_reported(
-    target: Json, plugins: list[Json], warns: bool
+def test_a_route_publishes_an_internal_app_unless_it_has_a_guard(
+    plugins: list[Json], level: AccessLevel
 ) -> None:
-    before = with_rules(ConfigState(), "shop", target)
-    routes = [{**REST, "to": "shop", "plugins": plugins}]
-    after = with_rules(before, "blog", {"routes": routes, "upstreams": {"shop": {"app": "shop"}}})
-    effects = rule_effects(before, after, rules_key("blog"))
-    assert [(effect.message, effect.needs_force) for effect in effects] == (
-        [(BYPASS, True)] if warns else []
-    )
+    state = with_rules(with_rules(ConfigState(), "shop", {"plugins": plugins}), "blog", TO_SHOP)
+    shop = App("shop", access=AppAccessConfig(anyone=False, keys=True, internal=True))
+    state, _ = state.with_change({app_key("shop"): shop})
+    assert app_access(state, shop).level is level
 
 
 @pytest.mark.parametrize(
@@ -218,99 +208,19 @@ def test_a_route_past_another_apps_guard_is_reported(
         ({"plugins": [{"rate_limit": {"requests": 10, "window": 1}}]}, False),
     ],
 )
-def test_skipping_a_guard_needs_force_if_removing_it_does(target: Json, is_guard: bool) -> None:
+def test_removing_a_guard_of_a_public_app_needs_force(target: Json, is_guard: bool) -> None:
     before = with_rules(ConfigState(), "shop", target)
     assert direct_access(before, "shop").level is AccessLevel.PUBLIC
-    for app_id, rules in (("shop", {}), ("blog", TO_SHOP)):
-        effects = rule_effects(before, with_rules(before, app_id, rules), rules_key(app_id))
-        assert any(effect.needs_force for effect in effects) == is_guard, app_id
+    effects = rule_effects(before, with_rules(before, "shop", {}), rules_key("shop"))
+    assert any(effect.needs_force for effect in effects) == is_guard
 
 
-def test_each_new_way_past_another_apps_guard_needs_force() -> None:
-    state = with_rules(ConfigState(), "shop", {"plugins": GUARD})
-    health = route("health", prefix="/health", headers={"User-Agent": "probe*"})
-    for routes, needs_force in (
-        ([route("staff", prefix="/staff", plugins=GUARD)], False),
-        ([health], True),
-        ([{**health, "name": "renamed"}], False),
-        ([health, route("more", prefix="/more")], True),
-        ([health], False),
-        ([{**health, "strip_path": True}], True),
-    ):
-        before = state
-        rules = {**TO_SHOP, "routes": [{**each, "to": "shop"} for each in routes]}
-        state = with_rules(before, "blog", rules)
-        effects = rule_effects(before, state, rules_key("blog"))
-        # A token for blog alone would not be shown an effect on shop.
-        expected = [app_key("blog")] if needs_force else []
-        assert [effect.key for effect in effects if effect.needs_force] == expected, routes
-
-
-def test_publishing_an_app_with_a_route_past_a_guard_needs_force() -> None:
-    after = with_rules(with_rules(ConfigState(), "shop", {"plugins": PASSWORD}), "blog", TO_SHOP)
-    internal = App("blog", access=AppAccessConfig(internal=True))
-    before, _ = after.with_change({app_key("blog"): internal})
-    effects = app_effects(before, after, app_key("blog"))
-    assert [effect.message for effect in effects if effect.needs_force] == [BYPASS]
-
-
-def test_an_exempt_path_that_is_stripped_skips_the_same_guard() -> None:
-    before = with_rules(ConfigState(), "shop", {"plugins": EXEMPT_HOOKS})
-    hooks = {**route("rest", prefix="/hooks"), "to": "shop", "strip_path": True}
-    after = with_rules(before, "blog", {**TO_SHOP, "routes": [hooks], "plugins": EXEMPT_HOOKS})
-    (effect,) = rule_effects(before, after, rules_key("blog"))
-    assert (effect.message, effect.needs_force) == (BYPASS, True)
-
-
-@pytest.mark.parametrize(
-    ("old", "added"), [([], PASSWORD), ([], GUARD), ([], DENY_LIST), (DENY_LIST, PASSWORD)]
-)
-def test_a_new_guard_that_an_existing_route_skips_is_reported(
-    old: list[Json], added: list[Json]
-) -> None:
-    before = with_rules(with_rules(ConfigState(), "shop", {"plugins": old}), "blog", TO_SHOP)
-    after = with_rules(before, "shop", {"plugins": old + added})
-    (effect,) = rule_effects(before, after, rules_key("shop"))
-    assert (effect.message, effect.needs_force) == (BYPASS, False)
-
-
-def test_a_policy_that_closes_or_reopens_another_apps_route_is_reported() -> None:
+def test_a_policy_that_closes_another_apps_route_is_reported() -> None:
     key = app_key("shop")
     without = with_rules(with_rules(ConfigState(), "shop", {"plugins": PASSWORD}), "blog", TO_SHOP)
     with_policy, _ = without.with_change({key: App("shop", policy="staff")})
     closed = "app blog cannot send requests to app shop unless it has the same policy"
     assert closed in [effect.message for effect in app_effects(without, with_policy, key)]
-    assert BYPASS in [effect.message for effect in app_effects(with_policy, without, key)]
-
-
-@pytest.mark.parametrize(
-    ("blog_policy", "change", "needs_force"),
-    [
-        (None, [App("shop")], True),
-        (None, [App("shop", access=AppAccessConfig(internal=True))], True),
-        ("office", [App("shop", policy="office")], True),
-        (None, [App("shop", policy="office")], False),
-        ("staff", [App("shop")], False),
-        (None, [App("blog", policy="staff"), App("shop", policy="staff", limit=5)], False),
-    ],
-    ids=["removed", "internal", "replaced", "still refused", "never refused", "given to sender"],
-)
-def test_losing_a_policy_that_refused_a_route_needs_force(
-    blog_policy: str | None, change: list[App], needs_force: bool
-) -> None:
-    """The rules of `shop` also name its policy, so its own requests lose no guard."""
-    state = with_rules(ConfigState(), "shop", {"plugins": [{"policy": "staff"}]})
-    content = json.dumps({"plugins": PASSWORD}).encode()
-    policies = [Policy("default", name, content) for name in ("staff", "office")]
-    state, _ = with_rules(state, "blog", TO_SHOP).with_change({it.key: it for it in policies})
-    apps = (App("shop", policy="staff"), App("blog", policy=blog_policy))
-    before, _ = state.with_change({app_key(app.app_id): app for app in apps})
-    after, _ = before.with_change({app_key(app.app_id): app for app in change})
-    effects = app_effects(before, after, app_key("shop"))
-    message = "app blog can now send requests to app shop, because shop loses policy staff"
-    assert [effect.message for effect in effects if effect.needs_force] == (
-        [message] if needs_force else []
-    )
 
 
 def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:

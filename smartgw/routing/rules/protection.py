@@ -1,0 +1,343 @@
+"""Finds the guards that an app's rules put in front of a page, however a request gets there.
+
+A route's guards are written for the request that a client sends, but they protect what the server
+does with it. A request takes a detour if it reaches the same page through another route: by a
+rewritten path, a method override, a file extension, or a route of another app.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+from urllib.parse import quote_from_bytes
+
+from smartgw.base.errors import Reason
+from smartgw.routing.rules.document import (
+    HOSTS,
+    AppUpstream,
+    HostSubset,
+    Route,
+    RouteMatch,
+    Upstream,
+    UpstreamUrl,
+    UrlUpstream,
+)
+from smartgw.routing.rules.index import MATCH_BUDGET, RouteIndex
+from smartgw.routing.rules.paths import VARIABLE, Segments, folded, interpretations, regex_input
+from smartgw.routing.rules.plugin_entry import NOBODY, PluginEntry
+from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
+
+Servers = frozenset[tuple[str, str] | UpstreamUrl]
+"""What an upstream leads to: URLs, or an app's ID with the `group` of its hosts."""
+
+_UNROUTED: Final = (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED)
+WRITE_METHODS: Final = frozenset((b"PUT", b"PATCH", b"DELETE"))
+_MAX_ALIASES: Final = 32
+
+
+class Page(NamedTuple):
+    """What a request asks for, and who asks. The fields are arguments of `RouteTable.find`."""
+
+    method: bytes
+    hostname: bytes
+    target: bytes
+    lines: Sequence[bytes]
+    client: str
+
+
+class PageGuard(NamedTuple):
+    """A guard, and the route that has it. `found` is None if the app has no routes."""
+
+    plugin: PluginEntry
+    found: FoundRoute | None
+
+
+class PageClosed(Exception):
+    """The rules let nobody, or not this client, reach the page."""
+
+    def __init__(self, reason: Reason) -> None:
+        self.reason = reason
+
+
+def servers_of(app_id: str, upstream: Upstream | None) -> Servers:
+    """Return what an upstream of an app leads to. None stands for the app's hosts."""
+    if upstream is None or isinstance(upstream, HostSubset):
+        # All versions and regions of an app have the same pages.
+        return frozenset([(app_id, "" if upstream is None else upstream.group)])
+    if isinstance(upstream, AppUpstream):
+        return frozenset([(upstream.app_id, "")])
+    return frozenset(upstream.urls if isinstance(upstream, UrlUpstream) else ())
+
+
+class Protection:
+    """The guards of one app's rules, arranged by what they protect.
+
+    Attributes:
+        is_empty: the rules turn nobody away.
+        methods: every method that the routes may treat differently from POST.
+    """
+
+    def __init__(self, table: RouteTable) -> None:
+        self._table = table
+        routes = table.rules.routes
+        self._hosts = servers_of(table.app_id, None)
+        self._shared = _guards(table.rules.plugins)
+        self._own = {route.name: _guards(route.plugins) for route in routes}
+        self._closed = {route.name: why for route in routes if (why := self._refusal(route))}
+        self._servers = {route.name: self._servers_of(route) for route in routes}
+        # A route that only refuses stands in front of the servers that get all other requests.
+        others = self._hosts.union(
+            *(self._servers[row.route.name] for row in table.rows if _is_catch_all(row.match))
+        )
+        self._servers |= dict.fromkeys(self._closed, others)
+        # Without a route for everybody else, a match on the address or a secret is a guard too.
+        has_open_default = any(
+            _is_catch_all(row.match) and row.route.name not in self._closed for row in table.rows
+        )
+        selective = [row for row in table.rows if not has_open_default and _is_selective(row.match)]
+        self._selective = RouteIndex(selective, fold=True) if selective else None
+        guarded = {name for name, guards in self._own.items() if guards}
+        guarded |= {*self._closed, *(row.route.name for row in selective)}
+        self.is_empty = table.readable and not (guarded or self._shared or table.restricts_methods)
+        self.methods = WRITE_METHODS.union(*(row.match.methods for row in table.rows))
+        self._guarded_servers: Servers = frozenset().union(*map(self._servers.__getitem__, guarded))
+        self._has_exemptions = any(plugin.signs_in for plugin in self._shared)
+        may_all_rewrite = any(_may_pick_path(plugin) for plugin in table.rules.plugins)
+        self._rewrites_without_routes = may_all_rewrite and self._has_exemptions
+        self._rewriting = {
+            route.name
+            for route in routes
+            if (may_all_rewrite or route.strip_path or any(each.rewrites for each in route.plugins))
+            and self._has_guards_for(self._servers[route.name])
+        }
+        paths = [row.match.path for row in table.rows if row.route.name in guarded]
+        ends = {folded(path.segments)[-1] for path in paths if path.segments}
+        if table.rules.literal_paths:
+            paths, ends = [], set()
+        self._stems = ends - {b"", VARIABLE}
+        self._has_any_stem = any(path.regex for path in paths) or any(
+            VARIABLE in stem for stem in self._stems
+        )
+
+    def _refusal(self, route: Route) -> Reason | None:
+        """Return how a route refuses all of its requests. A 5xx status is only an outage."""
+        statuses = self._table.error_statuses(route)
+        if not statuses:
+            statuses = [each.fixed_status for each in route.plugins if each.admits() == NOBODY]
+        elif max(statuses) >= 500:
+            return None
+        if not statuses:
+            return None
+        return Reason.NO_ROUTE if statuses[0] in (404, 410) else Reason.NOT_ALLOWED
+
+    def _servers_of(self, route: Route) -> Servers:
+        table = self._table
+        upstreams = [None if name == HOSTS else table.upstreams[name] for name, _ in route.to]
+        return frozenset().union(*(servers_of(table.app_id, each) for each in upstreams))
+
+    def _has_guards_for(self, servers: Servers) -> bool:
+        return self._has_exemptions or not self._guarded_servers.isdisjoint(servers)
+
+    def _is_rewritten(self, found: FoundRoute | None) -> bool:
+        return (
+            self._rewrites_without_routes if found is None else found.route.name in self._rewriting
+        )
+
+    def may_detour(self, found: FoundRoute | None, method: bytes, target: bytes) -> bool:
+        """Return False, quickly, for most of the requests that only meet their route's guards."""
+        if self._is_rewritten(found):
+            return True
+        path, _, query = target.partition(b"?")
+        if self._table.restricts_methods and (query or method == b"POST"):
+            return True
+        if not (self._stems or self._has_any_stem):
+            return False
+        if b"%" in path or not path.isascii():
+            return True
+        if b"." not in path:
+            return False
+        path = path.lower()
+        return self._has_any_stem or any(stem + b"." in path for stem in self._stems)
+
+    def guards_on_detours(
+        self,
+        received: Page,
+        found: FoundRoute | None,
+        sent_target: bytes,
+        overrides: Collection[bytes],
+        servers: Servers,
+    ) -> Iterator[PageGuard]:
+        """Yield the guards of the pages that a request to this app reaches. Raises PageClosed.
+
+        Args:
+            found: the request's own route.
+            sent_target: the target that `servers` receive.
+            overrides: the methods that the servers may use instead of the request's.
+        """
+        is_rewritten = self._is_rewritten(found) and sent_target != received.target
+        if found is None:
+            if is_rewritten and not self._table.rows and servers == self._hosts:
+                yield from (PageGuard(plugin, None) for plugin in self._shared)
+            return
+        for method in overrides:
+            yield from self._guards_at(self._find(received._replace(method=method)))
+        if not self._has_guards_for(servers):
+            return
+        aliases = self._without_extensions(received.target, found.match)
+        # A route for one exact path names the page that it publishes.
+        path = found.match.path
+        is_published = is_rewritten and path.exact and path.regex is None and not path.names
+        if is_rewritten:
+            aliases += [sent_target, *self._without_extensions(sent_target, None)]
+        for target in aliases:
+            for method in (received.method, *overrides):
+                page = received._replace(method=method, target=target)
+                other = self._find_for(page, servers)
+                if other is not None and (not is_published or _selects_action(other.match)):
+                    yield from self._guards_at(other)
+
+    def guards_for_other_apps(
+        self, page: Page, overrides: Collection[bytes]
+    ) -> Iterator[PageGuard]:
+        """Yield the guards of a request that goes straight to the hosts. Raises PageClosed."""
+        if not self._table.rows:
+            yield from (PageGuard(plugin, None) for plugin in self._shared)
+            return
+        found = self._find(page)
+        yield from self._guards_at(found)
+        yield from self.guards_on_detours(page, found, page.target, overrides, self._hosts)
+        is_served_by_hosts = self._hosts <= self._servers[found.route.name]
+        if not is_served_by_hosts and self._is_for_some_clients(page, self._hosts):
+            raise PageClosed(Reason.NO_ROUTE)
+        for route in self._table.rules.routes:
+            if route.name in self._closed or not self._hosts <= self._servers[route.name]:
+                continue
+            # Nothing says which of the hosts' paths such a route stands in front of.
+            plugins = (*self._table.rules.plugins, *route.plugins)
+            is_relocated = any(plugin.name == "rewrite" for plugin in plugins)
+            if is_relocated or not is_served_by_hosts:
+                yield from (PageGuard(plugin, found) for plugin in self._own[route.name])
+
+    def is_restricted(self, page: Page) -> bool:
+        """Return whether only some visitors reach a page's route. Raises PageClosed."""
+        method, hostname, target, _, _ = page
+        table = self._table
+        if not table.rows:
+            return False
+        return table.is_restricted(self._find(page), method, hostname, hostname, target)
+
+    def _guards_at(self, found: FoundRoute) -> Iterator[PageGuard]:
+        name = found.route.name
+        if name in self._closed:
+            raise PageClosed(self._closed[name])
+        return (PageGuard(plugin, found) for plugin in (*self._shared, *self._own[name]))
+
+    def _find(self, page: Page) -> FoundRoute:
+        method, hostname, target, lines, client = page
+        found = self._table.find(method, hostname, hostname, target, lines, client)
+        if isinstance(found, RouteMiss):
+            # A 405 would have to list methods that are not those of the client's URL.
+            is_method = found.reason is Reason.ROUTE_METHOD_NOT_ALLOWED
+            raise PageClosed(Reason.NOT_ALLOWED if is_method else found.reason)
+        return found
+
+    def _find_for(self, page: Page, servers: Servers) -> FoundRoute | None:
+        """Return the route of a page, if that route stands in front of these servers."""
+        method, hostname, target, lines, client = page
+        found = self._table.find(method, hostname, hostname, target, lines, client)
+        if isinstance(found, RouteMiss):
+            if found.reason not in _UNROUTED:
+                raise PageClosed(found.reason)
+        elif not (found.route.name in self._closed and _is_catch_all(found.match)):
+            return None if self._servers[found.route.name].isdisjoint(servers) else found
+        # The rules don't mention this path, unless they reserve it for other clients.
+        if self._is_for_some_clients(page, servers):
+            raise PageClosed(Reason.NOT_ALLOWED)
+        return None
+
+    def _is_for_some_clients(self, page: Page, servers: Servers) -> bool:
+        """Return whether a route to these servers has the path, but only for certain clients."""
+        if self._selective is None:
+            return False
+        for segments in _interpretations(page.target):
+            candidates, _ = self._selective.find_rows(folded(segments), MATCH_BUDGET)
+            text = regex_input(folded(segments))
+            regexes = self._selective.by_regex.items()
+            candidates += [rows for regex, rows in regexes if regex.matches(text)]
+            rows = (row for by_host in candidates for rows in by_host.values() for row in rows)
+            for row in rows:
+                has_path = row.match.path.segments or row.match.path.regex
+                if has_path and not self._servers[row.route.name].isdisjoint(servers):
+                    return True
+        return False
+
+    def _without_extensions(self, target: bytes, own: RouteMatch | None) -> list[bytes]:
+        """Return the guarded targets that a server may read this one as: `/a.json` as `/a`.
+
+        An extension that the request's `own` match spells out makes it another page.
+        """
+        if not (self._stems or self._has_any_stem):
+            return []
+        _, separator, query = target.partition(b"?")
+        aliases: dict[bytes, None] = {}
+        for segments in _interpretations(target):
+            for index, stem in _stems_of(segments):
+                if not self._has_any_stem and folded((stem,))[0] not in self._stems:
+                    continue
+                alias = (*segments[:index], stem, *segments[index + 1 :])
+                if own is not None and _names_extension(own, alias, index):
+                    continue
+                for path in (alias, alias[: index + 1]):  # `/a.php/x` runs `/a.php`
+                    escaped = "/".join(quote_from_bytes(part, safe="") for part in path)
+                    aliases[b"/" + escaped.encode() + separator + query] = None
+                if len(aliases) > _MAX_ALIASES:
+                    raise PageClosed(Reason.AMBIGUOUS_PATH)
+        return list(aliases)
+
+
+def _guards(plugins: Iterable[PluginEntry]) -> tuple[PluginEntry, ...]:
+    """Return the plugins that restrict who may call, which leaves out mere limits."""
+    return tuple(plugin for plugin in plugins if plugin.admits() is not None)
+
+
+def _may_pick_path(plugin: PluginEntry) -> bool:
+    """Return whether an app-wide plugin may move some paths. A `rewrite` moves all of them."""
+    return plugin.rewrites and plugin.name != "rewrite"
+
+
+def _is_selective(match: RouteMatch) -> bool:
+    return bool(match.clients or match.headers or match.cookies or match.query)
+
+
+def _selects_action(match: RouteMatch) -> bool:
+    return bool(match.methods or match.query)
+
+
+def _is_catch_all(match: RouteMatch) -> bool:
+    path = match.path
+    is_any_path = not (path.segments or path.exact or path.regex)
+    return is_any_path and not match.methods and not _is_selective(match)
+
+
+def _interpretations(target: bytes) -> list[Segments]:
+    variants, _ = interpretations(target.partition(b"?")[0], slashed=False)
+    if variants is None:
+        raise PageClosed(Reason.AMBIGUOUS_PATH)
+    return variants
+
+
+def _stems_of(segments: Segments) -> Iterator[tuple[int, bytes]]:
+    """Yield the index of each segment with an extension, and the segment without it."""
+    for index, segment in enumerate(segments):
+        is_last = index == len(segments) - 1
+        parts = segment.split(b".", 4)
+        for count in range(1, len(parts)):
+            is_version = not is_last and parts[count][:1].isdigit()  # as in /v1.2/users
+            if parts[0] and not is_version:
+                yield index, b".".join(parts[:count])
+
+
+def _names_extension(match: RouteMatch, alias: Segments, index: int) -> bool:
+    """Return whether a match depends on the extension that `alias` lacks in one segment."""
+    path = match.path
+    if path.regex is not None:
+        return not path.regex.matches(regex_input(alias))
+    return index < len(path.segments) and b"." in path.segments[index]

@@ -1,0 +1,359 @@
+"""A guard protects its destination, whichever route, rewrite or method override leads there."""
+
+import asyncio
+import base64
+import json
+from typing import Any, cast
+
+import pytest
+
+from smartgw.proxy.explain import ExplainRequest, Explanation
+from smartgw.proxy.plugins.scrypt import hash_password
+from smartgw_hosts.http.heads import HeadLimits
+from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer
+from tests.support.local_plane import until
+
+Json = dict[str, Any]
+STAFF = "10.0.0.1"
+OFFICE = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
+PASSWORD = [{"basic_auth": {"users": {"anna": hash_password(b"secret", bytes(16))}}}]
+REST = {"name": "rest"}
+FORM = "application/x-www-form-urlencoded"
+UPSTREAMS = {
+    "orders": {"app": "orders"},
+    "denied": {"status": 403},
+    "missing": {"status": 404},
+    "legacy": {"urls": ["https://legacy.example"]},
+    "v2": {"hosts": {"version": "*"}},
+}
+
+
+def route(name: str, match: Json, **fields: Any) -> Json:
+    return {"name": name, "match": [match], **fields}
+
+
+def rules(*routes: Json, **fields: Any) -> Json:
+    return {"routes": list(routes), "upstreams": UPSTREAMS, **fields}
+
+
+def rewrite(to: str) -> list[Json]:
+    return [{"rewrite": {"to": to}}]
+
+
+def basic(password: str) -> dict[str, str]:
+    return {"Authorization": "Basic " + base64.b64encode(f"anna:{password}".encode()).decode()}
+
+
+ADMIN = route("admin", {"prefix": "/admin"}, plugins=OFFICE)
+V1 = route("v1", {"prefix": "/v1"}, strip_path=True)
+API = route("api", {"prefix": "/api"}, to="orders", strip_path=True)
+DELETES = route("deletes", {"prefix": "/posts", "methods": ["DELETE"]}, plugins=OFFICE)
+
+
+async def explained(gateway: InProcessProxy, app_id: str, request: str, client: str) -> str:
+    method, target = request.split()
+    query = ExplainRequest(f"{app_id}.apps.example", method, client, target, "")
+    downstream = gateway.exchange(app_id, client=client).downstream
+    now = asyncio.get_running_loop().time()
+    result = await Explanation(gateway.proxy, query, now).build(downstream, HeadLimits(), 30)
+    return cast("str", result["reason"] if result["outcome"] == "refused" else ADMITTED)
+
+
+async def outcome(
+    gateway: InProcessProxy, app_id: str, request: str, client: str = "192.0.2.1"
+) -> str:
+    """Send a request, and check that `explain` predicts its outcome."""
+    result = await gateway.send(app_id, request=request, client=client)
+    assert await explained(gateway, app_id, request, client) == result
+    return result
+
+
+@pytest.mark.parametrize(
+    ("routes", "request_line", "expected"),
+    [
+        ([V1, ADMIN, REST], "GET /v1/admin/users", "ip_denied"),
+        ([V1, ADMIN, REST], "GET /v1/admin.json", "ip_denied"),
+        ([V1, ADMIN, REST], "GET /v1/ADMIN", "ambiguous_path"),
+        ([V1, ADMIN, REST], "GET /v1//admin", "ip_denied"),
+        ([V1, ADMIN, REST], "GET /v1/users", ADMITTED),
+        ([V1, ADMIN], "GET /v1/users", ADMITTED),
+        ([V1 | {"to": "v2"}, ADMIN], "GET /v1/admin", "ip_denied"),
+        ([V1 | {"to": "legacy"}, ADMIN, REST], "GET /v1/admin", ADMITTED),
+        ([V1 | {"to": "legacy"}, ADMIN | {"to": "legacy"}], "GET /v1/admin", "ip_denied"),
+        ([V1, REST | {"plugins": OFFICE}], "GET /v1/users", "ip_denied"),
+        ([V1, REST | {"to": "denied"}], "GET /v1/users", ADMITTED),
+        ([V1, route("a", {"prefix": "/a"}, to="denied"), REST], "GET /v1/a", "not_allowed"),
+        ([V1, route("a", {"prefix": "/a"}, to="missing"), REST], "GET /v1/a", "no_route"),
+        ([V1, route("a", {"prefix": "/a", "clients": [STAFF]})], "GET /v1/a", "not_allowed"),
+        (
+            [route("old", {"prefix": "/old"}, plugins=rewrite("/admin{rest}")), ADMIN],
+            "GET /old/users",
+            "ip_denied",
+        ),
+        (
+            [route("old", {"regex": "/old/(.*)"}, plugins=rewrite("/{1}")), ADMIN],
+            "GET /old/admin",
+            "ip_denied",
+        ),
+        (
+            [route("up", {"path": "/up"}, plugins=rewrite("/admin/health")), ADMIN],
+            "GET /up",
+            ADMITTED,
+        ),
+        ([V1, ADMIN, route("up", {"path": "/admin/up"})], "GET /v1/admin/up", ADMITTED),
+        ([ADMIN, REST], "GET /admin.json", "ip_denied"),
+        ([ADMIN, REST], "GET /admin%2Ejson", "ip_denied"),
+        ([ADMIN, REST], "GET /admin.php/users", "ip_denied"),
+        ([ADMIN, REST], "GET /admin.tar.gz", "ip_denied"),
+        ([ADMIN, REST], "GET /Admin.json", "ambiguous_path"),
+        ([ADMIN, REST], "GET /administrator.json", ADMITTED),
+        ([ADMIN, REST], "GET /static/admin.css", ADMITTED),
+        ([ADMIN, REST | {"to": "legacy"}], "GET /admin.json", ADMITTED),
+        ([ADMIN, route("css", {"path": "/admin.css"}), REST], "GET /admin.css", ADMITTED),
+        ([ADMIN, route("css", {"regex": r".*\.css"}), REST], "GET /admin.css", ADMITTED),
+        ([ADMIN | {"match": [{"regex": "/admin(/.*)?"}]}, REST], "GET /admin.xml", "ip_denied"),
+        ([DELETES, REST], "POST /posts/1?_method=DELETE", "ip_denied"),
+        ([DELETES, REST], "POST /posts/1?a=1&%5Fmethod=delet%65", "ip_denied"),
+        ([DELETES, REST], "POST /posts/1?.method=DELETE", "ip_denied"),
+        ([DELETES, REST], "POST /posts/1?_method[]=DELETE", "ip_denied"),
+        ([DELETES, REST], "POST /posts.json?_method=DELETE", "ip_denied"),
+        ([DELETES, V1, REST], "POST /v1/posts/1?_method=DELETE", "ip_denied"),
+        ([DELETES, REST], "POST /posts/1?_method=PATCH", ADMITTED),
+        ([DELETES, REST], "POST /posts/1?pay_method=DELETE", ADMITTED),
+        ([DELETES, REST], "POST /other?_method=DELETE", ADMITTED),
+        ([route("w", {"methods": ["POST"]})], "POST /?_method=DELETE", "not_allowed"),
+    ],
+)
+async def test_a_detour_within_an_app(routes: list[Json], request_line: str, expected: str) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", rules=rules(*routes))
+    assert await outcome(gateway, "shop", request_line) == expected
+    if expected == "ip_denied":
+        assert await outcome(gateway, "shop", request_line, STAFF) == ADMITTED
+
+
+@pytest.mark.parametrize(
+    ("orders", "request_line", "expected"),
+    [
+        ({"callers": ["keys"]}, "GET /api/list", "unauthorized"),
+        ({"callers": ["keys"], "exposure": "internal"}, "GET /api/list", ADMITTED),
+        ({"rules": {"plugins": OFFICE}}, "GET /api/list", "ip_denied"),
+        ({"rules": {"plugins": PASSWORD}}, "GET /api/list", "password_required"),
+        ({"rules": {"plugins": [{"require_caller": {"any": True}}]}}, "GET /api", "unauthorized"),
+        ({"rules": {"plugins": [{"body_limit": {"max_bytes": 1}}]}}, "GET /api", ADMITTED),
+        ({"rules": rules(ADMIN, REST)}, "GET /api/list", ADMITTED),
+        ({"rules": rules(ADMIN, REST)}, "GET /api/admin", "ip_denied"),
+        ({"rules": rules(ADMIN, REST)}, "GET /api/admin.json", "ip_denied"),
+        ({"rules": rules(ADMIN, REST)}, "GET /api/%41dmin", "ambiguous_path"),
+        ({"rules": rules(ADMIN, REST), "exposure": "internal"}, "GET /api/admin", "ip_denied"),
+        ({"rules": rules(ADMIN | {"to": "denied"}, REST)}, "GET /api/admin", "not_allowed"),
+        ({"rules": rules(DELETES, REST)}, "POST /api/posts?_method=DELETE", "ip_denied"),
+        ({"rules": rules(route("a", {"clients": [STAFF]}))}, "GET /api", "no_route"),
+        (
+            {"rules": rules(ADMIN | {"strip_path": True}, REST | {"to": "legacy"})},
+            "GET /api/users",
+            "ip_denied",
+        ),
+        ({"rules": {"plugins": [{"unknown": {}}]}}, "GET /api", "not_ready"),
+    ],
+)
+async def test_a_route_to_another_app(orders: Json, request_line: str, expected: str) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("front", rules=rules(API, REST))
+    gateway.put_app("orders", **orders)
+    assert await outcome(gateway, "front", request_line) == expected
+    assert await outcome(gateway, "front", "GET /admin") == ADMITTED
+    if expected == "ip_denied":
+        assert await outcome(gateway, "front", request_line, STAFF) == ADMITTED
+
+
+async def test_an_override_header_meets_the_other_apps_guard() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("front", rules=rules(API))
+    gateway.put_app("orders", rules=rules(DELETES, REST))
+    headers = {"X_HTTP_Method_Override": "delete"}
+    assert await gateway.send("front", headers, request="POST /api/posts") == "ip_denied"
+
+
+@pytest.mark.parametrize(
+    ("front_callers", "apps", "scope", "expected"),
+    [
+        ("anyone", ["orders"], "* /*", ADMITTED),
+        ("anyone", ["orders"], "GET /list", ADMITTED),
+        ("anyone", ["orders"], "GET /api/list", "not_allowed"),
+        ("anyone", ["front"], "* /*", "not_allowed"),
+        ("keys", ["front"], "* /*", "not_allowed"),
+        ("keys", ["orders"], "* /*", "not_allowed"),
+        ("keys", ["front", "orders"], "* /*", ADMITTED),
+    ],
+)
+async def test_a_key_must_be_valid_for_the_destination(
+    front_callers: str, apps: list[str], scope: str, expected: str
+) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("front", rules=rules(API), callers=[front_callers])
+    gateway.put_app("orders", callers=["keys"])
+    key = gateway.put_key("ci", *apps, scopes=(scope,))
+    assert await gateway.send("front", bearer(key), request="GET /api/list") == expected
+    for exchange in gateway.host.received:
+        assert key.encode() not in b"".join(exchange.request.lines)
+        assert exchange.request.target == b"/api/list"
+        assert exchange.vhost is not None
+        assert exchange.vhost.app_id == "front"
+
+
+async def test_a_keys_scopes_cover_a_method_field() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", callers=["keys"])
+    key = bearer(gateway.put_key("ci", "shop", scopes=("POST,PUT /*",)))
+    assert await gateway.send("shop", key, request="POST /?_method=DELETE") == "not_allowed"
+    assert await gateway.send("shop", key, request="POST /?_method=PUT") == ADMITTED
+    assert await post(gateway, [b"_method=DELETE"], FORM, headers=key) == "not_allowed"
+
+
+@pytest.mark.parametrize("to", [{"hosts": 1, "orders": 1}, {"hosts": 1, "orders": 1_000}])
+async def test_a_split_passes_over_an_app_that_refuses_the_request(to: Json) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("front", rules=rules({"name": "all", "to": to, "split": "requests"}))
+    gateway.put_app("orders", rules={"plugins": OFFICE})
+    for client, expected in (("192.0.2.1", {"front"}), (STAFF, {"orders"})):
+        gateway.host.received.clear()
+        for _ in range(25):
+            assert await gateway.send("front", client=client) == ADMITTED
+        reached = {each.target.app_id for each in gateway.host.received if each.target}
+        assert reached >= expected if client == STAFF else reached == expected
+
+
+@pytest.mark.parametrize(("client", "expected"), [("192.0.2.1", "no_upstream"), (STAFF, ADMITTED)])
+async def test_a_fallback_has_its_guards(client: str, expected: str) -> None:
+    gateway = InProcessProxy()
+    document = rules({"name": "all", "to": {"none": 1_000_000, "orders": 1}})
+    document["upstreams"] = UPSTREAMS | {"none": {"hosts": {"version": "9"}}}
+    gateway.put_app("front", rules=document)
+    gateway.put_app("orders", rules={"plugins": OFFICE})
+    assert await gateway.send("front", client=client) == expected
+
+
+@pytest.mark.parametrize(
+    ("password", "expected"), [("secret", ADMITTED), ("x", "password_required")]
+)
+async def test_the_destinations_password_is_checked(password: str, expected: str) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("front", rules=rules(API))
+    gateway.put_app("orders", rules={"plugins": PASSWORD})
+    exchange = gateway.exchange("front", basic(password), request="GET /api/list")
+    gateway.proxy.accept(exchange)
+    await until(lambda: exchange.ended or gateway.host.received)
+    assert await gateway.outcome(exchange) == expected
+    await gateway.proxy.filters.plugins.stop()
+
+
+@pytest.mark.parametrize("guard", [{"callers": ["keys"]}, {"rules": {"plugins": OFFICE}}])
+async def test_a_new_guard_ends_an_open_request_from_another_app(guard: Json) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("front", rules=rules(API))
+    gateway.put_app("orders")
+    assert await gateway.send("front", request="GET /api/events") == ADMITTED
+    (exchange,) = gateway.host.received
+    gateway.authenticator.watch.check_now(exchange)
+    assert not exchange.ended
+    gateway.put_app("orders", **guard)
+    gateway.authenticator.watch.check_now(exchange)
+    assert exchange.ended
+
+
+@pytest.mark.parametrize(
+    ("gpu", "expected"),
+    [
+        ({"callers": ["keys"]}, ADMITTED),
+        ({"callers": ["keys"], "exposure": "public"}, "not_allowed"),
+        ({"rules": {"plugins": OFFICE}}, "ip_denied"),
+    ],
+)
+async def test_a_catalog_call_meets_the_guards_of_its_deployment(gpu: Json, expected: str) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("gpu", **{"exposure": "internal"} | gpu)
+    catalog = {"models": {"chat": [{"id": "gpu", "app": "gpu"}]}}
+    gateway.put_app("shop", callers=["keys"], protocol="llm", catalog=catalog)
+    key = bearer(gateway.put_key("ci", "shop"))
+    body = json.dumps({"model": "chat", "messages": []}).encode()
+    result = await post(gateway, [body], "application/json", "/v1/chat/completions", key)
+    assert result == expected
+
+
+async def post(
+    gateway: InProcessProxy,
+    parts: list[bytes],
+    media_type: str,
+    path: str = "/posts/1",
+    headers: dict[str, str] | None = None,
+    client: str = "192.0.2.1",
+) -> str:
+    fields = {"Content-Length": str(sum(map(len, parts))), **(headers or {})}
+    if media_type:
+        fields["Content-Type"] = media_type
+    exchange = gateway.exchange("shop", fields, request=f"POST {path}", client=client, body=True)
+    gateway.proxy.accept(exchange)
+    for part in parts:
+        if not exchange.ended:
+            gateway.proxy.body(exchange, part)
+    if not exchange.ended:
+        gateway.proxy.body_end(exchange, [])
+    result = await gateway.outcome(exchange)
+    return result if exchange.reason is None else exchange.reason.value
+
+
+def multipart(name: str, value: str) -> bytes:
+    return f"--b\r\nContent-Disposition: form-data; {name}\r\n\r\n{value}\r\n--b--\r\n".encode()
+
+
+MULTIPART = "multipart/form-data; boundary=b"
+
+
+@pytest.mark.parametrize(
+    ("media_type", "body", "is_delete"),
+    [
+        (FORM, b"title=a&_method=DELETE", True),
+        (FORM, b"_method=delete&title=a", True),
+        (FORM, b"_method=patch&%5f%6Dethod=%44ELETE", True),
+        (FORM, b"+_method=DELETE", True),
+        ("", b"_method=DELETE", True),
+        (MULTIPART, multipart('name="_method"', "delete"), True),
+        (MULTIPART, multipart("NAME=_method\r\nX: " + "x" * 600, "patch"), True),
+        ("application/json", rb'{"a": 1, "\u005fmethod" : "DELETE"}', True),
+        (FORM, b"title=a&text=b", False),
+        (FORM, b"_method=patch&text=delete", False),
+        (FORM, b"_method=&pay_method=DELETE&text=%26_method%3DDELETE", False),
+        (MULTIPART, multipart('name="_method"', "patch"), False),
+        (MULTIPART, multipart('name="page"', '<input name="_method" value="delete">'), False),
+        ("application/json", b'{"text": "_method", "method": "DELETE"}', False),
+        ("text/plain", b"_method=DELETE", False),
+    ],
+)
+async def test_a_method_field_in_the_body(media_type: str, body: bytes, is_delete: bool) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", rules=rules(DELETES, REST))
+    for parts in ([body], [bytes([byte]) for byte in body]):
+        assert await post(gateway, parts, media_type) == ("ip_denied" if is_delete else ADMITTED)
+    assert not (is_delete and gateway.host.received)
+    assert await post(gateway, [body], media_type, client=STAFF) == ADMITTED
+    assert await post(gateway, [body], media_type, path="/other") == ADMITTED
+
+
+async def test_a_compressed_form_counts_as_every_method() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", rules=rules(DELETES, REST))
+    assert await post(gateway, [b"x"], FORM, headers={"Content-Encoding": "gzip"}) == "ip_denied"
+
+
+@pytest.mark.parametrize("secret", ["headers", "cookies", "query"])
+async def test_a_route_for_those_who_know_a_secret_is_restricted(secret: str) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app(
+        "shop", rules=rules(route("a", {secret: {"key": "1"}}), REST | {"to": "denied"})
+    )
+    headers = {"Key": "1", "Cookie": "key=1"}
+    assert await gateway.send("shop", headers, request="GET /?key=1") == ADMITTED
+    routed = gateway.host.received[0].routed
+    assert routed is not None
+    assert routed.is_restricted
