@@ -1,6 +1,6 @@
 """Parses and validates a certificate and its private key.
 
-The chain may be in any order and may include the root, which is not sent to clients.
+The chain may be in any order and may include the root, which is normally not sent to clients.
 """
 
 import math
@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID
 
 from smartgw_certs.selection import Certificate
 
@@ -23,7 +23,7 @@ _MIN_RSA_BITS = 2_048
 _CURVES = ("secp256r1", "secp384r1")
 _MAX_CHAIN_LENGTH = 10
 """The maximum number of certificates read from a file. CAs send two or three."""
-_PARSE_ERRORS = (
+PARSE_ERRORS = (
     ValueError,
     UnsupportedAlgorithm,
     x509.InvalidVersion,
@@ -87,7 +87,7 @@ def load_certificate(
     """
     try:
         return _load(chain, key, now, names, uploaded=uploaded, ignore_validity=ignore_validity)
-    except _PARSE_ERRORS:
+    except PARSE_ERRORS:
         _reject(RejectionReason.UNREADABLE, "no valid PEM certificate was found")
 
 
@@ -103,7 +103,7 @@ def load_upload(chain: bytes, key: bytes, now: float, names: Collection[str] = (
     certificate = load_certificate(chain, key, now, names)
     try:
         _check_related(x509.load_pem_x509_certificate(certificate.chain), chain)
-    except _PARSE_ERRORS:
+    except PARSE_ERRORS:
         _reject(RejectionReason.UNREADABLE, "no valid PEM certificate was found")
     return certificate
 
@@ -117,7 +117,7 @@ def peek(chain: bytes) -> Certificate | None:
         first = x509.load_pem_x509_certificate(chain)
         names = _names(first)
         times = first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp()
-    except _PARSE_ERRORS:
+    except PARSE_ERRORS:
         return None
     return Certificate(names, *times) if names else None
 
@@ -232,10 +232,24 @@ def _build_chain(
     if len(chain) == 1 and others and leaf.issuer != leaf.subject:
         _reject(
             RejectionReason.BROKEN_CHAIN,
-            f"the certificate was issued by {_quoted(leaf.issuer)}, but none of the other "
-            f"certificates signed it (found {_quoted(others[0].subject)})",
+            f"the certificate was issued by {quoted(leaf.issuer)}, but none of the other "
+            f"certificates signed it (found {quoted(others[0].subject)})",
         )
+    if len(chain) == 2 and links_to_issuer(leaf):
+        return chain  # without the root that signed it, the leaf would seem to lack an intermediate
     return [leaf, *(candidate for candidate in chain[1:] if candidate.issuer != candidate.subject)]
+
+
+def links_to_issuer(leaf: x509.Certificate) -> bool:
+    """Return whether a certificate says where to download its issuer (RFC 5280 4.2.2.1).
+
+    CAs add that link for clients that lack an intermediate. A client has its roots already.
+    """
+    try:
+        links = leaf.extensions.get_extension_for_class(x509.AuthorityInformationAccess).value
+    except x509.ExtensionNotFound:
+        return False
+    return any(link.access_method == AuthorityInformationAccessOID.CA_ISSUERS for link in links)
 
 
 def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
@@ -260,12 +274,12 @@ def _check_related(leaf: x509.Certificate, pem: bytes) -> None:
         _reject(
             RejectionReason.BROKEN_CHAIN,
             f"certificate {certificates.index(others[0]) + 1} in the file, "
-            f"{_quoted(others[0].subject)}, "
+            f"{quoted(others[0].subject)}, "
             "is unrelated: it signed neither the server certificate nor any of its issuers",
         )
 
 
-def _quoted(name: x509.Name) -> str:
+def quoted(name: x509.Name) -> str:
     """Return a distinguished name that is safe to put in a message."""
     return ascii(name.rfc4514_string()[:100])
 

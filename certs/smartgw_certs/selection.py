@@ -15,6 +15,7 @@ class Certificate:
         chain: The PEM chain, leaf first and without the root.
         key: The PEM private key.
         uploaded: Whether an operator supplied it, which gives it priority over ACME.
+        record: The key of the record that stores it, or "" for a file.
         load: Set when the chain and key have not been loaded yet. Returns the fully loaded
             certificate, or None if it is invalid.
     """
@@ -25,6 +26,7 @@ class Certificate:
     chain: bytes = field(default=b"", repr=False)
     key: bytes = field(default=b"", repr=False)
     uploaded: bool = False
+    record: str = ""
     load: "Callable[[], Certificate | None] | None" = field(default=None, repr=False)
 
     def covers(self, hostname: str) -> bool:
@@ -57,20 +59,27 @@ class CertificateIndex:
                 self._by_name[name] = remaining
 
     def best(self, hostname: str, now: float) -> Certificate | None:
-        """Return the best certificate for a lowercase hostname, or None.
+        """Return the best certificate for a lowercase hostname, or None."""
+        return self.best_with(self.find_more(hostname), hostname, now)
 
-        An expired certificate is used as a last resort: the client gets a warning, but the
-        connection is still encrypted.
-        """
-        candidates = [*self._by_name.get(hostname, ()), *self.find_more(hostname)]
+    def best_with(
+        self, more: Iterable[Certificate], hostname: str, now: float
+    ) -> Certificate | None:
+        """Like `best`, but with these additional candidates instead of those from `find_more`."""
+        candidates = [*self._by_name.get(hostname, ()), *more]
         candidates += self._by_name.get("*." + hostname.partition(".")[2], ())
+        return max(candidates, key=lambda found: rank(found, hostname, now), default=None)
 
-        def rank(candidate: Certificate) -> tuple[bool, bool, bool, float]:
-            if candidate.not_before <= now <= candidate.not_after:
-                return True, candidate.uploaded, hostname in candidate.names, candidate.not_after
-            return False, False, candidate.not_before <= now, candidate.not_after
 
-        return max(candidates, key=rank, default=None)
+def rank(candidate: Certificate, hostname: str, now: float) -> tuple[bool, bool, bool, float]:
+    """Order the certificates for a hostname. The highest one is served.
+
+    An expired certificate is used as a last resort: the client gets a warning, but the connection
+    is still encrypted.
+    """
+    if candidate.not_before <= now <= candidate.not_after:
+        return True, candidate.uploaded, hostname in candidate.names, candidate.not_after
+    return False, False, candidate.not_before <= now, candidate.not_after
 
 
 def choose(

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -22,7 +22,7 @@ import dns.name
 import dns.rcode
 import dns.rdatatype
 
-from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.dns_answer import NO_PUBLIC_ADDRESS, DnsAnswer
 from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.zone import name_of
 
@@ -47,10 +47,16 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ZoneAnswers:
-    """The answers of all name servers of `zone`, by server; empty if none is known."""
+    """The answers of all name servers of `zone`.
+
+    Attributes:
+        servers: The answers by server, or none if no server is known.
+        error: Why no server is known.
+    """
 
     zone: str
     servers: Mapping[str, DnsAnswer]
+    error: str = ""
 
 
 class NameServerClient:
@@ -86,12 +92,15 @@ class NameServerClient:
         Only `registered`, the name's registered domain, is sent to the resolver. Unlike the
         tenant's records, it already exists, so no negative answer is cached. If it does not exist,
         the servers above it answer, but it is still the zone in which records belong.
+
+        Servers that have both a zone and its subzone send no referral, so only an answer with an
+        SOA record reveals the subzone. That is a negative answer, or one to an SOA query.
         """
         question, kind = dns.name.from_text(name), dns.rdatatype.from_text(rdtype)
         if (local := self._answer_locally(question, kind)) is not None:
             return ZoneAnswers(local[0], {LOCAL_SERVER_NAME: _parse_answer(local[1], question)})
         domain = dns.name.from_text(registered)
-        zone, names, exists = await self._zone_of(domain)
+        zone, names, rcode = await self._zone_of(domain)
         servers = await self._addresses_of(names)
         for _ in range(MAX_DELEGATIONS):
             messages = await self._query_all(servers, question, kind)
@@ -101,12 +110,13 @@ class NameServerClient:
                 break
             zone, names = cut
             servers = await self._addresses_of(names)
-        if zone == dns.name.root or not (exists or zone.is_subdomain(domain)):
+        zone = _answering_zone(filter(None, messages.values()), question, zone)
+        if zone == dns.name.root or not (rcode == "NOERROR" or zone.is_subdomain(domain)):
             zone = domain
-        return ZoneAnswers(
-            _text(zone),
-            {server: _parse_answer(message, question) for server, message in messages.items()},
-        )
+        answers = {server: _parse_answer(message, question) for server, message in messages.items()}
+        if answers:
+            return ZoneAnswers(_text(zone), answers)
+        return ZoneAnswers(_text(zone), {}, NO_PUBLIC_ADDRESS if names else rcode)
 
     async def resolve(
         self, name: str, rdtype: str, *, flags: dns.flags.Flag = _NO_FLAGS
@@ -178,27 +188,25 @@ class NameServerClient:
 
     # ---- Network queries ----
 
-    async def _zone_of(
-        self, name: dns.name.Name
-    ) -> tuple[dns.name.Name, list[dns.name.Name], bool]:
-        """Return the zone of a registered domain, its name servers, and whether the domain exists.
+    async def _zone_of(self, name: dns.name.Name) -> tuple[dns.name.Name, list[dns.name.Name], str]:
+        """Return the zone of a registered domain, its name servers, and the domain's rcode.
 
         DNSSEC validation is disabled here, because `resolve` reports signature errors.
         """
         message = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
         if message is None:
-            return name, [], False
-        exists = message.rcode() == dns.rcode.NOERROR
+            return name, [], "timeout"
+        rcode = dns.rcode.to_text(message.rcode())
         names = _targets(message.answer, name)
         if not names:
             # Under a private suffix (example.github.io), the name belongs to the suffix's zone.
             owners = [r.name for r in message.authority if r.rdtype == dns.rdatatype.SOA]
             if not owners or not name.is_subdomain(owners[0]) or owners[0] == name:
-                return name, [], exists
+                return name, [], rcode
             name = owners[0]
             parent = await self._recurse(name, dns.rdatatype.NS, dns.flags.CD)
             names = [] if parent is None else _targets(parent.answer, name)
-        return name, names, exists
+        return name, names, rcode
 
     async def _addresses_of(self, names: Sequence[dns.name.Name]) -> dict[str, str]:
         """Return one allowed address of each server."""
@@ -369,6 +377,22 @@ def _referral(
         if rrset.rdtype == dns.rdatatype.NS and below and name.is_subdomain(rrset.name):
             return rrset.name, _targets([rrset], rrset.name)
     return None
+
+
+def _answering_zone(
+    messages: Iterable[dns.message.Message], name: dns.name.Name, zone: dns.name.Name
+) -> dns.name.Name:
+    """Return `zone`, or the subzone of it whose SOA record an authoritative answer has."""
+    owners = (
+        rrset.name
+        for message in messages
+        if message.flags & dns.flags.AA
+        for rrset in (*message.answer, *message.authority)
+        if rrset.rdtype == dns.rdatatype.SOA
+    )
+    # After a CNAME record, the SOA record may be that of the target's zone.
+    subzones = (owner for owner in owners if owner.is_subdomain(zone) and name.is_subdomain(owner))
+    return max(subzones, key=len, default=zone)
 
 
 def _targets(rrsets: Sequence[object], name: dns.name.Name) -> list[dns.name.Name]:

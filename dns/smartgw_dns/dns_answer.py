@@ -1,6 +1,10 @@
 """A server's DNS response, reduced to the fields that record checks need."""
 
 from dataclasses import dataclass
+from typing import Final
+
+NO_PUBLIC_ADDRESS: Final = "no public address"
+"""Why there is no answer if none of a zone's name servers has an address that may be queried."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,6 +100,8 @@ class Extensions:
     """The baseline with which a rollout compares its error rate."""
     reaches_gateways: Callable[[str], Awaitable[bool]] | None = None
     """Returns whether requests for a domain arrive at the gateways."""
+    answers_dns_challenge: Callable[[str], bool] = lambda name: False
+    """Returns whether the gateways can publish a CA's DNS challenge at a name."""
     remote_gateways: RemoteGateways = field(default_factory=RemoteGateways)
     remote_mode: RemoteMode | None = None
     """Set if this gateway has `state.sources`."""

@@ -33,6 +33,7 @@ CertificateReason = Literal[
     "certificate_expired",
     "certificate_not_yet_valid",
     "certificate_unreadable",
+    "certificate_untrusted",
 ]
 AppReason = Literal[
     "tenant_suspended",

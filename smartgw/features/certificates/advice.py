@@ -8,6 +8,7 @@ import shlex
 from typing import Final, NamedTuple
 
 from smartgw.features.certificates.probes.findings import CDN_FIXES
+from smartgw.features.domains.hints import ASK_SUPPORT, PLATFORM_FAULT
 
 PAUSED: Final = "orders are paused, because the CA is not accepting them"
 _WITHHELD: Final = "order_failed"
@@ -46,8 +47,8 @@ _CODE_ONLY: Final[dict[str, str | None]] = {
     **CDN_FIXES,
     "off": "upload a certificate, because acme.custom_domains is turned off",
     "gateway_resolver": (
-        "leave the domain's records as they are; the operator must repair the gateway's resolver, "
-        "in /etc/resolv.conf or domains.resolvers"
+        "repair the gateway's resolver, in /etc/resolv.conf or domains.resolvers, and allow "
+        "outbound UDP and TCP port 53 to any address"
     ),
     "covered": None,
     "busy": None,
@@ -84,6 +85,39 @@ FIXES: Final[dict[str, str | None]] = {
     "dns_wildcard": "create this record, so that the challenge does not hide CNAME targets",
     "the CA refused the request": "check the ACME account with the CA, or configure another CA",
 }
+# What a domain's owner reads, who has neither the CLI nor the settings. For a reason that is not
+# listed here, there is nothing that the owner can do.
+_OWNER_FIXES: Final[dict[str, str | None]] = {
+    **_ABOUT_DOMAIN,
+    **CDN_FIXES,
+    "unreachable": (
+        "check that the name's DNS records point to the gateways or to a working CDN; if they do, "
+        f"the cause is an outage or a firewall on the platform's side, so {ASK_SUPPORT}"
+    ),
+    "http_unreachable": (
+        "if you added this address for another server, remove it from DNS; otherwise, the cause "
+        f"is on the platform's side, so {ASK_SUPPORT}"
+    ),
+    "http_answer": (
+        "a different server answers at this address; if it is your CDN, make it forward "
+        f"/.well-known/, and if it is your old server, remove it from DNS; otherwise, {ASK_SUPPORT}"
+    ),
+    "connection": (
+        "if you use a CDN, make it accept plain HTTP on port 80; otherwise, the cause is on the "
+        f"platform's side, so {ASK_SUPPORT}"
+    ),
+    "rejectedIdentifier": "the CA does not issue for this name; provide your own certificate",
+    "off": "provide your own certificate, because the platform does not order one for this name",
+    "covered": None,
+    "busy": None,
+    "no_challenge": (
+        "add the _acme-challenge CNAME record that is listed with the domain's records; if it "
+        f"exists, {ASK_SUPPORT}"
+    ),
+    "caa": _CODE_ONLY["caa"],
+    "limits": "wait for the next attempt, which is planned for when the CA allows it",
+    "rateLimited": _CODE_ONLY["rateLimited"],
+}
 _NOT_RETRIED: Final = ("off", "covered", "busy", "retired", "limits", "rateLimited")
 
 
@@ -102,9 +136,11 @@ def failure_code(reason: str) -> str:
 
 def advise(reason: str, *, for_operator: bool = True) -> Advice:
     """Return the advice for a failure, for the operator or else for a tenant and its customers."""
-    if not for_operator and _code(reason) not in _ABOUT_DOMAIN:
-        reason = failure_code(reason)
-    return Advice(reason, FIXES.get(_code(reason)))
+    code = _code(reason)
+    if for_operator or not reason:
+        return Advice(reason, FIXES.get(code))
+    visible = reason if code in _ABOUT_DOMAIN else failure_code(reason)
+    return Advice(visible, _OWNER_FIXES.get(code, PLATFORM_FAULT))
 
 
 def retry_command(name: str, reason: str) -> str | None:

@@ -2,9 +2,11 @@
 
 import asyncio
 import base64
+import json
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from itertools import chain
@@ -16,13 +18,12 @@ from smartgw.base.hostnames import (
     MAX_HOSTNAME,
     canonical_hostname,
     canonical_pattern,
-    is_wildcard,
     wildcard_of,
 )
 from smartgw.base.permissions import Permission
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.slices import top_rows
-from smartgw.control.api.models import Id, Model, PageSize, StoredPage, Time
+from smartgw.control.api.models import WARNINGS_HEADER, Flag, Id, Model, PageSize, StoredPage, Time
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -46,9 +47,12 @@ from smartgw.control.api.responses import (
 from smartgw.control.context import Context
 from smartgw.control.tenants.refusals import suspension_message
 from smartgw.features.apps.queries import get_app, is_tenant_suspended, name_holder, serving_app
-from smartgw.features.apps.records import Labels
+from smartgw.features.apps.records import Labels, app_key
+from smartgw.features.certificates import listing
 from smartgw.features.certificates.advice import advise
+from smartgw.features.certificates.data.records import certificate_key
 from smartgw.features.certificates.probes.findings import fingerprint
+from smartgw.features.certificates.served import ServedCertificates, is_supplied
 from smartgw.features.certificates.supplied.records import (
     MAX_CERTIFICATES,
     MAX_CHAIN_LENGTH,
@@ -60,10 +64,12 @@ from smartgw.features.certificates.supplied.records import (
 )
 from smartgw.features.domains.records import get_claim
 from smartgw.routing.app_config import AppState
-from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import ChangeOwners, Conflict
+from smartgw.state.config_state import ConfigState, Stored
+from smartgw.state.effects import Effect
+from smartgw.state.interface import ChangeOwners, Conflict, warn
 from smartgw.state.kinds import Record
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
+from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.ids import check_id
 
 if TYPE_CHECKING:
@@ -82,8 +88,9 @@ MAX_WEEKLY_ISSUES: Final = 3
 
 def for_tenant(certificate: Mapping[str, Any]) -> dict[str, Any]:
     """Return a certificate's status without the details of the platform."""
-    reason, hint = advise(certificate["reason"] or "", for_operator=False)
-    return {**certificate, "gateway": None, "reason": reason or None, "hint": hint}
+    reason, hint = advise(certificate.get("reason") or "", for_operator=False)
+    hidden = {"gateway": None, "served_by": None}
+    return {**certificate, **hidden, "reason": reason or None, "hint": hint}
 
 
 def app_of_custom_name(state: ConfigState, reserved: Reserved, hostname: str) -> str | None:
@@ -118,20 +125,32 @@ class CertificateOptions(Model):
 
 
 class CertificateResource(CertificateOptions):
-    """A TLS certificate, without its private key."""
+    """A TLS certificate, without its private key.
+
+    If the gateways order a certificate for the name but serve another one, `source`, `renew`,
+    `state`, `warning` and `not_after` describe the one that is served.
+    """
 
     name: str = Field(examples=["smart-app.example"])
     source: Literal["ordered", "uploaded", "file"] = Field(examples=["ordered"])
     hostnames: list[str] = Field(examples=[["smart-app.example", "*.smart-app.example"]])
     app_id: str | None = Field(
-        description="The app that owns the domain, if the gateways renew it for an app."
+        description="The app that owns the domain, or null if the certificate is not for one app."
     )
     state: str = Field(
         examples=["valid"],
         description=(
-            "`valid`, `failing` (still valid, but the last renewal attempt failed), `ordering` "
-            "or `missing` (not issued yet, or expired)."
+            "`valid`, `failing` (still valid, but the last renewal attempt failed), `ordering`, "
+            "`missing` (not issued yet, or expired), `untrusted` (browsers reject it) or `unused` "
+            "(no app has its hostnames, or other certificates are served for them)."
         ),
+    )
+    warning: str | None = Field(description="Why some or all browsers reject the certificate.")
+    served_by: str | None = Field(
+        description="The name of another certificate that is served instead. Null for tenants."
+    )
+    actions: list[Literal["renew", "delete"]] = Field(
+        examples=[["renew"]], description="The operations that apply to the certificate."
     )
     not_after: Time | None = Field(description="When the certificate expires.")
     next_order_at: Time | None = Field(description="When the next certificate will be ordered.")
@@ -200,6 +219,15 @@ class RenewalQuery(Model):
     )
 
 
+class UploadQuery(Model):
+    """Confirms an upload."""
+
+    force: Flag = Field(
+        default=False,
+        description="Replace a working certificate, although its visitors may reject the new one.",
+    )
+
+
 class CertificatesQuery(Model):
     """Selects certificates, and the private root certificate to return."""
 
@@ -207,7 +235,8 @@ class CertificatesQuery(Model):
         default=None, max_length=256, description="Return only this app's certificates."
     )
     renew: bool | None = Field(
-        default=None, description="Return only those that the gateways renew, or only the others."
+        default=None,
+        description="Return only the names that the gateways order for, or only the others.",
     )
     match: str = Field(
         default="", max_length=300, description="Text that a name or the app ID must contain."
@@ -261,8 +290,12 @@ class CertificateControl(Endpoints, tag="certificates"):
     """
 
     def __init__(
-        self, certificates: "Callable[[], CertificateService | None]", context: Context
+        self,
+        certificates: "Callable[[], CertificateService | None]",
+        served: ServedCertificates,
+        context: Context,
     ) -> None:
+        self._served = served
         self._certificates = certificates
         self._context = context
         self._records = Records(
@@ -288,8 +321,8 @@ class CertificateControl(Endpoints, tag="certificates"):
     async def list_certificates(self, call: ApiRequest, query: CertificatesQuery) -> Reply:
         """List certificates.
 
-        Includes the certificates in this gateway's `certs.files`. A tenant sees only those that the
-        gateways renew for its apps, and no accounts or roots.
+        Includes the certificates in this gateway's `certs.files`. A tenant sees only the names that
+        the gateways order for its apps, and no accounts or roots.
         """
         call.require_permission()
         store = self._context.store
@@ -313,37 +346,90 @@ class CertificateControl(Endpoints, tag="certificates"):
             body["accounts"] = dict(orders.runner.authorities.urls())
             body["roots"] = orders.runner.authorities.roots(root_of or None)
         entries = chain(
-            () if query.renew is False else self._renewed(call),
+            () if query.renew is False else self._renewed(call, merges=query.renew is None),
             () if query.renew else chain(self._supplied(call), self._files(call)),
         )
         return Reply(await _page(entries, query) | body)
 
-    def _renewed(self, call: ApiRequest) -> Iterator[_Entry | None]:
-        """Yield None for each hidden certificate, so that the scan can pause between them."""
+    def _renewed(self, call: ApiRequest, *, merges: bool) -> Iterator[_Entry | None]:
+        """Yield None for each hidden certificate, so that the scan can pause between them.
+
+        With `merges`, a name is left out if a supplied certificate's row already describes it.
+        """
         if (orders := self._certificates()) is None:
             return
-        for name in orders.view.names():
-            app_id = orders.view.app_of(name)
-            if call.can_access(self._tenant_of(app_id)) and self._covers(call, name, app_id):
-                yield _Entry(name, app_id, (), partial(_renewed_json, call, orders.view, name))
-            else:
-                yield None
+        view = orders.view
+        for name in view.names():
+            app_id = view.app_of(name)
+            is_listed = (
+                call.can_access(self._tenant_of(app_id))
+                and self._covers(call, name, app_id)
+                and not self._is_left_over(view, name)
+                and not (merges and self._served_supplied(call, name))
+            )
+            describe = partial(self._order_json, call, view, name)
+            yield _Entry(name, app_id, (), describe) if is_listed else None
+
+    def _is_left_over(self, view: "CertificateStatus", name: str) -> bool:
+        """Return whether an ordered certificate is only kept in case its hostname comes back."""
+        return not (
+            view.is_needed(name) or view.is_uploaded(name) or self._served.is_in_use([name])
+        )
+
+    def _served_supplied(self, call: ApiRequest, name: str) -> SuppliedCertificate | None:
+        """Return the caller's supplied certificate of this name, unless another one is served."""
+        record = self._context.state.get(supplied_key(name), SuppliedCertificate)
+        if record is None or not self._may_supply(call, record.tenant):
+            return None
+        if "." not in name:
+            return record
+        for_name = replace(record.described, names=frozenset([name]))
+        return None if self._served.is_shadowed(for_name, time.time()) else record
 
     def _supplied(self, call: ApiRequest) -> Iterator[_Entry]:
         state = self._context.state
+
+        def describe(record: SuppliedCertificate, stored: Stored) -> dict[str, Any]:
+            return self._records.json(state, stored) | self._observed(call, record)
+
         for record in state.listed_records(SUPPLIED_CERTIFICATES.prefix, SuppliedCertificate):
             if self._may_supply(call, record.tenant) and (stored := state.stored(record.key)):
-                describe = partial(self._records.json, state, stored)
-                yield _Entry(f"{record.id} ", None, record.hostnames, describe)
+                app_id = self._visible_app(call, record.id)
+                row = partial(describe, record, stored)
+                yield _Entry(f"{record.id} ", app_id, record.hostnames, row)
 
     def _files(self, call: ApiRequest) -> Iterator[_Entry]:
         if not self._context.settings.listen.https or not self._may_supply(call, None):
             return
+
+        def describe(file: Certificate) -> dict[str, Any]:
+            return _resource(**listing.describe_file(self._served, file))
+
         served = self._context.data_plane.local.listeners.certificates
         for number, file in enumerate(() if served is None else served.from_files):
-            name = min(file.names, key=lambda name: (is_wildcard(name), name))
-            describe = partial(_unrenewed_json, name, "file", file.names, file.not_after)
-            yield _Entry(f"{name} {number}", None, file.names, describe)
+            position = f"{listing.name_of(file)} {number}"
+            yield _Entry(position, None, file.names, partial(describe, file))
+
+    def _order_json(
+        self, call: ApiRequest, view: "CertificateStatus", name: str, asked: str = ""
+    ) -> dict[str, Any]:
+        fields = listing.describe_order(self._served, view, name, asked)
+        return _resource(**(fields if call.can_access(None) else for_tenant(fields)))
+
+    def _observed(self, call: ApiRequest, record: SuppliedCertificate) -> dict[str, Any]:
+        """Return the fields of a supplied certificate that do not belong in the audit log."""
+        app_id = self._visible_app(call, record.id)
+        return listing.describe_supplied(self._served, record) | {"app_id": app_id}
+
+    def _with_observed(self, call: ApiRequest, key: str, reply: Reply) -> Reply:
+        record = self._context.state.get(key, SuppliedCertificate)
+        if record is None or not isinstance(reply.body, dict):
+            return reply
+        return replace(reply, body=reply.body | self._observed(call, record))
+
+    def _visible_app(self, call: ApiRequest, name: str) -> str | None:
+        app_id = self._served.app_of(name) if "." in name else None
+        return app_id if call.can_access(self._tenant_of(app_id)) else None
 
     def _may_supply(self, call: ApiRequest, tenant: str | None) -> bool:
         """Return whether the caller has access to a tenant's certificates without renewal."""
@@ -361,26 +447,41 @@ class CertificateControl(Endpoints, tag="certificates"):
     async def read_certificate(self, call: ApiRequest) -> Reply:
         """Get a certificate.
 
-        A custom domain's certificate exists as soon as the domain is verified. If certificates
-        share a name, an upload without renewal comes first, and a file last.
+        For a hostname, this describes the certificate that visitors get. To read an upload that is
+        not being served, list the certificates. A custom domain's certificate exists as soon as
+        the domain is verified.
         """
         call.require_permission()
-        key = supplied_key(_supplied_id(call))
-        record = self._context.state.get(key, SuppliedCertificate)
-        if record is not None and self._may_supply(call, record.tenant):
-            return self._records.read(call, key, record.id)
-        hostname = call.path["hostname"].lower()
+        hostname = _supplied_id(call)
+        if (record := self._served_supplied(call, hostname)) is not None:
+            reply = self._records.read(call, record.key, record.id)
+            return self._with_observed(call, record.key, reply)
+        hostname = hostname.lower()
         orders = self._certificates()
         name = None if orders is None else orders.view.find(hostname)
-        for entry in self._files(call) if name is None else ():
-            if hostname in entry.hostnames:
-                return Reply(entry.describe())
-        view = self._orders(call).view
-        app_id = self._context.apps.holder(hostname) if name is None else view.app_of(name)
-        self._require_covered(call, name or hostname, app_id)
-        if name is None or not call.can_access(self._tenant_of(view.app_of(name))):
+        if orders is None or name is None or self._is_left_over(orders.view, name):
+            return Reply(self._without_order(call, hostname))
+        app_id = orders.view.app_of(name)
+        self._require_covered(call, name, app_id)
+        if not call.can_access(self._tenant_of(app_id)):
             raise _unknown(hostname)
-        return Reply(_renewed_json(call, view, name))
+        return Reply(self._order_json(call, orders.view, name, hostname))
+
+    def _without_order(self, call: ApiRequest, hostname: str) -> dict[str, Any]:
+        """Describe the certificate of a hostname that has no order of its own. Raises ApiError."""
+        chosen = self._served.find(hostname)
+        holder = self._context.apps.holder(hostname)
+        if chosen is not None and self._may_supply(call, None):
+            is_listed = hostname in chosen.names and (is_supplied(chosen) or not chosen.record)
+            if is_listed or self._served.is_in_use([hostname]):
+                app_id = self._served.app_of(hostname)
+                return _resource(**listing.describe_hostname(hostname, chosen, app_id))
+        elif chosen is not None and holder and call.can_access(self._tenant_of(holder)):
+            self._require_covered(call, hostname, holder)
+            return _resource(**for_tenant(listing.describe_hostname(hostname, chosen, holder)))
+        self._orders(call)
+        self._require_covered(call, hostname, holder)
+        raise _unknown(hostname)
 
     def _covers(self, call: ApiRequest, name: str, app_id: str | None) -> bool:
         """Return whether a token that is limited to apps or to domains covers a certificate."""
@@ -458,7 +559,11 @@ class CertificateControl(Endpoints, tag="certificates"):
         if not exists:
             raise _unknown(name)
         await self._audit_change(call, "certificate.renew", name, app_id=app_id)
-        return Reply(None, 204)
+        if "renew" in listing.describe_order(self._served, orders.view, name)["actions"]:
+            return Reply(None, 204)
+        message = f"visitors keep getting the upload or file for {name} until it is removed"
+        warning = Effect(supplied_key(name), "ineffective", message)
+        return Reply(None, 204, headers={WARNINGS_HEADER: json.dumps([warning.as_json()])})
 
     @endpoint(
         "PUT",
@@ -466,17 +571,23 @@ class CertificateControl(Endpoints, tag="certificates"):
         ResponseSpec(200, "The certificate was stored.", CertificateResource),
         ResponseSpec(201, "A certificate without renewal was created.", CertificateResource),
         ResponseSpec(400, "The certificate is invalid. `cause` gives the reason."),
+        ResponseSpec(409, "Visitors may reject it, so replacing a working one needs `force`."),
         versioned=True,
         scope=OperationScope.TENANTS,
         for_domains=True,
     )
-    async def replace_certificate(self, call: ApiRequest, body: CertificateWrite) -> Reply:
+    async def replace_certificate(
+        self, call: ApiRequest, query: UploadQuery, body: CertificateWrite
+    ) -> Reply:
         """Upload a certificate.
 
         All gateways serve it within seconds, and you can upload it before the hostname receives
         traffic. The gateways order a replacement when one sixth of its lifetime is left. A tenant
         can upload only for its apps' verified domains and hostnames, and its certificate is served
         only for the hostname in the path.
+
+        The response has a warning if browsers may reject the certificate. If that would affect
+        visitors who accept the current certificate, the upload needs `force`.
 
         With `renew: false`, no CA is needed, and the certificate stays until you delete it. This
         requires a platform or controller token. Preconditions and `wait` apply only in this case.
@@ -486,7 +597,8 @@ class CertificateControl(Endpoints, tag="certificates"):
 
     async def _upload(self, call: ApiRequest, body: CertificateWrite) -> Reply:
         # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
-        from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused
+        from smartgw.features.certificates.supplied.checks import check_loadable
+        from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_upload
 
         if body.listener or body.labels or body.tenant or call.conditions:
             message = "must be false to use listener, labels, tenant or preconditions"
@@ -497,13 +609,23 @@ class CertificateControl(Endpoints, tag="certificates"):
         name = parameter(canonical_hostname, call.path["hostname"], "hostname")
         orders = self._orders(call)
         app_id = self._authorize_write(call, name)
-        if body.hostnames and body.hostnames != orders.view.describe(name)["hostnames"]:
+        hostnames = orders.view.describe(name)["hostnames"]
+        if body.hostnames and body.hostnames != hostnames:
             raise BadBody(("/renew", "must be false to choose the hostnames"))
         uploader = None if call.can_access(None) else self._tenant_of(app_id)
+        pem = body.certificate.encode(), body.key.encode()
         try:
-            before, after = await orders.runner.upload(
-                name, body.certificate.encode(), body.key.encode(), uploader=uploader or ""
-            )
+            parsed = load_upload(*pem, time.time(), hostnames)
+            try:
+                check_loadable(parsed)
+            except ValueError as error:
+                raise BadBody(("/certificate", str(error))) from None
+            # The handshake also finds the platform's upload for the subdomains that it lists.
+            below = {each for each in parsed.names if each.partition(".")[2] == name}
+            names = frozenset(hostnames if uploader else {*hostnames, *below})
+            upload = replace(parsed, names=names, uploaded=True, record=certificate_key(name))
+            warning = self._review(call, upload, overwritten=orders.view.stored(name))
+            before, after = await orders.runner.upload(name, *pem, uploader=uploader or "")
         except CertificateRefused as refused:
             message = f"{refused}; {REJECTION_HINTS[refused.reason]}"
             details = {"cause": refused.reason.value}
@@ -520,7 +642,38 @@ class CertificateControl(Endpoints, tag="certificates"):
             before=_audit_summary(before),
             after=_audit_summary(after),
         )
-        return Reply(_renewed_json(call, orders.view, name))
+        if warning:
+            key = supplied_key(name) if app_id is None else app_key(app_id)
+            warn(self._context.state, Effect(key, "notice", warning))
+        return Reply(self._order_json(call, orders.view, name))
+
+    def _review(
+        self,
+        call: ApiRequest,
+        upload: Certificate,
+        *,
+        overwritten: Certificate | None,
+        others: Collection[SuppliedCertificate] = (),
+        listener: str | None = None,
+    ) -> str:
+        """Return a warning about an upload, or "". Raises ApiError if the upload needs `force`."""
+        from smartgw.features.certificates.uploads import review_upload
+
+        review = review_upload(
+            self._served,
+            upload,
+            overwritten=overwritten,
+            others=others,
+            listener=listener,
+            now=time.time(),
+        )
+        if review.broken and not call.query.force:
+            text = f"{review.broken} would lose a working certificate, and {review.warning}"
+            effect = Effect(supplied_key(review.broken), "removed", text, needs_force=True)
+            message = f"nothing was stored, because {text}; to upload it anyway, set force"
+            details = {"warnings": [effect.as_json()]}
+            raise ApiError(409, "needs_force", message, extra_fields=details)
+        return review.warning
 
     async def _supply(self, call: ApiRequest, body: CertificateWrite) -> Reply:
         # Imported lazily, because most gateways have no supplied certificates.
@@ -541,14 +694,17 @@ class CertificateControl(Endpoints, tag="certificates"):
         except ValueError as error:
             raise BadBody(("/certificate", str(error))) from None
 
+        warning = ""
+
         def make(before: Record | None) -> Record:
+            nonlocal warning
             count = len(self._context.state.listed(SUPPLIED_CERTIFICATES.prefix))
             if before is None and count >= MAX_CERTIFICATES:
                 raise state_conflict(
                     f"there are already {count} uploads without renewal; delete unused ones"
                 )
             previous = before.sealed if isinstance(before, SuppliedCertificate) else ""
-            return SuppliedCertificate(
+            record = SuppliedCertificate(
                 id=name,
                 tenant=body.tenant,
                 listener=body.listener,
@@ -560,8 +716,27 @@ class CertificateControl(Endpoints, tag="certificates"):
                 not_after=parsed.not_after,
                 labels=tuple(sorted(body.labels.items())),
             )
+            # A failed condition takes precedence over the advice to use force.
+            self._records.check_conditions(call, self._context.state.stored(key))
+            warning = self._review_supplied(call, record)
+            return record
 
-        return await self._records.change(call, key, make, {"certificate": name})
+        reply = await self._records.change(call, key, make, {"certificate": name})
+        if warning:
+            warn(self._context.state, Effect(key, "notice", warning))
+        return self._with_observed(call, key, reply)
+
+    def _review_supplied(self, call: ApiRequest, record: SuppliedCertificate) -> str:
+        stored = self._context.state.listed_records(SUPPLIED_CERTIFICATES.prefix, type(record))
+        neighbors = {other.id: other for other in stored if other.listener == record.listener}
+        before = neighbors.pop(record.id, None)
+        return self._review(
+            call,
+            record.described,
+            overwritten=None if before is None else before.described,
+            others=neighbors.values(),
+            listener=record.listener,
+        )
 
     def _supplied_hostnames(self, name: str, body: CertificateWrite) -> tuple[str, ...]:
         """Return the sorted hostnames of an upload without renewal. Raises ApiError."""
@@ -725,36 +900,28 @@ async def _page(entries: Iterable[_Entry | None], query: CertificatesQuery) -> d
 
 def _resource(**fields: Any) -> dict[str, Any]:
     """Return a `CertificateResource`, given the fields that apply, with times in Unix seconds."""
-    resource = dict.fromkeys(CertificateResource.model_fields) | {"labels": {}, "failures": 0}
+    resource = dict.fromkeys(CertificateResource.model_fields) | {
+        "labels": {},
+        "failures": 0,
+        "actions": [],
+    }
     times = ("not_after", "next_order_at", "since")
     return resource | fields | {name: rfc3339(fields[name]) for name in times if fields.get(name)}
 
 
-def _renewed_json(call: ApiRequest, view: "CertificateStatus", name: str) -> dict[str, Any]:
-    status = view.describe(name)
-    return _resource(**(status if call.can_access(None) else for_tenant(status)))
-
-
-def _unrenewed_json(
-    name: str, source: str, hostnames: Iterable[str], not_after: float
-) -> dict[str, Any]:
-    return _resource(
-        name=name,
-        source=source,
-        renew=False,
-        hostnames=sorted(hostnames),
-        state="valid" if time.time() < not_after else "missing",
-        not_after=not_after,
-    )
-
-
 def _supplied_json(_: ConfigState, record: SuppliedCertificate) -> dict[str, Any]:
-    return _unrenewed_json(record.id, "uploaded", record.hostnames, record.not_after) | {
-        "listener": record.listener,
-        "labels": dict(record.labels),
-        "tenant": record.tenant,
-        "fingerprint": record.fingerprint,
-    }
+    return _resource(
+        name=record.id,
+        source="uploaded",
+        renew=False,
+        hostnames=sorted(record.hostnames),
+        state="valid" if time.time() < record.not_after else "missing",
+        not_after=record.not_after,
+        listener=record.listener,
+        labels=dict(record.labels),
+        tenant=record.tenant,
+        fingerprint=record.fingerprint,
+    )
 
 
 def _audit_summary(record: "CertificateRecord | None") -> dict[str, object] | None:

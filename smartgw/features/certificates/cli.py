@@ -1,11 +1,14 @@
 """`smartgw certs`: manages ordered, uploaded and file certificates."""
 
 import argparse
+import shlex
 import tomllib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from smartgw.base.hostnames import canonical_hostname
 from smartgw.client.client import LONG_TIMEOUT, ApiClient, action, connect, segment
 from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
@@ -43,9 +46,8 @@ def _upload(args: argparse.Namespace) -> int:
     body: dict[str, Any] = {"certificate": _read_pem(args.certificate), "key": _read_pem(args.key)}
     api = connect(args)
     path = f"{_PATH}/{segment(args.name)}"
-    current = api.request("GET", path)
-    # Only an upload without renewal has a version. Replacing it keeps the omitted options.
-    before = current.body if current.etag else {}
+    # Replacing an upload without renewal keeps the omitted options.
+    before = _unrenewed_upload(api, args.name)
     if before and not args.no_renew:
         raise CommandError(f"{args.name} is not renewed; add --no-renew, or delete it first")
     condition = {}
@@ -55,13 +57,25 @@ def _upload(args: argparse.Namespace) -> int:
         body = {**before, **body, "renew": False, "hostnames": hostnames}
         if args.listener is not None:
             body["listener"] = args.listener or None
-        condition = {"If-Match": str(current.etag)} if before else {"If-None-Match": "*"}
-    result = api.result(api.request("PUT", path, body, condition))
+        condition = {"If-Match": f'"{before["etag"]}"'} if before else {"If-None-Match": "*"}
+    query = "?force=true" if args.force else ""
+    result = api.result(api.request("PUT", path + query, body, condition))
     names = ", ".join(result["hostnames"])
-    lines = [f"Uploaded the certificate for {names}. All gateways will serve it within seconds."]
+    effect = "All gateways will serve it within seconds."
+    if result["state"] in ("unused", "missing") or result.get("served_by"):
+        effect = f"To see what visitors get, run: smartgw certs show {shlex.quote(args.name)}"
+    lines = [f"Uploaded the certificate for {names}. {effect}"]
     if args.no_renew:
         lines.append(f"Replace it before {result['not_after']}.")
     return print_result(args, result, lines)
+
+
+def _unrenewed_upload(api: ApiClient, name: str) -> Item:
+    """Return the upload without renewal of this name, even if it is not served, or else {}."""
+    with suppress(ValueError):
+        name = canonical_hostname(name) if "." in name else name
+    rows = api.get(f"{_PATH}?renew=false&match={segment(name)}")["certificates"]
+    return next((row for row in rows if row["name"] == name and row["etag"]), {})
 
 
 def _ca_details(args: argparse.Namespace, path: str) -> Any:
@@ -148,6 +162,8 @@ def _reason(certificate: Item) -> object:
     has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
     if has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge":
         return "optional wildcard; needs a DNS provider or a delegated zone"
+    if certificate["state"] == "untrusted":
+        return certificate["warning"].partition(";")[0]
     return certificate["reason"]
 
 
@@ -156,7 +172,9 @@ def _detail_lines(certificate: Mapping[str, Any]) -> Iterator[str]:
         ("hostnames", ", ".join(certificate["hostnames"])),
         ("app", certificate["app_id"]),
         ("state", certificate["state"]),
+        ("warning", certificate.get("warning")),
         ("source", certificate["source"]),
+        ("served by", certificate.get("served_by")),
         ("renewal", "automatic" if certificate["renew"] else "manual"),
         ("listener", certificate["listener"]),
         ("expires", certificate["not_after"]),
@@ -218,6 +236,11 @@ COMMAND = Command(
             ),
             remove_option("--hostname", "hostnames", metavar="NAME"),
             argument("--listener", metavar="NAME", help='named listener, or "" for listen.https'),
+            argument(
+                "--force",
+                action="store_true",
+                help="replace a working certificate even if browsers may reject this one",
+            ),
             run=_upload,
         ),
         "delete": _CERTIFICATES.delete_action("delete an uploaded certificate"),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.problems import SETTING_MISSING
 from smartgw.features.certificates.api import CertificateControl
@@ -21,6 +22,7 @@ from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
 from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
+from smartgw.features.certificates.served import ServedCertificates, is_supplied, trust_in
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
 from smartgw.features.certificates.supplied.records import SUPPLIED_CERTIFICATES
 from smartgw.features.certificates.supplied.service import SuppliedCertificates
@@ -30,6 +32,7 @@ from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.nats_connection import bucket_findings
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
+from smartgw_dns.zones.records import read_name
 from smartgw_hosts.keyfile import KeyFileError
 
 if TYPE_CHECKING:
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder
 
 _WORKER_POLL_SECONDS: Final = 0.01
+_TXT: Final = 16
 
 
 class CertificatesFeature(Feature):
@@ -66,10 +70,24 @@ class CertificatesFeature(Feature):
         self._receiver_error = ""
         self.on_change: list[Callable[[str], None]] = []
         """Callbacks that get a hostname, a wildcard or "*" whose `coverage` may have changed."""
-        self._supplied = SuppliedCertificates(context)
+        self._served = ServedCertificates(context, lambda: self.service)
+        self._supplied = SuppliedCertificates(context, self._served.is_shadowed)
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.answers_dns_challenge = self._answers_dns_challenge
+
+    def _answers_dns_challenge(self, name: str) -> bool:
+        """Return whether a name is in a hosted zone, or in one that accepts dynamic updates."""
+        if self.service is None:
+            return False
+        updates = self.context.settings.section(AcmeConfig).dns_updates
+        is_updated = any(name.endswith(f".{each.zone.lower().rstrip('.')}") for each in updates)
+        return (
+            is_updated or self._dns.nameserver.catalog.find(read_name(f"{name}."), _TXT) is not None
+        )
 
     def routes(self) -> Iterable[BoundOperation]:
-        control = CertificateControl(lambda: self.service, self.context)
+        control = CertificateControl(lambda: self.service, self._served, self.context)
         remote = RemoteCertificatesApi(
             self.context, lambda: None if self.service is None else self.service.remote
         )
@@ -83,28 +101,33 @@ class CertificatesFeature(Feature):
 
     def coverage(self, hostname: str) -> Coverage | None:
         """Describe the certificate that clients get, or return None if the name needs none."""
-        served = self.context.data_plane.local.listeners.certificates
-        if served is None:
+        if self.context.data_plane.local.listeners.certificates is None:
             return None
         stored = Coverage(managed=self._enabled or self._receiver is not None)
         if self.service is not None:
             stored = self.service.view.coverage(hostname)
             if self.service.scheduler.is_planning:
                 stored = replace(stored, managed=True)
-        # Loading every certificate would evict the busy ones from the cache for handshakes.
-        now = time.time()
         # A replaced process may lack the newest key, and loading would log that as an error.
-        if stored.is_current(now) or (stored.key_error and self.context.is_replaced):
+        if stored.key_error and self.context.is_replaced:
             return stored
-        other = served.find_any(hostname)
-        if other is None and not stored.managed and hostname.endswith(".localhost"):
-            return None  # browsers treat plain HTTP as secure for these names
-        if other is None:
-            return stored
+        chosen = self._served.find(hostname)
+        if chosen is None:
+            if not stored.managed and hostname.endswith(".localhost"):
+                return None  # browsers treat plain HTTP as secure for these names
+            return stored if stored.key_error else replace(stored, not_before=0, not_after=0)
         actual = replace(
-            stored, not_before=other.not_before, not_after=other.not_after, key_error=""
+            stored,
+            not_before=chosen.not_before,
+            not_after=chosen.not_after,
+            key_error="",
+            trust=trust_in(chosen),
         )
-        return stored if stored.key_error and not actual.is_valid(now) else actual
+        if not actual.is_valid(time.time()):
+            return stored if stored.key_error else actual
+        # An order replaces an expiring file, but is not served in place of a supplied certificate.
+        is_pinned = is_supplied(chosen) and chosen.uploaded
+        return replace(actual, managed=False, error="") if is_pinned else actual
 
     def _notify(self, pattern: str) -> None:
         for listener in self.on_change:

@@ -5,7 +5,7 @@ import base64
 import contextlib
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, replace
 from math import ceil
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -42,14 +42,16 @@ from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import app_of_claim, get_app, name_holder, serving_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.domains import hints, lifecycle
-from smartgw.features.domains.addresses import GatewayAddresses
+from smartgw.features.domains.addresses import LOOKUP_TIMEOUT, GatewayAddresses
 from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.moves import movable_from
 from smartgw.features.domains.names import NameRefused, canonical_domain, proof_domain
 from smartgw.features.domains.proofs import (
     DomainProof,
     ProofFailure,
     ProofVerdict,
     cname_target,
+    delegation_target,
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, DomainLabels, get_claim
@@ -141,8 +143,8 @@ class DomainRecord(Model):
 
     required: bool = Field(
         description=(
-            "The required records together prove ownership and route traffic. Any other record is "
-            "an alternative to the required records that have the same purpose."
+            "The required records together make the domain live. Any other record is an "
+            "alternative to the required records that have the same purpose."
         )
     )
     verified: bool = Field(
@@ -155,6 +157,9 @@ class DomainRecord(Model):
         description="The method by which the record proves ownership, or null if it does not."
     )
     routes: bool = Field(description="Whether the record sends visitors to the gateways.")
+    for_certificate: bool = Field(
+        description="Whether the domain's certificate needs the record, whatever proves ownership."
+    )
     type: str = Field(
         description="The record type, or `file` for a file on the domain's web server.",
         examples=["CNAME"],
@@ -199,6 +204,12 @@ class Domain(Model):
         description="The hostname that resolves to the gateways' addresses for this domain.",
         examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
     )
+    movable_from: str | None = Field(
+        description=(
+            "Another of your apps that serves the domain. To move the domain without a DNS change, "
+            "claim it with `from`."
+        )
+    )
     checks: dict[str, DomainCheck] = Field(description="The check results, keyed by cluster.")
     next_check_at: Time | None = Field(description="When the domain will be checked next.")
     etag: str
@@ -216,14 +227,19 @@ _PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
 
 
 class Domains(Endpoints, tag="domains"):
-    """The custom domains of apps. The settings may let sessions read, claim and check them."""
+    """The custom domains of apps. The settings may let sessions read, claim and check them.
+
+    `find_zone` looks up a domain's DNS zone, and returns "" if it cannot tell.
+    """
 
     def __init__(
         self,
         gateway: Context,
         watcher: "Callable[[], DomainWatcher | None]",
         addresses: GatewayAddresses,
+        find_zone: Callable[[str], Awaitable[str]],
     ) -> None:
+        self._find_zone = find_zone
         self._addresses = addresses
         self._waiters = Waiters()
         self._gateway = gateway
@@ -275,7 +291,10 @@ class Domains(Endpoints, tag="domains"):
         assert isinstance(reply.body, dict)
         has_apex = any(item["domain"] == item["zone"] for item in reply.body["domains"])
         if has_apex and await self._addresses.refresh():
-            return await self._records.page(call, "domains", matches)
+            reply = await self._records.page(call, "domains", matches)
+            assert isinstance(reply.body, dict)
+        for item in reply.body["domains"]:
+            self._add_move(call, item)
         return reply
 
     @endpoint(
@@ -342,13 +361,15 @@ class Domains(Endpoints, tag="domains"):
         if body.source is not None and await self._transfer(call, domain, body.source, app_id):
             return await self._read(call, domain, app_id)
 
+        zone = ""
+
         def make(before: Record | None) -> DomainClaim:
             assert before is None or isinstance(before, DomainClaim)
             # A failed condition takes precedence over the advice to use force.
             self._records.check_conditions(call, store.state.stored(key))
             claim = requested_claim(before, domain, app_id, mapped=body.mapped, labels=body.labels)
             _check_labels(call, before, claim)
-            return claim
+            return replace(claim, zone=claim.zone or zone)
 
         before = get_claim(store.state, domain, app_id)
         # Fail early, because `_check_contested` may release another app's claim.
@@ -358,6 +379,10 @@ class Domains(Endpoints, tag="domains"):
         # After a conflict, the write below finds out whether the domain is free.
         with contextlib.suppress(Conflict):
             await self._check_contested(watcher, before, mapped=body.mapped)
+        if not claim.zone and claim != before:
+            # The response lists the records, which depend on the zone.
+            zone = await self._look_up_zone(domain)
+            claim = replace(claim, zone=zone)
         await self._refresh_addresses(claim)
         subject = {"domain": domain, "app_id": app_id}
         try:
@@ -368,7 +393,17 @@ class Domains(Endpoints, tag="domains"):
             raise
         if claim != before:
             watcher.check_soon(key)
+        self._add_move(call, reply.body)
         return reply
+
+    async def _look_up_zone(self, domain: str) -> str:
+        """Return the zone of a new claim, or "" to leave that to its first check."""
+        name = proof_domain(domain)
+        if name != registered_domain(name):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT):
+                    return await self._find_zone(domain)
+        return ""
 
     async def _transfer(self, call: ApiRequest, domain: str, source: str, app_id: str) -> bool:
         """Move a domain and its token to another app. Return False if that app already has it.
@@ -505,7 +540,17 @@ class Domains(Endpoints, tag="domains"):
 
     async def _read(self, call: ApiRequest, domain: str, app_id: str) -> Reply:
         await self._refresh_addresses(get_claim(loaded_store(self._gateway).state, domain, app_id))
-        return self._records.read(call, domain_key(domain, app_id), domain, cacheable=False)
+        reply = self._records.read(call, domain_key(domain, app_id), domain, cacheable=False)
+        self._add_move(call, reply.body)
+        return reply
+
+    def _add_move(self, call: ApiRequest, body: Any) -> None:
+        """Name the app that serves a domain, but only to a caller who may move it from there."""
+        state = loaded_store(self._gateway).state
+        claim = get_claim(state, body["domain"], body["app_id"])
+        source = None if claim is None else movable_from(state, claim)
+        if source and call.service.role is not Role.SESSION:
+            body["movable_from"] = source if call.service.permissions.covers_app(source) else None
 
     async def _refresh_addresses(self, claim: DomainClaim | None) -> None:
         if claim is not None and claim.domain == _zone_of(claim):
@@ -528,8 +573,13 @@ class Domains(Endpoints, tag="domains"):
         base = self._gateway.settings.base_domain
         shared = shared_token(state, claim)
         target = cname_target(shared or claim.token, base)
+        answers_challenge = self._gateway.extensions.answers_dns_challenge
+        can_delegate = bool(claim.token) and answers_challenge(delegation_target(claim.token, base))
+        ownership = hints.expected_records(
+            claim.domain, claim.app_id, claim.token, base, zone, shared, can_delegate=can_delegate
+        )
         records = hints.with_routing(
-            hints.expected_records(claim.domain, claim.app_id, claim.token, base, zone, shared),
+            ownership,
             domain=claim.domain,
             zone=zone,
             target=target,
@@ -555,6 +605,7 @@ class Domains(Endpoints, tag="domains"):
                 if claim.token
             ],
             "target": target if claim.token else "",
+            "movable_from": None,
             "checks": {
                 cluster: {
                     "at": rfc3339(result.at),

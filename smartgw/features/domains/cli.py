@@ -1,9 +1,10 @@
 """`smartgw domains`: adds, checks and removes custom domains."""
 
 import argparse
+import shlex
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from smartgw.client.client import (
     LONG_TIMEOUT,
@@ -19,6 +20,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_lines, print_result
 from smartgw.client.parser import Command, argument, key_value
 from smartgw.client.resource import Item, Resource
+from smartgw.telemetry.status_reasons import AppReason, CertificateReason
 
 EXAMPLES = """\
 `create` prints the records to add at your DNS provider, and reports progress until the domain is
@@ -158,6 +160,9 @@ def _add(args: argparse.Namespace) -> int:
     waiting = [claim for claim in domains if not _is_live(claim)]
     if not args.json:
         print_lines(_instructions(waiting, show_all=False))
+        if args.no_wait:
+            for claim in waiting:
+                print_lines(_status_lines(claim) if claim.get("movable_from") else ())
     if not args.no_wait:
         domains = _wait(api, args, domains)
     return print_result(args, {"domains": domains}, ())
@@ -222,7 +227,7 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
     """Yield the required DNS records, and with `show_all` also their alternatives."""
     for claim in domains:
         required = [record for record in claim["records"] if record["required"]]
-        if not required:
+        if not required or (claim.get("movable_from") and not show_all):
             continue
         advice = _advice(claim, required)
         yield f"{claim['domain']}: {advice} in the zone {claim['zone']}"
@@ -278,6 +283,18 @@ def _status_lines(claim: Item) -> Iterator[str]:
     yield f"{summary}: {status['message']}" if status["reason"] else summary
     if status["next_step"]:
         yield f"  Next step: {status['next_step']}"
+    # The status is written for the domain's owner, so it has no commands.
+    domain, app = shlex.quote(claim["domain"]), shlex.quote(claim["app_id"])
+    if source := claim.get("movable_from"):
+        move = f"smartgw domains create {domain} --app {app} --from {shlex.quote(source)}"
+        yield f"  App {source} serves the domain. To move it, run: {move}"
+    elif status["reason"] in get_args(AppReason):
+        yield f"  For details, run: smartgw apps show {app}"
+    elif status["reason"] in get_args(CertificateReason):
+        if status["reason"] != "certificate_pending":
+            yield f"  For details, run: smartgw certs show {domain}"
+    elif any(check["reason"] == "gateway_resolver" for check in claim["checks"].values()):
+        yield "  For details, run: smartgw status"
 
 
 COMMAND = Command(

@@ -45,7 +45,9 @@ class DomainsFeature(Feature):
         self._dns = dns
         self._directory_hash: str | None = None
         self.running_watcher: DomainWatcher | None = None
-        self.api = Domains(context, self.watcher, GatewayAddresses(self._resolve_targets))
+        self.api = Domains(
+            context, self.watcher, GatewayAddresses(self._resolve_targets), self._find_zone
+        )
         if context.store is not None:
             context.store.checks.append(
                 partial(warn_about_removed_bases, is_member=context.is_member)
@@ -84,6 +86,12 @@ class DomainsFeature(Feature):
         # With split-horizon DNS, the gateways may see addresses that are useless to visitors.
         check_address = self._dns.nameserver.check_address
         return [ip for ip in await self._resolver.addresses(name) if check_address(ip) is None]
+
+    async def _find_zone(self, domain: str) -> str:
+        # Imported lazily, because most gateways have no custom domains.
+        from smartgw.features.domains.prober import known_zone, query_zone
+
+        return known_zone(await query_zone(self._resolver, domain))
 
     async def _reaches_gateways(self, domain: str) -> bool:
         probe = self.context.extensions.reaches_gateways

@@ -2,10 +2,17 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 from smartgw.features.domains import proofs
-from smartgw.features.domains.names import proof_domain
+from smartgw.features.domains.names import is_wildcard, proof_domain
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding
+
+# Platforms show this advice to their customers, who have neither the CLI nor the settings.
+ASK_SUPPORT: Final = "contact support if this lasts"
+PLATFORM_FAULT: Final = (
+    f"nothing needs to change at the domain; the cause is on the platform's side, so {ASK_SUPPORT}"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +25,7 @@ class ProofRecord:
         name: The fully qualified name.
         text: A description of what the record does.
         routes: Whether the record sends visitors to the gateways.
+        for_certificate: Whether the domain gets no certificate without the record.
         required: False if the record is an alternative to a required one.
     """
 
@@ -28,13 +36,24 @@ class ProofRecord:
     value: str
     text: str
     routes: bool = False
+    for_certificate: bool = False
     required: bool = False
 
 
 def expected_records(
-    domain: str, app_id: str, token: str, base: str, zone: str, shared_token: str = ""
+    domain: str,
+    app_id: str,
+    token: str,
+    base: str,
+    zone: str,
+    shared_token: str = "",
+    *,
+    can_delegate: bool = False,
 ) -> tuple[ProofRecord, ...]:
-    """Return the records that can prove a domain, simplest first. Any one of them is enough."""
+    """Return the records that can prove a domain, best first. Any one of them is enough for that.
+
+    `can_delegate` is whether the gateways can answer the DNS challenges that are delegated to them.
+    """
     name = proof_domain(domain)
     txt = ProofRecord(
         DomainProof.TXT,
@@ -68,7 +87,12 @@ def expected_records(
         text="proves ownership if you cannot change DNS",
     )
     # A CNAME cannot coexist with the other records at a zone apex (RFC 1034 3.6.2).
+    candidates: Sequence[ProofRecord]
     candidates = (txt, delegation, file) if name == zone else (shared, cname, txt, delegation, file)
+    if can_delegate and is_wildcard(domain):
+        # A CA validates a wildcard only through DNS.
+        text = "proves ownership, and lets the gateways get the wildcard's certificate"
+        candidates = (replace(delegation, text=text, for_certificate=True), txt)
     possible = proofs.possible_proofs(domain, shared=bool(shared_token))
     return tuple(record for record in candidates if record.proof in possible)
 
@@ -107,7 +131,8 @@ def with_routing(
         routing = []
     else:
         routing = [ownership[0] if ownership[0].routes else routing_record("CNAME", target)]
-    required = [chosen, *routing]
+    validation = [record for record in ownership if record.for_certificate and record != chosen]
+    required = [chosen, *validation, *routing]
     alternatives = [record for record in candidates if record not in required]
     return [replace(record, required=True) for record in required] + alternatives
 
@@ -153,16 +178,15 @@ def hint(
                 "wait for its TTL to expire",
             )
         case ProofFailure.GATEWAY_RESOLVER:
-            return (
-                "the gateway's own DNS resolver does not answer",
-                "leave the domain's records as they are; the operator must repair "
-                "/etc/resolv.conf or domains.resolvers",
-            )
+            if finding == proofs.PORT_BLOCKED:
+                why = "the gateway cannot reach the domain's name servers on outbound port 53"
+                return f"{why}, although they answer its resolver", PLATFORM_FAULT
+            return "the gateway's own DNS resolver does not answer", PLATFORM_FAULT
         case ProofFailure.NO_ANSWER:
             return (
                 f"the domain's name servers do not answer ({seen or 'timeout'})",
-                "check that the domain is registered and that they are running; if their "
-                "addresses are private, the operator must allow them in domains.private_networks",
+                "check that the domain is registered, and that its name servers have its zone and "
+                "are reachable from the internet",
             )
         case ProofFailure.DNSSEC_BOGUS:
             return (
@@ -177,7 +201,7 @@ def hint(
         case ProofFailure.HTTP_UNREACHABLE:
             return (
                 f"no web server answers for {expected_record.name} ({seen})",
-                f"start it, or {_txt_instruction(records)}",
+                f"if it is running, the gateways cannot reach it, so {_txt_instruction(records)}",
             )
         case ProofFailure.ADDRESS_REFUSED:
             return (
@@ -194,6 +218,14 @@ def routing_step(domain: str, zone: str, target: str) -> str:
         )
     host, _ = _host_and_name(domain, zone)
     return f"Delete any A and AAAA records of {host}, and set CNAME {host} to {target}."
+
+
+def certificate_step(records: Sequence[ProofRecord]) -> str:
+    """Return what the owner does about a wildcard whose DNS challenge cannot be answered."""
+    needed = next((record for record in records if record.for_certificate), None)
+    if needed is None:
+        return "provide your own wildcard certificate, or ask support to enable automatic ones"
+    return _instruction(needed)
 
 
 def _txt_instruction(records: Sequence[ProofRecord]) -> str:

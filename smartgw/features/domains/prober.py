@@ -4,6 +4,7 @@ The HTTP proof is fetched only from allowed addresses.
 """
 
 import asyncio
+import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
@@ -27,7 +28,7 @@ from smartgw.features.domains.proofs import (
     ProofVerdict,
 )
 from smartgw.features.domains.public_suffixes import registered_domain
-from smartgw_dns.authority import NameServerClient
+from smartgw_dns.authority import NameServerClient, ZoneAnswers
 from smartgw_dns.dns_answer import DnsAnswer
 
 FETCH_TIMEOUT: Final = 5.0
@@ -112,13 +113,34 @@ class Claim(Protocol):
 class CheckResult:
     """The result of a check: the deciding proof, its finding and the domain's zone.
 
-    `is_reassigned` means that the domain's CNAME record leads to another app's target.
+    `zone` is "" if no name server answered. `is_reassigned` means that the domain's CNAME record
+    leads to another app's target.
     """
 
     proof: DomainProof
     finding: ProofFinding
     zone: str
     is_reassigned: bool = False
+
+
+async def query_zone(resolver: NameServerClient, domain: str) -> ZoneAnswers:
+    """Ask for the SOA record of the zone in which a domain's records belong."""
+    name = proof_domain(domain)
+    while True:
+        response = await resolver.query(name, "SOA", registered_domain(name))
+        # The answer for an alias describes its target. An alias is in the zone of its parent.
+        is_alias = any(answer.target for answer in response.servers.values())
+        parent = name.partition(".")[2]
+        if not is_alias or not parent.endswith(f".{response.zone}"):
+            return response
+        name = parent
+
+
+def known_zone(soa: ZoneAnswers | None) -> str:
+    """Return the zone that `query_zone` has found, or "" if no name server answered."""
+    if soa is None or not any(answer.is_definitive for answer in soa.servers.values()):
+        return ""
+    return soa.zone
 
 
 class ProofProber:
@@ -154,53 +176,71 @@ class ProofProber:
         # A TXT record replaces the shared target, so that the domain can move to another app.
         first = DomainProof.TXT if was_shared else claim.proof
         possible = proofs.possible_proofs(claim.domain, shared=shared) if only is None else (only,)
-        zones: set[str] = set()
         findings: dict[DomainProof, ProofFinding] = {}
+        soa = None
         try:
             async with asyncio.timeout(CHECK_TIMEOUT):
                 for proof in sorted(possible, key=lambda proof: proof is not first):
                     findings[proof] = _TIMED_OUT
-                    findings[proof] = await self._check_proof(proof, claim, zones)
+                    soa = soa or await query_zone(self._resolver, claim.domain)
+                    findings[proof] = await self._check_proof(proof, claim)
                     if findings[proof].verdict is ProofVerdict.PROVEN:
                         break
         except TimeoutError:
             pass
         proof, finding = proofs.decisive_finding(findings, claim.proof)
         is_unanswered = any(each.reason is ProofFailure.NO_ANSWER for each in findings.values())
-        is_proven = finding.verdict is ProofVerdict.PROVEN
-        if not is_proven and is_unanswered and not await self._resolver.has_working_resolver():
-            finding = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.GATEWAY_RESOLVER)
+        if is_unanswered and finding.verdict is not ProofVerdict.PROVEN:
+            finding = await self._explain_no_answer(finding, soa)
         alias = findings.get(DomainProof.SHARED) or findings.get(DomainProof.CNAME)
         is_reassigned = (
             alias is not None
             and alias.reason is ProofFailure.OTHER_VALUE
             and self._reserved().has_hostname(alias.seen)
         )
-        return CheckResult(proof, finding, min(zones, key=len, default=""), is_reassigned)
+        return CheckResult(proof, finding, known_zone(soa), is_reassigned)
 
-    async def _check_proof(self, proof: DomainProof, claim: Claim, zones: set[str]) -> ProofFinding:
+    async def _explain_no_answer(
+        self, finding: ProofFinding, soa: ZoneAnswers | None
+    ) -> ProofFinding:
+        """Find out whether the domain or this gateway is the reason for a missing answer."""
+        if not await self._resolver.has_working_resolver():
+            return ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.GATEWAY_RESOLVER)
+        if soa is None or known_zone(soa) or finding.reason is not ProofFailure.NO_ANSWER:
+            return finding
+        if {answer.rcode for answer in soa.servers.values()} == {"timeout"}:
+            # The resolver cannot have this name in its cache, so it needs the same name servers.
+            name = f"{secrets.token_hex(8)}.{soa.zone}"
+            fits = len(name) <= HOSTNAME_BYTES
+            if fits and (await self._resolver.resolve(name, "A")).is_definitive:
+                return proofs.PORT_BLOCKED
+        errors = (
+            f"{server}: {'not authoritative' if answer.rcode == 'NOERROR' else answer.rcode}"
+            for server, answer in sorted(soa.servers.items())
+        )
+        return replace(finding, seen=soa.error or ", ".join(errors))
+
+    async def _check_proof(self, proof: DomainProof, claim: Claim) -> ProofFinding:
         match proof:
             case DomainProof.TXT:
-                return await self._check_txt(claim, zones)
+                return await self._check_txt(claim)
             case DomainProof.CNAME:
                 targets = [proofs.cname_target(claim.token, base) for base in self._bases()]
-                return await self._check_alias(
-                    claim, proof, name=claim.domain, rdtype="A", targets=targets, zones=zones
-                )
+                return await self._check_alias(claim, proof, claim.domain, "A", targets)
             case DomainProof.SHARED:
                 token = self._shared_token(claim.domain, claim.app_id)
                 targets = [proofs.cname_target(token, base) for base in self._bases() if token]
-                return await self._check_alias(claim, proof, claim.domain, "A", targets, zones)
+                return await self._check_alias(claim, proof, claim.domain, "A", targets)
             case DomainProof.DELEGATION:
                 name = proofs.delegation_name(claim.domain)
                 targets = [proofs.delegation_target(claim.token, base) for base in self._bases()]
-                return await self._check_alias(claim, proof, name, "CNAME", targets, zones)
+                return await self._check_alias(claim, proof, name, "CNAME", targets)
             case DomainProof.FILE:
                 return await self._check_file(claim)
 
-    async def _check_txt(self, claim: Claim, zones: set[str]) -> ProofFinding:
+    async def _check_txt(self, claim: Claim) -> ProofFinding:
         name = proofs.txt_name(claim.domain)
-        zone, answers = await self._query(name, "TXT", zones)
+        zone, answers = await self._query(name, "TXT")
         finding = proofs.evaluate_servers(claim.token, answers)
         if finding is None:
             response = await self._resolver.resolve(name, "TXT")
@@ -217,18 +257,11 @@ class ProofProber:
         return proofs.detect_misplaced(claim.token, finding, texts)
 
     async def _check_alias(
-        self,
-        claim: Claim,
-        proof: DomainProof,
-        name: str,
-        rdtype: str,
-        targets: Sequence[str],
-        zones: set[str],
+        self, claim: Claim, proof: DomainProof, name: str, rdtype: str, targets: Sequence[str]
     ) -> ProofFinding:
         alias_check, finding = AliasCheck(name, targets, self._reserved()), None
         while finding is None:
-            first = alias_check.name == name
-            zone, answers = await self._query(alias_check.name, rdtype, zones if first else None)
+            zone, answers = await self._query(alias_check.name, rdtype)
             finding = alias_check.feed(answers)
         if finding == PROVEN:
             # Query the CNAME, because the resolver may still cache the name's old addresses.
@@ -281,12 +314,8 @@ class ProofProber:
             results |= dict.fromkeys(await self._resolver.addresses(target))
         return tuple(results)
 
-    async def _query(
-        self, name: str, rdtype: str, zones: set[str] | None = None
-    ) -> tuple[str, Mapping[str, DnsAnswer]]:
+    async def _query(self, name: str, rdtype: str) -> tuple[str, Mapping[str, DnsAnswer]]:
         response = await self._resolver.query(name, rdtype, registered_domain(name))
-        if zones is not None:
-            zones.add(response.zone)
         return response.zone, response.servers
 
     async def _points_to_gateways(self, claim: Claim) -> bool:

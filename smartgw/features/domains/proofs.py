@@ -85,7 +85,10 @@ class ProofFinding:
 
 
 PROVEN: Final = ProofFinding(ProofVerdict.PROVEN)
-
+PORT_BLOCKED: Final = ProofFinding(
+    ProofVerdict.UNCLEAR, ProofFailure.GATEWAY_RESOLVER, "outbound port 53 is blocked"
+)
+"""The gateway cannot reach name servers that answer its resolver."""
 
 _WRONG_FILE: Final = ProofFinding(
     ProofVerdict.GONE, ProofFailure.HTTP_ANSWER, "200 with different content"

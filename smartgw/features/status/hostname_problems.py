@@ -20,6 +20,8 @@ HOSTNAME_MISCONFIGURED = ProblemType(
 )
 _SETUP: Final = "setup"
 """The cause of the names that have not worked yet, or whose owners have moved on."""
+_UNCHECKED: Final = "unchecked"
+"""The cause of the domains whose name servers the gateways cannot query."""
 
 
 class Name(NamedTuple):
@@ -56,7 +58,9 @@ def _cause_of(name: Name, status: Status) -> _Cause | None:
             return _Cause(HOSTNAME_MISCONFIGURED, _SETUP)
         case str(reason) if reason in ROUTING_REASONS or reason == "ownership_failing":
             return _Cause(HOSTNAME_MISCONFIGURED, reason)
-        # The certificates feature reports on the gateways' own certificates.
+        case "certificate_untrusted":
+            return _Cause(CERTIFICATE_NEEDED, "certificate_untrusted")
+        # The certificates feature reports all other problems of the gateways' own names.
         case str(reason) if name.app_id and reason.startswith("certificate_"):
             return None if reason == "certificate_pending" else _Cause(CERTIFICATE_NEEDED, reason)
     return None
@@ -77,16 +81,26 @@ class HostnameProblems:
         *,
         is_domain: bool = False,
         order: OrderFailure | None = None,
+        for_operator: Status | None = None,
     ) -> None:
-        """Record whether a name reaches the gateways, or remove the name if `status` is None."""
+        """Record whether a name reaches the gateways, or remove the name if `status` is None.
+
+        `for_operator` is a domain's ownership or routing status with the operator's next step.
+        """
         if (previous := self._causes.pop(name, None)) is not None:
             del self._groups[previous][name]
             self._findings = None
-        if status is None or (cause := _cause_of(name, status)) is None:
+        if status is None:
+            return
+        if for_operator is None or for_operator.reason != status.reason:
+            for_operator = status
+        cause = _cause_of(name, status)
+        if for_operator is not status and str(status.reason).startswith("ownership_"):
+            cause = _Cause(HOSTNAME_MISCONFIGURED, _UNCHECKED)
+        if cause is None:
             return
         # A customer who points a domain elsewhere must not page the operator.
         is_ours = not is_domain or cause.type is CERTIFICATE_NEEDED
-        for_operator = status
         if order is not None and cause.type is CERTIFICATE_NEEDED:
             for_operator = order.status
             cause = cause._replace(reason=f"{cause.reason} {order.code}".strip())

@@ -4,8 +4,9 @@ Each check returns a `Status`, and `combine` picks the one that matters most. Ti
 seconds.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.certificates.advice import advise
@@ -20,6 +21,10 @@ from smartgw.features.domains.proofs import ProofFailure, cname_target
 from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.features.domains.records import DomainClaim
 from smartgw.telemetry.status_reasons import OwnershipReason, RoutingReason
+from smartgw_dns.dns_answer import NO_PUBLIC_ADDRESS
+
+if TYPE_CHECKING:
+    from smartgw_certs.trust import Trust
 
 ORDER_SECONDS: Final = 300.0
 """How long a first certificate may take before it counts as missing."""
@@ -56,25 +61,44 @@ def following(previous: Status | None, status: Status, now: float) -> Status:
 
 
 def check_ownership(
-    claim: DomainClaim, *, base: str, quorum: int, held_by_other: bool, shared_token: str = ""
+    claim: DomainClaim,
+    *,
+    base: str,
+    quorum: int,
+    held_by_other: bool,
+    is_movable: bool = False,
+    shared_token: str = "",
+    can_delegate: bool = False,
 ) -> Status:
-    """Check a claim. `base` is the first base domain, and `quorum` is `domains.quorum`."""
+    """Check a claim.
+
+    Args:
+        base: The first base domain.
+        quorum: `domains.quorum`.
+        is_movable: Whether an app of the same tenant serves the domain and can hand it over.
+        shared_token, can_delegate: See `hints.expected_records`.
+    """
     if claim.state is ClaimState.ACTIVE:
         return live_since(claim.since)
     state = LiveState.PENDING
     if claim.state in ENDED_STATES:
         state = LiveState.DOWN
         reason, message, step = _ended_claim(claim, held_by_other=held_by_other)
+    elif is_movable:
+        reason = "domain_taken"
+        message = "Another app of the same account serves the domain."
+        step = "Move the domain from that app, which needs no DNS change."
     elif claim.state is ClaimState.PROVEN and claim.mapped:
         reason = "domain_taken"
         message = "Ownership is proven, but another app has the domain."
-        step = "Claim the domain again for details."
+        step = "Delete the other app's verification records from DNS, and add the domain again."
     elif claim.state is ClaimState.PROVEN:
         reason = "domain_unmapped"
         message = "Ownership is proven, but the domain is not mapped to the app."
-        step = "A service must map the domain before it is served."
+        step = sentence(f"wait for the platform to connect the domain, and {hints.ASK_SUPPORT}")
     else:
-        reason, why, step = _missing_proof(claim, base, quorum, shared_token)
+        records = _proof_records(claim, base, shared_token, can_delegate=can_delegate)
+        reason, why, step = _missing_proof(claim, records, quorum)
         message = f"Ownership is not proven: {why}."
         if claim.state is ClaimState.FAILING:
             state = LiveState.DEGRADED
@@ -102,8 +126,21 @@ def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[OwnershipR
     return "domain_released", "The domain was released.", step
 
 
+def _zone_of(claim: DomainClaim) -> str:
+    return claim.zone or registered_domain(proof_domain(claim.domain))
+
+
+def _proof_records(
+    claim: DomainClaim, base: str, shared_token: str, *, can_delegate: bool
+) -> Sequence[hints.ProofRecord]:
+    zone = _zone_of(claim)
+    return hints.expected_records(
+        claim.domain, claim.app_id, claim.token, base, zone, shared_token, can_delegate=can_delegate
+    )
+
+
 def _missing_proof(
-    claim: DomainClaim, base: str, quorum: int, shared_token: str
+    claim: DomainClaim, records: Sequence[hints.ProofRecord], quorum: int
 ) -> tuple[OwnershipReason, str, str]:
     """Return the reason, a phrase that explains it, and the next step."""
     failed = {cluster: check for cluster, check in claim.checks if check.finding.reason}
@@ -114,10 +151,6 @@ def _missing_proof(
         why = f"verified by {len(verified)} cluster(s), but {quorum} are required (domains.quorum)"
         return "ownership_pending", why, "Wait for the other clusters."
     check = next(iter(failed.values()))
-    zone = claim.zone or registered_domain(proof_domain(claim.domain))
-    records = hints.expected_records(
-        claim.domain, claim.app_id, claim.token, base, zone, shared_token
-    )
     why, fix = hints.hint(check.finding, check.proof, records)
     if verified:
         # After a DNS fix, one cluster sees the change before the others.
@@ -132,12 +165,27 @@ def _missing_proof(
     return "ownership_pending" if is_waiting else "ownership_incorrect", why, step
 
 
+def ownership_for_operator(status: Status, claim: DomainClaim) -> Status | None:
+    """Return an ownership status with the operator's fix, or None if the operator has none."""
+    if status.reason in (None, "domain_taken") or claim.state in ENDED_STATES:
+        return None
+    for _, check in claim.checks:
+        if check.finding.reason is ProofFailure.GATEWAY_RESOLVER:
+            return replace(status, next_step=sentence(advise(check.finding.reason).fix or ""))
+        if check.finding.seen == NO_PUBLIC_ADDRESS:
+            step = "If the name servers are private, allow them in domains.private_networks."
+            return replace(status, next_step=step)
+    return None
+
+
 def is_without_tls(coverage: Coverage | None) -> bool:
     """Return whether a hostname has no certificate, and none is going to be ordered."""
     return coverage is None or not (coverage.managed or coverage.not_after or coverage.key_error)
 
 
-def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> Status:
+def check_routing(
+    routing: Routing, coverage: Coverage | None, now: float, *, for_operator: bool = True
+) -> Status:
     """Check where a hostname leads. `coverage` is None if the gateways do not terminate TLS."""
     is_invalid = coverage is not None and coverage.not_after and not coverage.is_valid(now)
     # A CDN that rejects an invalid certificate is only a symptom.
@@ -153,11 +201,12 @@ def check_routing(routing: Routing, coverage: Coverage | None, now: float) -> St
     elif routing.reached:
         # A client that gets a wrong response does not try the other addresses.
         text = "Only some of the name's addresses lead to the gateways"
+    fix = advise(routing.failure, for_operator=for_operator).fix
     return Status(
         state=state,
         reason=cast(RoutingReason, routing.failure),
         message=f"{text} ({routing.detail})." if routing.detail else f"{text}.",
-        next_step=sentence(advise(routing.failure).fix or "check the CDN's settings"),
+        next_step=sentence(fix or "check the CDN's settings"),
         since=routing.since,
     )
 
@@ -166,12 +215,26 @@ def with_dns_step(status: Status, claim: DomainClaim, *, base: str, shared_token
     """Replace the general DNS advice of `check_routing` with the domain's own record."""
     if status.reason not in ("no_address", "wrong_address"):
         return status
-    zone = claim.zone or registered_domain(proof_domain(claim.domain))
     target = cname_target(shared_token or claim.token, base)
-    step = hints.routing_step(claim.domain, zone, target)
+    step = hints.routing_step(claim.domain, _zone_of(claim), target)
     if status.reason == "wrong_address":
         step += " If that server is your CDN, make it forward the Host header and /.well-known/."
     return replace(status, next_step=step)
+
+
+def with_delegation_step(
+    status: Status, claim: DomainClaim, *, base: str, can_delegate: bool
+) -> Status:
+    """Replace the general advice for a wildcard without a DNS challenge with its own record."""
+    step = hints.certificate_step(_proof_records(claim, base, "", can_delegate=can_delegate))
+    return replace(status, next_step=sentence(step))
+
+
+def for_domain_owner(serving: Status) -> Status:
+    """Return an app's status without the advice that is meant for those who run the app."""
+    if not serving.reason:
+        return serving
+    return replace(serving, next_step=sentence(hints.PLATFORM_FAULT))
 
 
 def internal_app(since: float) -> Status:
@@ -180,7 +243,7 @@ def internal_app(since: float) -> Status:
         state=LiveState.DOWN,
         reason="app_internal",
         message="The app is internal, so it is not served to visitors.",
-        next_step="Change the app's exposure to public.",
+        next_step=sentence(hints.PLATFORM_FAULT),
         since=since,
     )
 
@@ -196,10 +259,24 @@ def awaiting_probe(since: float) -> Status:
     )
 
 
+def _fails_in_browsers(trust: "Trust", routing: Routing) -> bool:
+    if routing.proxied:
+        return False  # visitors get the CDN's certificate, and the CDN has accepted ours
+    return trust.is_rejected or (trust.needs_cdn and routing.reached)
+
+
 def check_certificate(
     coverage: Coverage, routing: Routing, *, added: float, now: float, for_operator: bool = False
 ) -> Status:
     """Check a hostname's certificate. `added` is when the gateways began to serve the name."""
+    if coverage.trust and coverage.is_valid(now) and _fails_in_browsers(coverage.trust, routing):
+        return Status(
+            state=LiveState.DOWN,
+            reason="certificate_untrusted",
+            message=f"Browsers reject the connection, because {coverage.trust.problem}.",
+            next_step=sentence(coverage.trust.fix),
+            since=min(now, max(added, coverage.not_before)),
+        )
     if coverage.is_current(now):
         return live_since(min(now, coverage.issued_at or coverage.not_before))
     reason, text = coverage.condition(now)

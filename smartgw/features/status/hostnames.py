@@ -7,7 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import filterfalse
 from typing import Final
@@ -36,6 +36,8 @@ from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.certificates.probes.monitor import ProbeMonitor
 from smartgw.features.certificates.probes.verdict import Routing
 from smartgw.features.domains.feature import DomainsFeature
+from smartgw.features.domains.moves import movable_from
+from smartgw.features.domains.proofs import delegation_target
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGETS, shared_token
@@ -47,6 +49,7 @@ from smartgw.telemetry.metrics import Family
 
 _RECHECK_SECONDS: Final = 60.0
 """How often a name without a valid certificate is evaluated, even if nothing reports a change."""
+_REASSESS_SECONDS: Final = 3_600.0
 _UNPROBED: Final = Routing()
 
 
@@ -59,6 +62,7 @@ class _Entry:
         is_provisional: Whether the gateway was still loading certificates or discovering hosts.
         certificate: The expiry of its valid certificate, or 0 if it has none.
         order: Why the certificate could not be obtained or loaded, if that is known.
+        for_operator: A domain's ownership or routing status with the operator's next step.
         valid_until: When the passage of time may change the result.
         reachability: Whether visitors reach the gateways. `status` also considers the app.
     """
@@ -69,6 +73,7 @@ class _Entry:
     is_provisional: bool = True
     certificate: float = 0.0
     order: OrderFailure | None = None
+    for_operator: Status | None = None
     valid_until: float = math.inf
     reachability: Status | None = None
     status: Status | None = None
@@ -303,6 +308,10 @@ class HostnameStatuses:
             added = now if stored is None else stored.time
             entry = self._entries[app_id][hostname] = _Entry(claim=claim, added=added)
             self._apps_by_hostname[hostname] = (*self._apps_by_hostname.get(hostname, ()), app_id)
+        was_served = entry.claim is not None and entry.claim.served
+        if was_served != (claim is not None and claim.served):
+            # The status of the other claims to a domain depends on which app has it.
+            self._backlog.add(self._refresh_hostname, (hostname,))
         entry.claim = claim
         if claim is not None:
             entry.added = claim.since
@@ -321,6 +330,8 @@ class HostnameStatuses:
         app_id = name.app_id
         claim = entry.claim
         serving = self._serving(app_id) if app_id else None
+        if serving is not None and claim is not None:
+            serving = verdict.for_domain_owner(serving)
         status = reachability if serving is None else verdict.combine(reachability, serving)
         if not entry.is_provisional:
             reachability = verdict.following(entry.reachability, reachability, now)
@@ -334,6 +345,7 @@ class HostnameStatuses:
             reachability if is_expected else None,
             is_domain=claim is not None,
             order=entry.order,
+            for_operator=entry.for_operator,
         )
         self._set_status(name, entry, status)
 
@@ -342,6 +354,10 @@ class HostnameStatuses:
         ownership = verdict.live_since(entry.added) if claim is None else self._ownership(claim)
         entry.valid_until = math.inf
         entry.order = None
+        entry.for_operator = None
+        if claim is not None:
+            checked = claim.checked_by_members(self._context.is_member)
+            entry.for_operator = verdict.ownership_for_operator(ownership, checked)
         was_probed = entry.is_probed
         self._set_probed(name, entry, is_served=ownership.live)
         if not ownership.live:
@@ -354,21 +370,18 @@ class HostnameStatuses:
         if app is not None and app.plain_http and verdict.is_without_tls(coverage):
             coverage = None
         routed = verdict.check_routing(routing, coverage, now)
-        if claim is not None:
+        if claim is not None and routed.reason:
+            if routed.reason == "unreachable":
+                entry.for_operator = routed
             routed = verdict.with_dns_step(
-                routed,
+                verdict.check_routing(routing, coverage, now, for_operator=False),
                 claim,
                 base=self._context.settings.base_domain,
                 shared_token=shared_token(self._context.state, claim),
             )
         checks = [ownership, routed]
         if coverage is not None:
-            check = partial(
-                verdict.check_certificate, coverage, routing, added=entry.added, now=now
-            )
-            checks.append(check())
-            if coverage.error or coverage.key_error:
-                entry.order = OrderFailure(failure_code(coverage.error), check(for_operator=True))
+            checks.append(self._certificate_status(entry, claim, coverage, routing, now))
             entry.valid_until = _next_deadline(coverage, now)
             certificate = coverage.not_after if coverage.is_valid(now) else 0.0
             # Certificates that are merely loaded at startup need no probe.
@@ -384,6 +397,35 @@ class HostnameStatuses:
             checks.append(verdict.awaiting_probe(entry.added))
         return verdict.combine(*checks)
 
+    def _certificate_status(
+        self,
+        entry: _Entry,
+        claim: DomainClaim | None,
+        coverage: Coverage,
+        routing: Routing,
+        now: float,
+    ) -> Status:
+        """Check a name's certificate, and keep what only the operator may read in its entry."""
+        check = partial(verdict.check_certificate, coverage, routing, added=entry.added, now=now)
+        status = check()
+        if status.reason in (None, "certificate_pending"):
+            return status
+        entry.order = OrderFailure(failure_code(coverage.error), check(for_operator=True))
+        if claim is None:
+            # Only those who run the app read the status of its own hostnames.
+            return replace(status, next_step=f"{status.next_step} See also `smartgw status`.")
+        if entry.order.code == "no_challenge" and is_wildcard(claim.domain):
+            base = self._context.settings.base_domain
+            can_delegate = self._can_delegate(claim)
+            return verdict.with_delegation_step(status, claim, base=base, can_delegate=can_delegate)
+        return status
+
+    def _can_delegate(self, claim: DomainClaim) -> bool:
+        if not claim.token or not is_wildcard(claim.domain):
+            return False
+        target = delegation_target(claim.token, self._context.settings.base_domain)
+        return self._context.extensions.answers_dns_challenge(target)
+
     def _ownership(self, claim: DomainClaim) -> Status:
         watcher = self._domains.running_watcher
         holder = name_holder(self._context.state, claim.domain)
@@ -392,6 +434,8 @@ class HostnameStatuses:
             base=self._context.settings.base_domain,
             quorum=1 if watcher is None else watcher.quorum,
             held_by_other=holder not in (None, claim.app_id),
+            is_movable=movable_from(self._context.state, claim) is not None,
+            can_delegate=self._can_delegate(claim),
             shared_token=shared_token(self._context.state, claim),
         )
 
@@ -443,7 +487,11 @@ class HostnameStatuses:
 
 def _next_deadline(coverage: Coverage, now: float) -> float:
     if coverage.is_valid(now):
-        return coverage.expiring_at if now < coverage.expiring_at else coverage.not_after
+        deadline = coverage.expiring_at if now < coverage.expiring_at else coverage.not_after
+        if coverage.trust is None:
+            return deadline
+        # An intermediate certificate can expire first, and the trust store can change.
+        return min(deadline, (now // _REASSESS_SECONDS + 1) * _REASSESS_SECONDS)
     # Rounded, so that all names without a certificate share one deadline.
     recheck = (now // _RECHECK_SECONDS + 1) * _RECHECK_SECONDS
     return coverage.not_before if now < coverage.not_before < recheck else recheck

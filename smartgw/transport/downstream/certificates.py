@@ -36,6 +36,8 @@ _CIPHERS: Final = (
 _TEMPORARY: Final = Certificate(frozenset(), 0.0, 0.0)
 """Describes the placeholder during an order. It covers no hostname, so no app is served with it."""
 
+Lookup = Callable[[str], Iterable[Certificate]]
+
 
 class ServerTls(ssl.SSLObject):
     """The TLS state of one client.
@@ -71,13 +73,14 @@ class ServerCertificates:
         self.from_files: Sequence[Certificate] = ()
         """The certificates from the operator's files. The sequence is replaced, never mutated."""
         self.on_change: list[Callable[[str], None]] = []
-        """Callbacks that get each name of the certificates that are passed to `replace`."""
+        """Callbacks that get each name of a changed certificate, or "*" after `set_lookup`."""
         self._placeholder: ssl.SSLContext | None = None
         self._placeholder_without_sni = False
         self._ordered_names: frozenset[str] = frozenset()
         self._is_served = is_served
         self._protocols = list(protocols)
         self._index = index or CertificateIndex()
+        self._peek: Lookup = lambda _: ()
         self._contexts: OrderedDict[tuple[Certificate, int], ssl.SSLContext] = OrderedDict()
         self._initial_contexts = {group: self._initial_context(group) for group in GROUPS}
         self._session_contexts: dict[int, tuple[ssl.SSLContext, int]] = {}
@@ -115,17 +118,26 @@ class ServerCertificates:
         """
         self._ordered_names = frozenset(names)
 
-    def set_lookup(self, find: Callable[[str], Iterable[Certificate]]) -> None:
-        """Also use the certificates that `find` returns for a hostname."""
+    def set_lookup(self, find: Lookup, peek: Lookup) -> None:
+        """Also use the certificates that `find` returns for a hostname.
+
+        `peek` returns the same certificates, but they need not have a key, and are not cached.
+        """
         self._index.find_more = find
+        self._peek = peek
+        for listener in self.on_change:
+            listener("*")
 
     def has_valid(self, hostname: str) -> bool:
         """Return whether a hostname has a certificate that clients accept now."""
         return self.find_valid(hostname) is not None
 
     def find_any(self, hostname: str) -> Certificate | None:
-        """Return the certificate that clients get for a hostname, even if it has expired."""
-        return self._index.best(hostname, time.time())
+        """Return the certificate that clients get for a hostname, even if it has expired.
+
+        This is for describing the certificate, which may lack its key.
+        """
+        return self._index.best_with(self._peek(hostname), hostname, time.time())
 
     def find_valid(self, hostname: str) -> Certificate | None:
         """Return the currently valid certificate for a hostname, or None."""

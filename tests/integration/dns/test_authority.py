@@ -1,6 +1,8 @@
 """Tests for querying each authoritative name server directly, over real sockets."""
 
 from collections.abc import AsyncIterator
+from contextlib import closing
+from unittest.mock import AsyncMock
 
 import dns.flags
 import dns.message
@@ -10,10 +12,13 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
+from smartgw.features.domains import hints, proofs
+from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw_dns.authority import LOCAL_SERVER_NAME, NameServerClient
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.zones import zone
+from tests.support.domains.mistakes import BASE, RESERVED, TOKEN, PendingClaim
 
 NAME = "_smartgw-challenge.shop.example.com"
 
@@ -185,3 +190,54 @@ async def test_the_zone_is_never_the_root_or_a_registry(
     result = await net.authority.query(f"shop.{domain}", "TXT", domain)
     assert result.zone == expected
     assert result.servers["ns1.example.com"].is_definitive
+
+
+async def check_domain(net: DnsNetwork, domain: str) -> tuple[CheckResult, str]:
+    """Check a domain's TXT record. Return the result, and the advice for the domain's owner."""
+    prober = ProofProber(net.authority, lambda _: None, lambda: [BASE], lambda: RESERVED)
+    result = await prober.check(PendingClaim(domain), proofs.DomainProof.TXT)
+    records = hints.expected_records(domain, "shop", TOKEN, BASE, result.zone or "example.com")
+    return result, "; ".join(hints.hint(result.finding, result.proof, records))
+
+
+@pytest.mark.parametrize(
+    "domain", ["team.example.com", "*.team.example.com", "a.b.team.example.com"]
+)
+async def test_a_subzone_on_the_parents_servers_is_found(net: DnsNetwork, domain: str) -> None:
+    for server in (net.ns1, net.ns2):
+        server.negative_zone = "team.example.com."
+        server.records["team.example.com", "SOA"] = ["a. b. 1 1 1 1 1"]
+        server.records[proofs.txt_name(domain), "TXT"] = [proofs.txt_value(TOKEN)]
+    assert (await check_domain(net, domain))[0].zone == "team.example.com"
+
+
+async def test_the_gateways_firewall_is_not_blamed_on_the_domain(
+    net: DnsNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smartgw_dns.authority.QUERY_TIMEOUT", 0.5)
+    net.ns1.silent = net.ns2.silent = True
+    result, advice = await check_domain(net, "shop.example.com")
+    assert (result.finding, result.zone) == (proofs.PORT_BLOCKED, "")
+    assert "outbound port 53" in advice
+
+    # If the resolver fails for the zone too, its name servers are down.
+    net.resolver.rcode = dns.rcode.SERVFAIL
+    monkeypatch.setattr(net.authority, "has_working_resolver", AsyncMock(return_value=True))
+    assert "ns1.example.com: timeout" in (await check_domain(net, "shop.example.com"))[1]
+
+
+async def test_a_servfail_is_not_called_a_timeout(
+    net: DnsNetwork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net.ns1.rcode = net.ns2.rcode = dns.rcode.SERVFAIL
+    assert "ns1.example.com: SERVFAIL" in (await check_domain(net, "shop.example.com"))[1]
+    with closing(Resolver(respond_servfail)) as failing:
+        net.authority.resolvers = [failing.address]
+        monkeypatch.setattr(net.authority, "has_working_resolver", AsyncMock(return_value=True))
+        assert "(SERVFAIL)" in (await check_domain(net, "shop.example.com"))[1]
+
+
+def respond_servfail(query: dns.message.Message) -> dns.message.Message:
+    response = dns.message.make_response(query, recursion_available=True)
+    response.set_rcode(dns.rcode.SERVFAIL)
+    return response

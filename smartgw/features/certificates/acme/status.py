@@ -8,16 +8,18 @@ from enum import StrEnum
 from typing import Any
 
 from smartgw.base.hostnames import WILDCARD, wildcard_of
+from smartgw.features.certificates.acme.accounts import LOCAL
 from smartgw.features.certificates.acme.inventory import PLATFORM, CertificateInventory
 from smartgw.features.certificates.acme.orders import OrderRunner, Pause
 from smartgw.features.certificates.advice import PAUSED, advise
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.cache import CertificateCache
-from smartgw.features.certificates.data.records import CertificateRecord
+from smartgw.features.certificates.data.records import CertificateRecord, hostname_from_key
 from smartgw.features.certificates.data.validity import certificate_finding
 from smartgw.telemetry.metrics import Family, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw_certs.admission import Obstacle
+from smartgw_certs.selection import Certificate
 
 
 class CertificateState(StrEnum):
@@ -118,6 +120,22 @@ class CertificateStatus:
         site = self._inventory.site(name)
         return None if site is None else site.app_id
 
+    def is_needed(self, name: str) -> bool:
+        """Return whether the gateways renew a certificate. They keep others until they expire."""
+        return self._inventory.site(name) is not None
+
+    def is_built_in(self, key: str) -> bool:
+        """Return whether the built-in CA issued the certificate with this record key."""
+        return self._inventory.get(hostname_from_key(key)).record.ca == LOCAL
+
+    def stored(self, name: str) -> Certificate | None:
+        """Return the certificate that is stored under a name, even if another one is served."""
+        return next(iter(self._cache.by_name(name)), None)
+
+    def is_uploaded(self, name: str) -> bool:
+        """Return whether the certificate that is stored under a name was uploaded."""
+        return self._inventory.get(name).record.uploaded
+
     def issues_since(self, name: str, since: float) -> int:
         """Return how often a certificate was issued after a Unix time within the last week."""
         return sum(issued > since for issued in self._inventory.get(name).record.issued_at)
@@ -189,11 +207,14 @@ class CertificateStatus:
             if not record.chain:
                 # The pause's own reason is about another name, which may be another tenant's.
                 reason = reason or PAUSED
+        state = state_of(record, time.time())
+        if state is CertificateState.VALID and reason == Obstacle.NO_CHALLENGE:
+            state = CertificateState.FAILING  # the renewal is due, but cannot even start
         return {
             "name": name,
             "hostnames": list(record.names if site is None else site.names),
             "app_id": None if site is None else site.app_id,
-            "state": state_of(record, time.time()).value,
+            "state": state.value,
             "source": "uploaded" if record.uploaded else "ordered",
             "renew": True,
             "not_after": record.not_after or None,

@@ -25,6 +25,8 @@ _MAX_CACHED: Final = 1_000
 _LOOKUP_TTL_SECONDS: Final = 0.5
 """Seconds to cache a lookup. Handshakes arrive in bursts, while certificates rarely change."""
 
+_Reader = Callable[[str, int], Certificate | None]
+
 _log = logging.getLogger(__name__)
 
 
@@ -53,12 +55,15 @@ class CertificateCache:
             self._lookups_expire_at = now + _LOOKUP_TTL_SECONDS
         matches = self._lookups.get(hostname)
         if matches is None:
-            parent = hostname.partition(".")[2]
-            candidates = self.by_name(hostname, f"{WILDCARD}{parent}", parent)
-            matches = self._lookups[hostname] = [
-                candidate for candidate in candidates if candidate.covers(hostname)
-            ]
+            matches = self._lookups[hostname] = self._covering(hostname, self._load)
         return matches
+
+    def peek(self, hostname: str) -> Sequence[Certificate]:
+        """Like `find`, but for describing the certificates, which may lack their keys.
+
+        The status of every hostname needs this, so it does not evict the busy certificates.
+        """
+        return self._covering(hostname, self._peek)
 
     def forget_lookups(self) -> None:
         """Have `find` read the file again, because a certificate may have been stored."""
@@ -66,9 +71,17 @@ class CertificateCache:
 
     def by_name(self, *names: str) -> list[Certificate]:
         """Return the valid certificates whose first hostname is one of these."""
+        return self._by_name(names, self._load)
+
+    def _covering(self, hostname: str, read: _Reader) -> list[Certificate]:
+        parent = hostname.partition(".")[2]
+        candidates = self._by_name((hostname, f"{WILDCARD}{parent}", parent), read)
+        return [candidate for candidate in candidates if candidate.covers(hostname)]
+
+    def _by_name(self, names: Sequence[str], read: _Reader) -> list[Certificate]:
         try:
             revisions = self._records.revisions([*map(certificate_key, names)])
-            candidates = [self._load(key, revision) for key, revision in revisions.items()]
+            candidates = [read(key, revision) for key, revision in revisions.items()]
         except sqlite3.Error as error:
             self._log(logging.ERROR, "read", f"certificates: cannot read {self.path}: {error}")
             return []
@@ -103,6 +116,24 @@ class CertificateCache:
         self._loaded[key] = revision, certificate
         return certificate
 
+    def _peek(self, key: str, revision: int) -> Certificate | None:
+        cached = self._loaded.get(key)
+        if cached is not None and cached[0] == revision:
+            return cached[1]
+        try:
+            record = CertificateRecord.decode(key, self._records.value(key))
+        except ValueError:
+            return None
+        if not record.chain or self.key_error(record):
+            return None
+        if len(record.names) > 1 or record.names[0].startswith(WILDCARD):
+            return self._load(key, revision)  # many hostnames share it
+        if record.uploaded:
+            return self._read(key)  # it may list more hostnames than its record does
+        chain = record.chain.encode()
+        names = frozenset(record.names)
+        return Certificate(names, record.not_before, record.not_after, chain, record=key)
+
     def _read(self, key: str) -> Certificate | None:
         value = self._records.value(key)
         try:
@@ -120,7 +151,7 @@ class CertificateCache:
             if record.uploader:
                 # Anyone can create a certificate that also lists other tenants' hostnames.
                 certificate = replace(certificate, names=frozenset(record.names))
-            return certificate
+            return replace(certificate, record=key)
         except (CertificateRefused, DecryptionError) as rejection:
             _log.error(
                 "certificates: not serving the certificate for %s: %s", record.names[0], rejection

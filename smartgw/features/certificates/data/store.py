@@ -118,7 +118,7 @@ class Https(Extension):
             assert encryptor is not None, "an encryption key must be configured"
             self._managed = CertificateCache(records, encryptor)
             self._managed.on_replaced = self._certificates.drop_contexts
-            self._certificates.set_lookup(self._managed.find)
+            self._certificates.set_lookup(self._managed.find, self._managed.peek)
 
     def update_orders(self, changes: Mapping[str, PendingOrder | None]) -> None:
         """Answer the ACME challenges of changed orders. None removes an order."""

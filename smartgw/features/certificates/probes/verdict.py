@@ -33,6 +33,7 @@ class Routing:
         reached: Whether a gateway answered at any address.
         ever_reached: Whether that has ever been the case.
         hairpins: Whether gateways have ever answered directly at all of its addresses.
+        proxied: Whether gateways answered, and only through a CDN.
         cdn_certificate: Whether a CDN serves the name although the gateway has no valid
             certificate for it.
         since: When `failure` last changed, in Unix seconds.
@@ -43,6 +44,7 @@ class Routing:
     reached: bool = False
     ever_reached: bool = False
     hairpins: bool = False
+    proxied: bool = False
     cdn_certificate: bool = False
     since: float = 0.0
 
@@ -89,6 +91,7 @@ def evaluate_probe(
     routing = Routing(
         reached=bool(answers),
         hairpins=direct == attempted and is_own,
+        proxied=bool(answers) and not direct,
         cdn_certificate=ticket.certificate is None and bool(answers) and not direct,
     )
     conclusive = behind_broken_cdn | {

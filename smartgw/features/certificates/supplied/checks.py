@@ -43,10 +43,15 @@ def check_certificate(
             names=hostnames if listener is None else None,
             ignore_validity=True,
         )
-        # OpenSSL has rules of its own, for example about weak signatures.
-        load_pem(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate.chain + certificate.key)
     except CertificateRefused as error:
         raise ValueError(f"{error}; {REJECTION_HINTS[error.reason]}") from None
+    check_loadable(certificate)
+    return certificate
+
+
+def check_loadable(certificate: Certificate) -> None:
+    """Raise ValueError if a certificate breaks a rule of OpenSSL, such as about weak signatures."""
+    try:
+        load_pem(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certificate.chain + certificate.key)
     except ssl.SSLError as error:
         raise ValueError(f"OpenSSL rejects the certificate or its key: {error.reason}") from None
-    return certificate

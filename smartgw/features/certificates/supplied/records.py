@@ -8,12 +8,13 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from smartgw.base.codec import OPTIONAL, UnixSeconds, as_tuple, sorted_pairs
-from smartgw.base.hostnames import MAX_HOSTNAME
+from smartgw.base.hostnames import MAX_HOSTNAME, is_wildcard
 from smartgw.control.api.models import Id
 from smartgw.features.apps.records import Labels
 from smartgw.state.config_state import ConfigState, LinkedKind
 from smartgw.state.credentials import Digest
 from smartgw.state.effects import Effect, name_some
+from smartgw_certs.selection import Certificate
 
 MAX_CERTIFICATES: Final = 2_000
 MAX_HOSTNAMES: Final = 100
@@ -53,6 +54,19 @@ class SuppliedCertificate:
     def key(self) -> str:
         """The key of the record, to which `sealed` is bound."""
         return supplied_key(self.id)
+
+    @property
+    def described(self) -> Certificate:
+        """The certificate as the handshake ranks it, but without its private key."""
+        return Certificate(
+            names=frozenset(self.hostnames),
+            not_before=self.not_before,
+            not_after=self.not_after,
+            chain=self.chain.encode(),
+            # A tenant's wildcard must not displace the certificates of other apps below it.
+            uploaded=self.tenant is None or not any(map(is_wildcard, self.hostnames)),
+            record=self.key,
+        )
 
 
 def supplied_key(certificate_id: str) -> str:

@@ -1,13 +1,12 @@
 """Sends supplied certificates to the data planes, and reports those that need attention."""
 
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
 from smartgw.base.encryption import DecryptionError, Encryptor
-from smartgw.base.hostnames import is_wildcard
 from smartgw.control.context import Context
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.supplied import CERTIFICATES, ServedCertificate
@@ -19,6 +18,7 @@ from smartgw.features.certificates.supplied.records import (
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.problem import Finding
+from smartgw_certs.selection import Certificate
 from smartgw_hosts.keyfile import KeyFileError
 
 _CHECK_SECONDS: Final = 60.0
@@ -26,9 +26,14 @@ _MAX_FINDINGS: Final = 20
 
 
 class SuppliedCertificates:
-    """`undecryptable` has the reason why a private key cannot be decrypted, by record key."""
+    """Publishes the supplied certificates. `is_shadowed` is that of `ServedCertificates`.
 
-    def __init__(self, context: Context) -> None:
+    Attributes:
+        undecryptable: Why a private key cannot be decrypted, by record key.
+    """
+
+    def __init__(self, context: Context, is_shadowed: Callable[[Certificate, float], bool]) -> None:
+        self._is_shadowed = is_shadowed
         self.undecryptable: dict[str, str] = {}
         self._context = context
         self._findings: Sequence[Finding] = ()
@@ -68,15 +73,16 @@ class SuppliedCertificates:
         except DecryptionError as error:
             self.undecryptable[key] = str(error)
             return None
+        described = record.described
         return ServedCertificate(
             listener=record.listener,
-            names=frozenset(record.hostnames),
-            not_before=record.not_before,
-            not_after=record.not_after,
-            chain=record.chain.encode(),
+            names=described.names,
+            not_before=described.not_before,
+            not_after=described.not_after,
+            chain=described.chain,
             key=private_key,
-            # A tenant's wildcard must not displace the certificates of other apps below it.
-            uploaded=record.tenant is None or not any(map(is_wildcard, record.hostnames)),
+            uploaded=described.uploaded,
+            record=key,
         )
 
     def _find_problems(self, now: float) -> Iterator[Finding]:
@@ -91,4 +97,8 @@ class SuppliedCertificates:
                 detail, fix = coverage.advice(now, for_operator=True)
                 if not coverage.key_error:
                     fix = "Renew it at its source, because the gateways do not renew it."
-                yield certificate_finding(record.id, coverage, now, fix=fix, detail=detail)
+                finding = certificate_finding(record.id, coverage, now, fix=fix, detail=detail)
+                if record.listener is None and self._is_shadowed(record.described, now):
+                    facts = {**finding.facts, "effect": "Visitors get another certificate."}
+                    finding = replace(finding, facts=facts)
+                yield finding

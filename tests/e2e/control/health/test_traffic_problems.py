@@ -134,7 +134,7 @@ def test_the_audit_log_identifies_an_uploaded_certificate(gateway: Gateway) -> N
         leaf = x509.load_pem_x509_certificate(chain)
         fingerprints.append(leaf.fingerprint(hashes.SHA256()).hex())
         body = {"certificate": chain.decode(), "key": key.decode()}
-        assert call(gateway, "PUT", f"certificates/{name}", body)["source"] == "uploaded"
+        assert call(gateway, "PUT", f"certificates/{name}?force=true", body)["source"] == "uploaded"
     request_id = call(gateway, "GET", f"changes?match={name}")["changes"][0]["request_id"]
     (change,) = call(gateway, "GET", f"changes/{request_id}")["changes"]
     assert [change["before"]["sha256"], change["after"]["sha256"]] == fingerprints

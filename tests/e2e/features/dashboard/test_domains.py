@@ -11,8 +11,9 @@ import pytest
 from smartgw_certs.local import new_local_ca
 from tests.support.api.issuer import token
 from tests.support.browser import Chromium
+from tests.support.certs.chains import leaf
 from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
-from tests.support.domains.site import Site, run_site
+from tests.support.domains.site import ZONE, Site, run_site
 from tests.support.gateway import wait_until
 from tests.support.tls import shared_ca
 
@@ -176,3 +177,61 @@ async def test_an_upload_without_renewal_can_be_deleted(site: Site, chromium: Ch
         await dashboard.click("Delete certificate")
         await dashboard.wait_dialog_closed()
     assert site.platform.call("GET", "certificates/own.test").status == 404
+
+
+async def test_a_live_domain_shows_what_is_served_and_can_move(
+    site: Site, chromium: Chromium
+) -> None:
+    """A rejected upload needs a confirmation, and the tenant's page then describes it."""
+    domain, platform = "moving.example.com", site.platform
+    platform.call_ok("PUT", "apps/blog", {}, ACME)
+    record = platform.call_ok("PUT", f"apps/shop/domains/{domain}", {})["records"][0]
+    site.set_record(record["type"], record["host"], f"{record['value']}.")
+    platform.call_ok("POST", f"apps/shop/domains/{domain}/check")
+    wait_until(lambda: site.is_trusted(domain, site.pebble.root()))
+    route = f"apps/shop/domains/{domain}"
+    body = leaf(domain, None).body()
+    async with open_dashboard(chromium, platform.gateway, None, route=route) as dashboard:
+        await dashboard.click("Upload certificate")
+        await dashboard.fill("Certificate", body["certificate"])
+        await dashboard.fill("Private key", body["key"])
+        await dashboard.click("Do not renew")
+        await dashboard.click("Upload")
+        await dashboard.wait_text("self-signed", "dialog .notice")
+        await dashboard.assert_accessible()
+        assert site.is_trusted(domain, site.pebble.root())
+        await dashboard.click("Replace it anyway")
+        await dashboard.wait_text("--force", "dialog")
+        await dashboard.click("Upload")
+        await dashboard.wait_dialog_closed()
+    async with open_dashboard(chromium, platform.gateway, ACME, route=route) as dashboard:
+        await dashboard.wait_text("Browsers reject the connection")
+        await dashboard.wait_text("Not trusted")
+        assert not await dashboard.can_click("Renew")
+        await dashboard.go("apps/blog/domains")
+        await add_domain(dashboard, domain)
+        await dashboard.click("Move from shop")
+        await dashboard.click("Move domain")
+        await dashboard.wait_dialog_closed()
+    assert platform.call_ok("GET", f"apps/blog/domains/{domain}")["state"] == "active"
+
+
+async def test_a_wildcard_goes_live_with_the_records_shown(site: Site, chromium: Chromium) -> None:
+    platform = site.platform
+    async with open_dashboard(
+        chromium, platform.gateway, ACME, route="apps/shop/domains"
+    ) as dashboard:
+        await add_domain(dashboard, "*.shops.example.com")
+        await dashboard.click("TXT")
+        records = await dashboard.page.evaluate(SHOWN_RECORDS)
+        assert "_acme-challenge.shops" in [name for _, name, _ in records]
+        for record in records:
+            site.set_record(*record)
+        await dashboard.click("Check now")
+        wait_until(lambda: site.is_trusted("a.shops.example.com", site.pebble.root()))
+        await dashboard.wait_text("Visitors can reach this name.")
+
+        platform.call_ok("DELETE", f"{ZONE}/rrsets/_acme-challenge.shops.example.com./CNAME")
+        await dashboard.click("Renew")
+        await dashboard.click("Order certificate")
+        await dashboard.wait_text("Renewal failed")

@@ -355,7 +355,9 @@ def test_certificate_is_forbidden_by_caa(tenant: Tenant) -> None:
     site.expect("live", check=True)
 
 
-@pytest.mark.parametrize(("fault", "cause"), [("down", "outbound"), ("rejecting", "forbids")])
+@pytest.mark.parametrize(
+    ("fault", "cause"), [("down", "the CA cannot be reached"), ("rejecting", "forbids")]
+)
 def test_certificate_is_not_issued(
     platform: Platform, tenant: Tenant, fault: CaFault, cause: str
 ) -> None:

@@ -1,10 +1,15 @@
 """What the operator and a domain's owner read about a failed order."""
 
+import re
+
 import pytest
 
+from smartgw.control.live_status import LiveState, Status
+from smartgw.features.certificates.advice import FIXES
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.probes.verdict import Routing
-from smartgw.features.status.hostname_verdict import check_certificate
+from smartgw.features.status.hostname_verdict import check_certificate, for_domain_owner
+from smartgw_certs.trust import Audience, Trust
 
 
 def advice(reason: str, *, for_operator: bool = False) -> str:
@@ -17,10 +22,10 @@ def advice(reason: str, *, for_operator: bool = False) -> str:
 @pytest.mark.parametrize(
     ("reason", "fix"),
     [
-        ("dns_provider: the account SECRET may not edit the zone", "the operator sees the cause"),
+        ("dns_provider: the account SECRET may not edit the zone", "on the platform's side"),
         ("caa: accounturi must be SECRET", "CAA records"),
         ("cdn_strict: SECRET", "Always Use HTTPS"),
-        ("the CA cannot be reached (SECRET: refused)", "outbound"),
+        ("the CA cannot be reached (SECRET: refused)", "on the platform's side"),
         ("no_challenge: SECRET", "_acme-challenge CNAME record"),
     ],
 )
@@ -61,3 +66,43 @@ def test_the_retry_command_is_given_where_it_can_help(reason: str, helps: bool) 
     coverage = Coverage(managed=True, order_name="*.example.com", error=reason, next_attempt=3_600)
     _, step = coverage.advice(1, for_operator=True)
     assert ("`smartgw certs renew '*.example.com'`" in step) is helps
+
+
+@pytest.mark.parametrize(
+    "coverage",
+    [
+        *(Coverage(managed=True, order_name="a.example", error=code) for code in (*FIXES, "new")),
+        Coverage(managed=True, order_name="a.example"),
+        Coverage(managed=True, key_error="encrypted with another key"),
+        Coverage(),
+    ],
+)
+def test_the_owner_is_not_told_to_do_the_operators_work(coverage: Coverage) -> None:
+    _, step = coverage.advice(1, for_operator=False)
+    assert not re.search(
+        r"smartgw |\bacme\.\w|domains\.\w|/etc/|operator|encryption key|gateway's", step
+    )
+    assert "firewall" not in step or "on the platform's side" in step
+
+
+@pytest.mark.parametrize(
+    ("audience", "routing", "is_live"),
+    [
+        (Audience.NOBODY, Routing(), False),
+        (Audience.NOBODY, Routing(reached=True, proxied=True), True),
+        (Audience.CDN, Routing(reached=True), False),
+        (Audience.CDN, Routing(reached=True, proxied=True), True),
+        (Audience.PRIVATE, Routing(reached=True), True),
+    ],
+)
+def test_a_cdn_hides_a_certificate_that_browsers_reject(
+    audience: Audience, routing: Routing, is_live: bool
+) -> None:
+    coverage = Coverage(not_before=1, not_after=1e9, trust=Trust(audience, "problem", "fix"))
+    assert check_certificate(coverage, routing, added=0, now=2).live is is_live
+
+
+def test_the_owner_is_not_told_to_start_the_app() -> None:
+    step = "Run `smartgw invite host`."
+    status = Status(state=LiveState.DOWN, reason="no_hosts", message="", next_step=step, since=0)
+    assert "contact support" in str(for_domain_owner(status).next_step)

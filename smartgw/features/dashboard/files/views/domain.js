@@ -17,13 +17,19 @@ import {
   time,
   toast,
 } from "../ui/index.js";
-import { certificateAction, isUsable, uploadButton } from "./certificates/shared.js";
+import {
+  certificateAction,
+  certificateNotes,
+  certificateStatus,
+  uploadButton,
+} from "./certificates/shared.js";
 import {
   addAgainButton,
   domainLabels,
   domainPath,
   domainStatus,
   hasEnded,
+  moveDomainButton,
   removeDomainButton,
 } from "./domains/actions.js";
 import { dnsRecords } from "./domains/records.js";
@@ -40,7 +46,7 @@ const FAILURE_LABELS = {
   altered: "Altered value",
   remembered: "Old answer still cached",
   not_everywhere: "Missing on some name servers",
-  gateway_resolver: "The gateway's resolver fails",
+  gateway_resolver: "The gateway cannot query DNS",
   no_answer: "Name servers do not answer",
 };
 
@@ -141,15 +147,19 @@ function recordsCard(claim) {
 function certificateCard(claim, certificate) {
   if (!certificate) return nothing;
   const source = certificate.source === "ordered" ? "Issued" : "Uploaded";
-  const expiry = certificate.not_after
-    ? html`${source}. It expires ${time(certificate.not_after)}.`
-    : "Another certificate covers this domain.";
+  const text =
+    certificate.state === "missing" || !certificate.not_after
+      ? "There is no valid certificate."
+      : html`${source}. It expires ${time(certificate.not_after)}.`;
   const actions = [
     certificateAction(certificate),
     uploadButton({ hostname: claim.domain, small: true }),
   ];
-  const text = isUsable(certificate) ? expiry : "There is no valid certificate.";
-  return card({ title: "Certificate", actions }, html`<p class="text-muted">${text}</p>`);
+  return card(
+    { title: "Certificate", actions },
+    html`<p>${certificateStatus(certificate)} <span class="text-muted">${text}</span></p>
+      ${certificateNotes(certificate)}`,
+  );
 }
 
 /** @param {any} check */
@@ -197,10 +207,14 @@ export default {
       return page({ title, actions: addAgainButton(claim) }, statusNotice(claim.status));
     }
     const actions = [
+      claim.movable_from ? moveDomainButton(claim) : nothing,
       claim.state === "proven" ? addAgainButton(claim) : nothing,
       removeDomainButton(claim),
     ];
-    return page({ title, subtitle: domainLabels(claim), actions }, [
+    const heading = { title, subtitle: domainLabels(claim), actions };
+    // The records, the certificate and the checks are those of the other app until the move.
+    if (claim.movable_from) return page(heading, statusNotice(claim.status));
+    return page(heading, [
       claim.status.reason ? statusNotice(claim.status) : notice("ok", claim.status.message),
       recordsCard(claim),
       certificateCard(claim, certificate),

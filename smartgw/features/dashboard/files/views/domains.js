@@ -112,7 +112,7 @@ function certificateCard(list, appId) {
       label: "Certificates",
       columns: certificateColumns({ withApp: false }),
       rows: list.certificates,
-      key: (certificate) => certificate.name,
+      key: (certificate) => `${certificate.name} ${certificate.etag}`,
     }),
   );
 }
@@ -146,7 +146,7 @@ export default {
       app ? get("certificates", { app, limit: PREVIEW_ROWS }) : null,
       !app && isOperator() ? get("dns/zones", { limit: PREVIEW_ROWS }) : null,
     ]);
-    return { domains, certificates: certificates?.automatic ? certificates : null, zones };
+    return { domains, certificates, zones };
   },
   render: ({ domains, certificates, zones }, { params: { app }, query }) =>
     page(

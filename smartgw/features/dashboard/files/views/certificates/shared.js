@@ -1,5 +1,5 @@
 // Certificate status, table columns and actions, which the domain views show too.
-import { path, send } from "../../core/api.js";
+import { ApiError, path, send } from "../../core/api.js";
 import { sentence } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
@@ -13,6 +13,7 @@ import {
   inlineCode,
   nothing,
   time,
+  warningNotices,
 } from "../../ui/index.js";
 
 /** @type {Record<string, string>} Why no order is placed. Other reasons are failed attempts. */
@@ -31,14 +32,6 @@ const OBSTACLES = {
 const SOURCES = { ordered: "Automatic", uploaded: "Uploaded", file: "File" };
 
 /**
- * Whether HTTPS works. It also does during a renewal, and after a failed renewal.
- * @param {any} certificate
- */
-export function isUsable({ state, not_after, reason }) {
-  return reason === "covered" || (state !== "missing" && not_after !== null);
-}
-
-/**
  * Whether this is a base domain's wildcard, without which each app gets its own certificate.
  * @param {any} certificate
  */
@@ -48,17 +41,18 @@ function isOptionalWildcard({ hostnames, app_id, reason, not_after }) {
 }
 
 /** @param {any} certificate */
-export function hasFailed({ state, reason }) {
+function hasFailed({ state, reason }) {
   return state !== "ordering" && reason !== null && !["covered", "busy"].includes(reason);
 }
 
 /** @param {any} certificate */
 export function certificateStatus(certificate) {
-  const { state, reason, not_after } = certificate;
+  const { state, not_after } = certificate;
   if (state === "ordering") return badge("info", not_after ? "Renewing" : "Ordering");
   if (state === "valid") return badge("ok", "Valid");
   if (state === "failing") return badge("warning", "Renewal failed");
-  if (reason === "covered") return badge("ok", "Covered");
+  if (state === "untrusted") return badge("critical", "Not trusted");
+  if (state === "unused") return badge("neutral", "Not in use");
   if (isOptionalWildcard(certificate)) return badge("neutral", "Optional");
   if (not_after) return badge("critical", "Expired");
   return hasFailed(certificate) ? badge("critical", "Not issued") : badge("info", "Queued");
@@ -68,7 +62,7 @@ export function certificateStatus(certificate) {
  * Explains a failure and how to fix it.
  * @param {any} certificate
  */
-export function failureText(certificate) {
+function failureText(certificate) {
   if (isOptionalWildcard(certificate)) {
     return "Each app gets its own certificate instead. A wildcard needs a DNS provider or a delegated zone.";
   }
@@ -79,10 +73,25 @@ export function failureText(certificate) {
     ${isObstacle ? nothing : html`<code class="d-block mt-1 text-muted">${reason}</code>`}`;
 }
 
+/**
+ * Returns what the status badge leaves out.
+ * @param {any} certificate
+ */
+export function certificateNotes(certificate) {
+  const { name, served_by, warning } = certificate;
+  return [
+    served_by && served_by !== name && `Visitors get the certificate ${served_by}.`,
+    warning && sentence(warning),
+    hasFailed(certificate) && failureText(certificate),
+  ]
+    .filter(Boolean)
+    .map((note) => html`<div class="cell-note">${note}</div>`);
+}
+
 /** @param {any} certificate */
 export function certificateAction(certificate) {
-  if (certificate.renew) return renewButton(certificate);
-  return certificate.source === "file" ? nothing : deleteButton(certificate);
+  if (certificate.actions.includes("renew")) return renewButton(certificate);
+  return certificate.actions.includes("delete") ? deleteButton(certificate) : nothing;
 }
 
 /** @param {any} certificate */
@@ -104,7 +113,7 @@ function deleteButton({ name, hostnames }) {
 /** @param {any} certificate */
 function renewButton(certificate) {
   const { name } = certificate;
-  const label = isUsable(certificate) ? "Renew" : "Retry";
+  const label = certificate.state === "missing" ? "Retry" : "Renew";
   const openDialog = () =>
     dialog({
       title: `Order a certificate for ${name}?`,
@@ -127,9 +136,11 @@ function renewButton(certificate) {
 
 /** @param {string} hostname */
 function openUploadDialog(hostname) {
+  /** @type {import("../../core/api.js").Warning[]} Why the gateway asked for a confirmation. */
+  let objections = [];
   dialog({
     title: "Upload a certificate",
-    body: html`
+    body: () => html`
       ${field({
         name: "hostname",
         label: "Hostname",
@@ -156,18 +167,29 @@ function openUploadDialog(hostname) {
         help: "In PEM format, without a passphrase. The key is stored encrypted.",
       })}
       ${isOperator() ? field({ name: "noRenew", label: "Do not renew", type: "checkbox" }) : nothing}
+      ${warningNotices(objections)}
+      ${objections.length ? field({ name: "force", label: "Replace it anyway", type: "checkbox" }) : nothing}
     `,
     submitLabel: "Upload",
     success: "The certificate was uploaded.",
     command(values) {
       const files = ["--certificate", "cert.pem", "--key", "key.pem"];
       if (values.noRenew) files.push("--no-renew");
+      if (values.force) files.push("--force");
       return command("certs", "upload", values.hostname.trim() || "HOSTNAME", ...files);
     },
-    onSubmit: ({ hostname: name, certificate, key, noRenew }) =>
-      send("PUT", path`certificates/${name.trim()}`, {
-        body: { certificate, key, renew: !noRenew },
-      }),
+    async onSubmit({ hostname: name, certificate, key, noRenew, force }) {
+      try {
+        return await send("PUT", path`certificates/${name.trim()}`, {
+          body: { certificate, key, renew: !noRenew },
+          query: { force: Boolean(force) },
+        });
+      } catch (error) {
+        if (!(error instanceof ApiError) || error.reason !== "needs_force") throw error;
+        objections = error.details.warnings;
+        return false;
+      }
+    },
   });
 }
 
@@ -189,12 +211,13 @@ function nameCell(certificate) {
   return html`<span class="fw-medium text-break">${name}</span>
     ${others ? html`<div class="cell-note">Serves ${others}</div>` : nothing}
     ${listener ? html`<div class="cell-note">On listener ${listener}</div>` : nothing}
-    ${hasFailed(certificate) ? html`<div class="cell-note">${failureText(certificate)}</div>` : nothing}`;
+    ${certificateNotes(certificate)}`;
 }
 
 /** @param {any} certificate */
-function appCell({ app_id, tenant }) {
-  if (!app_id) return html`<span class="text-muted">${tenant ?? "Platform"}</span>`;
+function appCell({ app_id, tenant, state }) {
+  if (!app_id)
+    return html`<span class="text-muted">${tenant ?? (state === "unused" ? "None" : "Platform")}</span>`;
   return html`<a href=${href("apps", app_id, "domains")}>${app_id}</a>`;
 }
 

@@ -131,6 +131,26 @@ export function addAgainButton(claim, { small } = {}) {
 }
 
 /**
+ * Moves a domain from the app that serves it to the app of this claim.
+ * @param {any} claim
+ */
+export function moveDomainButton(claim) {
+  const { domain, app_id, movable_from: source } = claim;
+  const openDialog = () =>
+    dialog({
+      title: `Move ${domain} to ${app_id}?`,
+      body: `Requests for ${domain} will reach ${app_id} instead of ${source}. The domain's DNS
+        records stay as they are.`,
+      submitLabel: "Move domain",
+      command: command("domains", "create", domain, "--app", app_id, "--from", source),
+      success: `Moved ${domain}.`,
+      onSubmit: () => send("PUT", domainPath(claim), { body: { from: source } }),
+    });
+  const label = `Move from ${source}`;
+  return button({ label, kind: "primary", right: "write", onClick: openDialog });
+}
+
+/**
  * @param {any} claim
  * @param {{small?: boolean}} [options]
  */

@@ -54,6 +54,7 @@ export function dnsRecords({ records }) {
   const alias = records.find(({ type, required }) => type === "ALIAS" && !required);
   const usesAlias = alias && route.query.routing === "alias";
   const routing = usesAlias ? [alias] : records.filter((item) => item.required && item.routes);
+  const validation = records.filter((item) => item.for_certificate && item !== chosen);
   const methods = segmented({
     label: "Verification method",
     options: proofs.map(({ proof }) => ({ value: proof, label: PROOF_LABELS[proof] ?? proof })),
@@ -63,7 +64,7 @@ export function dnsRecords({ records }) {
   return table({
     label: "DNS records",
     columns: COLUMNS,
-    rows: chosen.routes ? [chosen] : [chosen, ...routing],
+    rows: chosen.routes ? [chosen] : [chosen, ...validation, ...routing],
     toolbar: html`<span class="text-muted">Verify with</span>${methods}
       ${alias ? routingChoice(usesAlias ? "alias" : "addresses") : nothing}`,
   });

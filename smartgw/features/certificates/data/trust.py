@@ -1,0 +1,64 @@
+"""Assesses certificate chains against this machine's trust store."""
+
+import os
+import ssl
+import time
+import warnings
+from contextlib import suppress
+from hashlib import sha256
+from typing import Final
+
+from cryptography import x509
+from cryptography.x509.verification import Store
+
+from smartgw_certs.checks import PARSE_ERRORS
+from smartgw_certs.trust import Trust, assess
+from smartgw_hosts.cache import Cache
+
+_REASSESS_SECONDS: Final = 3_600
+"""How long a result is used. It changes when an intermediate certificate expires."""
+_MAX_BYTES: Final = 4 << 20
+_ISSUER_BYTES: Final = 400
+
+
+class _TrustStore:
+    """The system's roots, and the chains that were assessed against them."""
+
+    def __init__(self) -> None:
+        self._version: object = None
+        self._roots: Store | None = None
+        self._results = Cache[tuple[bytes, int], Trust](_MAX_BYTES)
+
+    def trust_of(self, chain: bytes) -> Trust:
+        """Return who accepts a PEM chain now."""
+        if (version := _version_of_roots()) != self._version:
+            self._version = version
+            self._roots = _load_roots()
+            self._results.clear()
+        now = time.time()
+        key = sha256(chain).digest(), int(now // _REASSESS_SECONDS)
+        if (trust := self._results.entries.get(key)) is None:
+            trust = assess(chain, self._roots, now)
+            self._results.put(key, trust, len(trust.warning) + _ISSUER_BYTES * len(trust.issuers))
+        return trust
+
+
+def _version_of_roots() -> tuple[str | None, int]:
+    path = ssl.get_default_verify_paths().cafile
+    try:
+        return path, os.stat(path or "").st_mtime_ns
+    except OSError:
+        return path, 0
+
+
+def _load_roots() -> Store | None:
+    roots = []
+    # Some old roots have a serial number that the library objects to.
+    with warnings.catch_warnings(action="ignore"):
+        for der in ssl.create_default_context().get_ca_certs(binary_form=True):
+            with suppress(*PARSE_ERRORS):
+                roots.append(x509.load_der_x509_certificate(der))
+    return Store(roots) if roots else None
+
+
+trust_of: Final = _TrustStore().trust_of
