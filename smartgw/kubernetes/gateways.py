@@ -3,7 +3,7 @@
 import hashlib
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from ipaddress import ip_address, ip_network
 from typing import Final
@@ -280,7 +280,8 @@ def _certificates(
     certificates: list[Certificate] = []
     taken: set[str] = set()
     for entry in entries:
-        chain, key, names = references.certificate(gateway.source, entry)
+        certificate = references.certificate(gateway.source, entry)
+        names = certificate.hostnames
         # With a single certificate, its names do not matter, and a renewal cannot change the list.
         candidates = dict.fromkeys((listener.hostname, *(names if len(entries) > 1 else ())))
         hostnames = tuple(
@@ -291,7 +292,7 @@ def _certificates(
         taken.update(hostnames)
         if hostnames:
             certificates.append(
-                Certificate(gateway.source, listener.port.listener, hostnames, chain, key)
+                replace(certificate, listener=listener.port.listener, hostnames=hostnames)
             )
     return certificates
 

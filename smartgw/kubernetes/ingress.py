@@ -45,6 +45,7 @@ from smartgw.kubernetes.limits import (
 from smartgw.kubernetes.model import (
     ANY_HOSTNAME,
     DEFAULT_TENANT,
+    FORCE_ANNOTATION,
     NO_ADDRESS,
     Backend,
     Certificate,
@@ -946,7 +947,8 @@ def _certificate(
     check_size(chain, key)  # before the cache, which keeps its arguments
     if error := _certificate_error(chain, key, hostname, listener):
         raise ValueError(error)
-    return Certificate(source, listener, (hostname,), chain=chain, key=key)
+    force = secret.annotations.get(FORCE_ANNOTATION) == "true"
+    return Certificate(source, listener, (hostname,), chain=chain, key=key, force=force)
 
 
 @lru_cache(_CHECKED_CERTIFICATES)

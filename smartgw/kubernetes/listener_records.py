@@ -15,16 +15,27 @@ from smartgw.base.fair_share import can_acquire_share
 from smartgw.features.certificates.supplied.records import MAX_HOSTNAMES
 from smartgw.kubernetes.admin_client import AdminClient
 from smartgw.kubernetes.compiler import Json
-from smartgw.kubernetes.model import Certificate, ObjectCondition, Port, Source, TranslationSettings
+from smartgw.kubernetes.model import (
+    FORCE_ANNOTATION,
+    Certificate,
+    ObjectCondition,
+    Port,
+    TranslationSettings,
+)
 
 _log = logging.getLogger(__name__)
 
 _HOLDER_LABEL: Final = "k8s/holder"
 _CERTIFICATES: Final = "/api/v3/certificates"
 _LISTENERS: Final = "/api/v3/listeners"
+_FORCE: Final = f"{FORCE_ANNOTATION}=true"
 _SUCCESS: Final = (HTTPStatus.OK, HTTPStatus.CREATED)
 _TAKEN: Final = (HTTPStatus.PRECONDITION_FAILED, HTTPStatus.NOT_FOUND)
 """The responses for a port that is in use. Another tenant's port looks like a missing one."""
+
+
+def _served_names(record: Json) -> set[tuple[str | None, str]]:
+    return {(record["listener"], hostname) for hostname in record["hostnames"]}
 
 
 class ListenerRecords:
@@ -36,8 +47,8 @@ class ListenerRecords:
         self._labels = {_HOLDER_LABEL: holder}
         self._certificates: dict[str, Json] = {}
         """The stored certificates of this controller, by ID."""
-        self._refusals: dict[str, tuple[Json, str]] = {}
-        """The body and the error of each refused certificate, which waits for the next refresh."""
+        self._refusals: dict[str, tuple[tuple[Json, bool], str]] = {}
+        """The request and the error of each refused certificate, which waits for a refresh."""
         self._cluster = ""
         self._pool: list[int] = []
         """The ports in the order in which to assign them. Released ports move to the end."""
@@ -73,19 +84,24 @@ class ListenerRecords:
     ) -> list[ObjectCondition]:
         """Store the certificates, delete all others, and return a verdict for each refusal."""
         failures = []
+        refused: set[tuple[str | None, str]] = set()
         wanted = self._wanted_certificates(certificates, policy)
-        for certificate_id, (body, sources) in wanted.items():
-            if error := await self._put_certificate(certificate_id, body):
+        for certificate_id, (body, users) in wanted.items():
+            force = any(user.force for user in users)
+            if error := await self._put_certificate(certificate_id, body, force=force):
+                refused |= _served_names(body)
                 message = f"the gateway refused the certificate for {body['hostnames'][0]}: {error}"
                 failures += [
                     ObjectCondition(
-                        source, None, "ResolvedRefs", False, "InvalidCertificateRef", message
+                        user.source, None, "ResolvedRefs", False, "InvalidCertificateRef", message
                     )
-                    for source in sources
+                    for user in users
                 ]
         for certificate_id in self._certificates.keys() - wanted.keys():
-            record = self._certificates.pop(certificate_id)
-            await self._delete(f"{_CERTIFICATES}/{certificate_id}", record)
+            # A record's ID changes with its hostnames, so this may be the one that still works.
+            if refused.isdisjoint(_served_names(self._certificates[certificate_id])):
+                record = self._certificates.pop(certificate_id)
+                await self._delete(f"{_CERTIFICATES}/{certificate_id}", record)
         return failures
 
     async def assign_ports(
@@ -148,21 +164,21 @@ class ListenerRecords:
 
     def _wanted_certificates(
         self, certificates: Iterable[Certificate], policy: TranslationSettings
-    ) -> dict[str, tuple[Json, list[Source]]]:
+    ) -> dict[str, tuple[Json, list[Certificate]]]:
         """Return the records by ID, each with its users. A renewal keeps its record's ID."""
-        users: dict[tuple[str | None, tuple[str, ...], str, str], list[Source]] = {}
+        users: dict[tuple[str | None, tuple[str, ...], str, str], list[Certificate]] = {}
         for certificate in certificates:
             hostnames = sorted(set(certificate.hostnames))
             for start in range(0, len(hostnames), MAX_HOSTNAMES):
                 names = tuple(hostnames[start : start + MAX_HOSTNAMES])
                 identity = (certificate.listener, names, certificate.chain, certificate.key)
-                users.setdefault(identity, []).append(certificate.source)
+                users.setdefault(identity, []).append(certificate)
         wanted = {}
         # The same names may have several certificates, such as one for RSA and one for ECDSA.
         positions = Counter[tuple[str | None, tuple[str, ...]]]()
-        for (listener, names, chain, key), sources in users.items():
+        for (listener, names, chain, key), group in users.items():
             positions[listener, names] += 1
-            tenant = policy.tenant(sources[0].namespace)
+            tenant = policy.tenant(group[0].source.namespace)
             text = json.dumps([self._holder, tenant, listener, names, positions[listener, names]])
             body = {
                 "listener": listener,
@@ -173,23 +189,23 @@ class ListenerRecords:
                 "tenant": tenant,
                 "labels": self._labels,
             }
-            wanted[f"k8s-{sha256(text.encode()).hexdigest()[:32]}"] = (body, sources)
+            wanted[f"k8s-{sha256(text.encode()).hexdigest()[:32]}"] = (body, group)
         return wanted
 
-    async def _put_certificate(self, certificate_id: str, body: Json) -> str:
+    async def _put_certificate(self, certificate_id: str, body: Json, *, force: bool) -> str:
         """Store a certificate unless it is stored already. Return the error, or ""."""
         fingerprint = sha256(body["certificate"].encode()).hexdigest()
         if self._certificates.get(certificate_id, {}).get("fingerprint") == fingerprint:
             return ""
         refused, error = self._refusals.get(certificate_id, (None, ""))
-        if refused == body:
+        if refused == (body, force):
             return error
-        response = await self._api.request(
-            "PUT", f"{_CERTIFICATES}/{certificate_id}", body, tenant=body["tenant"]
-        )
+        path = f"{_CERTIFICATES}/{certificate_id}{'?force=true' if force else ''}"
+        response = await self._api.request("PUT", path, body, tenant=body["tenant"])
         if response.status not in _SUCCESS:
-            self._refusals[certificate_id] = (body, response.error)
-            return response.error
+            error = response.error.replace("set force", f"annotate its Secret with {_FORCE}")
+            self._refusals[certificate_id] = ((body, force), error)
+            return error
         self._certificates[certificate_id] = response.body
         return ""
 

@@ -14,6 +14,8 @@ from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.containers.model import BackendTls
 
 CONTROLLER_NAME: Final = "smartgw.io/controller"
+FORCE_ANNOTATION: Final = "smartgw.io/force"
+"""Set to "true" on a TLS Secret, it has the effect of `smartgw certs upload --force`."""
 ANY_HOSTNAME: Final = "*"
 NO_ADDRESS: Final = "NoAddress"
 """The reason for an Ingress whose class cannot get its own address."""
@@ -215,13 +217,19 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A certificate from a Secret, in PEM. `source` is the object that uses it."""
+    """A certificate from a Secret, in PEM.
+
+    Attributes:
+        source: The object that uses it.
+        force: Whether it may replace a working certificate although browsers may reject it.
+    """
 
     source: Source
     listener: str | None
     hostnames: tuple[str, ...]
     chain: str = field(repr=False)
     key: str = field(repr=False)
+    force: bool = False
 
 
 @dataclass(frozen=True, slots=True)

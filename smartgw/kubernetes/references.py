@@ -7,7 +7,14 @@ from functools import lru_cache
 
 from smartgw.features.certificates.supplied.checks import check_certificate
 from smartgw.kubernetes.foreign_policies import applies_to, envoy_guards, gateway_parents
-from smartgw.kubernetes.model import Backend, BackendOptions, Source, TranslationSettings
+from smartgw.kubernetes.model import (
+    FORCE_ANNOTATION,
+    Backend,
+    BackendOptions,
+    Certificate,
+    Source,
+    TranslationSettings,
+)
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects
 from smartgw_hosts.containers.labels import POLICY_LABEL
 from smartgw_hosts.protocol.ids import safe_repr
@@ -147,8 +154,8 @@ class References:
         options = BackendOptions(http2=route.kind == "GRPCRoute", host_header=host_header)
         return self._resolve_backend((namespace, name), reference.get("port", 0), policies, options)
 
-    def certificate(self, gateway: Source, reference: Fields) -> tuple[str, str, tuple[str, ...]]:
-        """Resolve a certificateRef to its PEM chain, PEM key and DNS names. Raises Invalid."""
+    def certificate(self, gateway: Source, reference: Fields) -> Certificate:
+        """Resolve a certificateRef. Its hostnames are all that it lists. Raises Invalid."""
         if (kind := _qualified_kind(reference, default="Secret")) != "Secret":
             raise Invalid(
                 "InvalidCertificateRef", f"A certificate cannot be a {kind}; refer to a Secret."
@@ -162,8 +169,9 @@ class References:
             )
         chain = secret.data.get("tls.crt", b"").decode(errors="replace")
         key = secret.data.get("tls.key", b"").decode(errors="replace")
+        force = secret.annotations.get(FORCE_ANNOTATION) == "true"
         try:
-            return chain, key, _certificate_names(chain, key)
+            return Certificate(gateway, None, _certificate_names(chain, key), chain, key, force)
         except ValueError as error:
             raise Invalid("InvalidCertificateRef", f"{label} is invalid: {error}") from None
 
