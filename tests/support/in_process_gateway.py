@@ -98,10 +98,14 @@ class InProcessGateway:
 
 @contextlib.asynccontextmanager
 async def in_process_gateway(
-    shared: Mapping[str, object], **machine: Any
+    shared: Mapping[str, object], *, server: Nats | None = None, **machine: Any
 ) -> AsyncIterator[InProcessGateway]:
-    """Run a gateway and its NATS server, with these shared settings and sections of its file."""
-    with Nats(jetstream=True) as nats, pytest.MonkeyPatch.context() as patch:
+    """Run a gateway and its NATS server, with these shared settings and sections of its file.
+
+    With `server`, the gateway shares the state of the others that use that NATS server.
+    """
+    running = Nats(jetstream=True) if server is None else contextlib.nullcontext(server)
+    with running as nats, pytest.MonkeyPatch.context() as patch:
         # The gateway would tune the garbage collector and the logging of the test process.
         patch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
         patch.setattr(logging.getLogger(), "setLevel", lambda level: None)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import random
 import socket
+import sys
 import threading
 import time
 from types import TracebackType
@@ -47,6 +48,16 @@ class Relay:
         if newest:
             with contextlib.suppress(OSError):
                 random.choice(newest).shutdown(socket.SHUT_RDWR)
+
+    def disconnect(self) -> None:
+        """Break all connections, and refuse new ones until `reconnect`."""
+        self.drop_count = sys.maxsize
+        for sock in self._live.copy():
+            with contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+
+    def reconnect(self) -> None:
+        self.drop_count = 0
 
     def close(self) -> None:
         """Stop the relay and close all its connections."""

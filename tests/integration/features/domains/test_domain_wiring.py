@@ -285,6 +285,16 @@ async def test_enough_of_the_listed_clusters_must_find_a_proof(
             assert await domain.check("shop") == state
 
 
+async def test_one_cluster_verifies_nothing_while_the_directory_has_never_been_read(
+    domain: Domain, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await (served := Domain(domain.gateway)).activate("shop")
+    clusters = find_feature(domain.gateway.core.features, ClustersFeature)
+    monkeypatch.setattr(clusters, "view", ClusterView(Mode.UNKNOWN, "east"))
+    await domain.publish(await domain.claim("shop"), "txt")
+    assert (await domain.check("shop"), await served.check("shop")) == ("pending", "active")
+
+
 async def test_a_claim_stops_waiting_for_a_cluster_that_is_removed(
     domain: Domain, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,6 +376,21 @@ async def test_a_tenant_cannot_free_the_domain_of_its_suspended_app(
     await gateway.ok(f"DELETE {domain.path('shop')}")
     await by_check(domain, "txt")
     assert await domain.served_by() == "rival"
+
+
+async def test_a_suspended_tenant_gains_no_domain_until_it_is_resumed(
+    gateway: InProcessGateway, domain: Domain
+) -> None:
+    await add_app(gateway, "waiting", "barred")
+    record = await domain.activate("shop")
+    await domain.publish(await domain.claim("waiting"), "delegation")
+    await gateway.ok("PUT tenants/barred", {"suspended": True})
+    await gateway.ok(f"DELETE {record}")
+    assert (await domain.check("waiting"), await domain.served_by()) == ("proven", "shop")
+    await gateway.ok(f"DELETE {domain.path('shop')}")
+    assert await domain.check("waiting") == "proven"
+    await gateway.ok("PUT tenants/barred", {"suspended": False})
+    await until(lambda: domain.stored("waiting").served)
 
 
 async def test_a_move_needs_access_to_both_apps_and_keeps_the_records(

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring
-from smartgw.routing.clusters.peer_hello import HelloResult, accept, finish, hello
+from smartgw.routing.clusters.peer_hello import ASKS_FOR_CHANGES, HelloResult, accept, finish, hello
+from smartgw.routing.clusters.recent_changes import MAX_RECENT_APPS, MissedChanges, RecentChanges, decode_missed_changes
 from smartgw.routing.clusters.recent_moves import MAX_RECENT_MOVES, MoveStep, RecentMoves
 from smartgw.telemetry.labels import TokenFault
 from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES
@@ -165,3 +166,21 @@ def test_a_query_for_moves_and_its_largest_answer_are_authenticated(bit: int) ->
     without_last_move = reply[:-16]
     for altered in (_flipped(reply, bit), without_last_move):
         assert isinstance(finish(altered, _SENDER, "c2", _SENDER_NONCE), TokenFault)
+
+
+@given(bit=_BITS)
+def test_a_query_for_changes_and_its_largest_answer_are_authenticated(bit: int) -> None:
+    recent = RecentChanges().with_change(9, [f"app-{number}" for number in range(MAX_RECENT_APPS)])
+    generation = 4 + ASKS_FOR_CHANGES
+    query = hello(_SENDER, "c2", _SENDER_NONCE, generation)
+    _, reply = accept(query, _RECEIVER, _RECEIVER_NONCE, _NOW, 75.0, recent_changes=recent)
+    assert len(reply) <= MAX_CHALLENGE_BYTES
+    result = finish(reply, _SENDER, "c2", _SENDER_NONCE, generation)
+    assert result.missed_changes == recent.since(4) != MissedChanges()
+    altered = finish(_flipped(reply, bit), _SENDER, "c2", _SENDER_NONCE, generation)
+    assert isinstance(altered, TokenFault)
+
+
+def test_a_peer_that_knows_only_the_query_for_moves_reports_no_missed_change() -> None:
+    moves = RecentMoves(horizon=8).with_steps([MoveStep(10, bytes(8), 2)])
+    assert decode_missed_changes(moves.since(4 + ASKS_FOR_CHANGES).encode()) == MissedChanges()

@@ -112,6 +112,13 @@ def disk(tmp_path: Path) -> Disk:
     return fixture
 
 
+def test_a_stale_state_keeps_its_age_across_a_restart(tmp_path: Path) -> None:
+    seed = seed_file(tmp_path / "cluster.seed", "the cluster")
+    cut_off = StateFileWriter(tmp_path, SCOPE, seed, lambda: STATE, age=lambda: 3_600.0)
+    cut_off.prepare_write()(1_800_003_600.0)
+    assert StateFileWriter(tmp_path, SCOPE, seed, lambda: STATE).read().time == 1_800_000_000.0
+
+
 def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
     """A restart finds each change, with revisions and unreadable records."""
     assert disk.restarted() == persistent_fields(STATE)
