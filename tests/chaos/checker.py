@@ -63,6 +63,7 @@ _RESTARTS = ("restart-gateway", "restart-host")
 _OUTAGES = frozenset(
     (
         "kill-gateway",
+        "kill-gateway-twice",
         "kill-worker",
         "kill-host",
         "freeze-gateway",
@@ -80,6 +81,13 @@ _OUTAGES = frozenset(
     )
 )
 """Steps during which a machine need not serve. Faults of NATS, Valkey and disks are no excuse."""
+_GATEWAY_FAILURES = (
+    "freeze-gateway",
+    "kill-gateway",
+    "kill-gateway-twice",
+    "power-loss",
+    *DISK_REPLACEMENTS,
+)
 _MAX_CLOCK_SKEW = 30
 _HOST_PROBLEMS = ("hosts_unreachable", "app_down", "tunnels_missing")
 _MACHINE_PROBLEMS = (
@@ -219,6 +227,22 @@ def revocations(history: History) -> Verdicts:
         since = revoked_at.get(use.key)
         if since is not None and _must_know(history, [use.gateway], since, use.start):
             violation = f"{use} used {use.key}, revoked {use.start - since:.1f} s earlier"
+            yield _verdict(use.status != 200, use.start, violation)
+
+
+def guards(history: History) -> Verdicts:
+    """A connected gateway refuses a removed user, and a path that `ip_filter` has closed."""
+    changes = history.of_kind("change-guards")
+    unacknowledged = [change.guards for change in changes if not change.succeeded]
+    lasting = [change for change in changes if _is_lasting(history, change)]
+    for use in history.of_kind("use-password", "use-path"):
+        since = next((change.end for change in lasting if change.guards > use.guards), None)
+        # A change that was not acknowledged may have been stored after its successors.
+        admitting = topology.CHANGES_PER_USER if use.kind == "use-password" else 1
+        if since is None or any(0 <= use.guards - number < admitting for number in unacknowledged):
+            continue
+        if _must_know(history, [use.gateway], since, use.start):
+            violation = f"{use} was admitted by guards replaced {use.start - since:.1f} s earlier"
             yield _verdict(use.status != 200, use.start, violation)
 
 
@@ -466,8 +490,7 @@ def _status_deadline(history: History, wrong_since: float, now: float) -> float:
     failures = [
         event.start
         for event in history.during(wrong_since, now)
-        if event.step.machine in GATEWAYS
-        and event.step.kind in ("freeze-gateway", "kill-gateway", "power-loss", *DISK_REPLACEMENTS)
+        if event.step.machine in GATEWAYS and event.step.kind in _GATEWAY_FAILURES
     ]
     return min(max([wrong_since, *failures]) + STATUS_SECONDS, wrong_since + MAX_STATUS_SECONDS)
 
@@ -512,6 +535,7 @@ CHECKS: tuple[Callable[[History], Verdicts], ...] = (
     hosts,
     changes,
     revocations,
+    guards,
     limits,
     budgets,
     availability,
@@ -672,9 +696,13 @@ def _spare_has_joined(history: History, start: float, end: float) -> bool:
 def _lasting_changes(history: History) -> Iterator[Request]:
     """Yield the acknowledged changes, except those made between a backup and its restore."""
     for change in history.of_kind("create-key", "revoke-key"):
-        kinds = [event.step.kind for event in history.during(change.start, change.end)]
-        if change.succeeded and "restore" not in kinds:
+        if _is_lasting(history, change):
             yield change
+
+
+def _is_lasting(history: History, change: Request) -> bool:
+    kinds = [event.step.kind for event in history.during(change.start, change.end)]
+    return change.succeeded and "restore" not in kinds
 
 
 def _must_know(history: History, gateways: Iterable[str], changed_at: float, now: float) -> bool:

@@ -1,6 +1,7 @@
 """Clients that send traffic through every gateway at a steady rate, and record each outcome."""
 
 import asyncio
+import base64
 import json
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
@@ -8,6 +9,7 @@ from itertools import count, product
 from random import Random
 from typing import Any, NamedTuple
 
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.chaos.history import AppStatus, History, Problem, Request, RequestKind, Status
 from tests.chaos.installation import Installation
 from tests.chaos.topology import (
@@ -15,8 +17,10 @@ from tests.chaos.topology import (
     BALANCED_APP,
     BASE_DOMAIN,
     CALL_TOKENS,
+    CHANGES_PER_USER,
     CUSTOM_DOMAIN,
     FEED_APPS,
+    GUARDED_APP,
     MOVED_APPS,
     OPEN_APPS,
     RATE_LIMITS,
@@ -31,6 +35,8 @@ _MOVE_TIMEOUT = 30
 _RECONNECT_SECONDS = 2
 _COMPARE_SECONDS = 4
 _KEYS = "/api/v3/keys"
+_PASSWORD = b"correct horse battery"
+_GUARD_SECONDS = 8
 _EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
 """Problems that the workload or the checkout causes, and no fault."""
 
@@ -38,6 +44,11 @@ _EXPECTED_PROBLEMS = ("clients_rate_limited", "not_compiled")
 class ApiKey(NamedTuple):
     id: str
     secret: str
+
+
+def _last_with_same_user(guards: int) -> int:
+    """Return the number of the last guards that have the same user. The first user goes at once."""
+    return guards + (1 - guards) % CHANGES_PER_USER
 
 
 class Clients:
@@ -61,6 +72,8 @@ class Clients:
         self._ids = count(1)
         self._model_keys: list[ApiKey] = []
         self._old_keys: list[ApiKey] = []
+        self._password_hash = hash_password(_PASSWORD, bytes(16))
+        self._latest_guards = 0
         self._latest_results: dict[tuple[str, str], Request] = {}
         self._stopping = False
         self._clients: dict[tuple[str, str], Client] = {}
@@ -83,6 +96,7 @@ class Clients:
             self._add_model_key: 45,
             self._cycle_key: 6,
             self._use_old_key: 2,
+            self._try_guards: 2,
             self.poll_status: 4,
             self._compare_statuses: _COMPARE_SECONDS,
         }
@@ -98,6 +112,7 @@ class Clients:
         async with asyncio.TaskGroup() as tasks:
             for action, interval in intervals.items():
                 tasks.create_task(repeat(action, interval))
+            tasks.create_task(self._change_guards())
             for gateway, app in product(self._installation.members, FEED_APPS):
                 tasks.create_task(self._follow_feed(gateway, app))
 
@@ -268,6 +283,50 @@ class Clients:
     async def _use_key(self, key: ApiKey) -> None:
         await self._send(self._new("use-key", "private", key.id), "GET", "/read", token=key.secret)
 
+    async def _change_guards(self) -> None:
+        """Keep replacing an app's only user, and the only path that its `ip_filter` leaves open."""
+        for number in count(1):
+            users = {f"user-{_last_with_same_user(number)}": self._password_hash}
+            routes = [
+                {
+                    "name": "people",
+                    "match": [{"prefix": "/people"}],
+                    "plugins": [{"policy": "people"}],
+                },
+                {"name": "open", "match": [{"prefix": f"/path-{number}"}]},
+                {"name": "office", "plugins": [{"ip_filter": {"allow": ["192.0.2.0/32"]}}]},
+            ]
+            change = {
+                "policies": {"people": {"plugins": [{"basic_auth": {"users": users}}]}},
+                "rules": {GUARDED_APP: {"routes": routes}},
+                "force": True,
+            }
+            request = self._new("change-guards", "api")
+            request.guards = number
+            token = self._installation.api_token
+            await self._send(request, "POST", "/api/v3/changes", token=token, body=change)
+            request.body = ""
+            if request.succeeded:
+                self._latest_guards = number
+            for _ in range(_GUARD_SECONDS):
+                if self._stopping:
+                    return
+                await asyncio.sleep(1)
+
+    async def _try_guards(self) -> None:
+        """Try the latest user and path, or earlier ones, which must be refused."""
+        if not self._latest_guards:
+            return
+        age = self._random.choice((0, 1))
+        password, path = (self._new(kind, GUARDED_APP) for kind in ("use-password", "use-path"))
+        password.guards = max(1, _last_with_same_user(self._latest_guards) - age * CHANGES_PER_USER)
+        path.guards = max(1, self._latest_guards - age)
+        basic = base64.b64encode(b"user-%d:%b" % (password.guards, _PASSWORD)).decode()
+        await asyncio.gather(
+            self._send(password, "GET", "/people", token=basic, scheme="Basic"),
+            self._send(path, "GET", f"/path-{path.guards}"),
+        )
+
     async def _create_key(self, app: str) -> ApiKey | None:
         request = self._new("create-key", "api")
         token = self._installation.api_token
@@ -294,11 +353,12 @@ class Clients:
         *,
         hostname: str = "",
         token: str = "",
+        scheme: str = "Bearer",
         body: object = None,
     ) -> None:
         headers = {"X-Chaos-Id": str(request.id)}
         if token:
-            headers["Authorization"] = f"Bearer {token}"
+            headers["Authorization"] = f"{scheme} {token}"
         hostname = hostname or f"{request.app}.{BASE_DOMAIN}"
         try:
             async with self._open(

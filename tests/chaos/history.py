@@ -10,9 +10,27 @@ from tests.chaos.schedule import Step
 from tests.support.workload.client import HTTP1
 
 RequestKind = Literal[
-    "read", "write", "stream", "feed", "limited", "model", "create-key", "use-key", "revoke-key"
+    "read",
+    "write",
+    "stream",
+    "feed",
+    "limited",
+    "model",
+    "create-key",
+    "use-key",
+    "revoke-key",
+    "change-guards",
+    "use-password",
+    "use-path",
 ]
-_REJECTIONS = {"limited": (429,), "model": (401, 429), "use-key": (401,), "revoke-key": (404,)}
+_REJECTIONS = {
+    "limited": (429,),
+    "model": (401, 429),
+    "use-key": (401,),
+    "revoke-key": (404,),
+    "use-password": (401, 429),
+    "use-path": (403,),
+}
 """The statuses that the workload provokes. A key can be unknown because a restore removed it."""
 
 
@@ -27,6 +45,7 @@ class Request:
         sent: The value of `X-Smartgw-Request-Sent`.
         body: The body of an app's successful response, as far as it arrived.
         key: The ID of the API key that the request uses, creates or revokes.
+        guards: The number of the guards that the request stores, or of the last ones that admit it.
         dropped: The app was told to apply this write and then drop the connection.
         abandoned: The client closed this feed, which is an endless stream, at the end of the run.
     """
@@ -43,6 +62,7 @@ class Request:
     sent: str = ""
     body: str = ""
     key: str = ""
+    guards: int = 0
     dropped: bool = False
     abandoned: bool = False
     protocol: str = HTTP1

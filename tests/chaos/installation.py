@@ -185,6 +185,7 @@ class Installation:
                 for app, limit in topology.RATE_LIMITS.items()
             },
             "private": {"owner": "east", "callers": ["keys"]},
+            topology.GUARDED_APP: {"owner": "east"},
             "chat": {
                 "owner": "east",
                 "callers": ["keys"],

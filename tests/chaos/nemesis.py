@@ -21,7 +21,7 @@ from smartgw.features.gateways.records import Ports
 from smartgw_hosts.joining.token import JoinToken
 from tests.chaos.app import HALF_BROKEN
 from tests.chaos.history import Event
-from tests.chaos.installation import Installation, retry
+from tests.chaos.installation import Installation, find_processes, retry
 from tests.chaos.schedule import Step
 from tests.chaos.topology import (
     BASE_DOMAIN,
@@ -38,6 +38,8 @@ _SMALL_MTU = 1_280
 _DEFAULT_GSO_SEGMENTS = 65_535
 _STOP_SECONDS = 90
 """How long systemd waits for a service to exit by default."""
+_BETWEEN_CRASHES_SECONDS = 5
+"""Long enough for a gateway to load its saved state."""
 _FORGOTTEN_SECONDS = 2
 """How long a machine runs on after the snapshot that it will return to."""
 _WITHOUT_NATS_SECONDS = 18
@@ -78,6 +80,8 @@ class Nemesis:
         match step.kind.split("-"):
             case ["kill", "host"] | ["impostor"]:
                 self._kill_host(step)
+            case ["kill", "gateway", "twice"]:
+                self._crash_twice(step)
             case ["kill", role]:
                 self._installation.send_signal(step.machine, role, signal.SIGKILL)
             case ["freeze", role]:
@@ -211,6 +215,18 @@ class Nemesis:
         address = self._installation[gateway].address
         line = f"python -I {script} {address} shop.{BASE_DOMAIN} {BURST_CLIENTS}"
         return self._installation["crowd"].run(line).splitlines()
+
+    def _crash_twice(self, step: Step) -> None:
+        """Kill a gateway and then its successor, which makes it suspect the latest change."""
+        installation = self._installation
+        first = installation.send_signal(step.machine, "gateway", signal.SIGKILL)
+
+        def has_successor() -> bool:
+            return dict(find_processes(installation[step.machine])).get("gateway", first) != first
+
+        wait_until(has_successor, timeout=_STOP_SECONDS, description="the gateway's restart")
+        time.sleep(_BETWEEN_CRASHES_SECONDS)
+        installation.send_signal(step.machine, "gateway", signal.SIGKILL)
 
     def _kill_host(self, step: Step) -> None:
         installation = self._installation

@@ -24,6 +24,7 @@ _HALF_BROKEN_SECONDS = 80
 """`status` warns at the first failed trial after 30 seconds, and trials can be 40 seconds apart."""
 FAULTS = {
     "kill-gateway": MEMBERS,
+    "kill-gateway-twice": MEMBERS,
     "kill-worker": (WITH_WORKERS,),
     "kill-nats": MEMBERS,
     "kill-valkey": MEMBERS,
@@ -52,7 +53,15 @@ FAULTS = {
 DISK_REPLACEMENTS = frozenset(("wipe-machine", "old-disk", "recent-disk"))
 """Faults after which a machine boots with no disk, its first snapshot, or one taken just now."""
 INSTANT_FAULTS = frozenset(
-    ("kill-gateway", "kill-worker", "kill-nats", "kill-valkey", "wipe-nats", "wipe-valkey")
+    (
+        "kill-gateway",
+        "kill-gateway-twice",
+        "kill-worker",
+        "kill-nats",
+        "kill-valkey",
+        "wipe-nats",
+        "wipe-valkey",
+    )
 )
 """Faults that have no duration, because the machine restarts the process by itself."""
 OPERATIONS = {
@@ -148,10 +157,13 @@ def generate(seed: int, episodes: int) -> list[Episode]:
     The first usually moves apps away from a faulty gateway: any six consecutive seeds begin with
     each of the five `CONDITIONS`, and with one ordinary episode.
     The third begins with one of the `PARTIAL_FAULTS`, which take turns in the same way.
+    With an even seed, a gateway that is killed is killed again soon after its restart.
     A longer schedule extends a shorter one.
     """
     random = Random(seed)
-    faults = _shuffled_forever(random, [kind for kind in FAULTS if kind not in PARTIAL_FAULTS])
+    deck = [kind for kind in FAULTS if kind not in (*PARTIAL_FAULTS, "kill-gateway-twice")]
+    crash = "kill-gateway" if seed % 2 else "kill-gateway-twice"
+    faults = (crash if kind == "kill-gateway" else kind for kind in _shuffled_forever(random, deck))
     operations = _shuffled_forever(random, OPERATIONS)
     schedule: list[Episode] = []
     for number in range(1, episodes + 1):

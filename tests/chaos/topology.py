@@ -21,10 +21,10 @@ class Host:
 
 HOSTS = {
     "sidecar-1": Host(
-        "east", ("shop", "cart", "blog", "news", "limited", "busy", "private", "chat")
+        "east", ("shop", "cart", "blog", "news", "limited", "busy", "private", "staff", "chat")
     ),
     "tunnel-1": Host(
-        "east", ("shop", "cart", "docs", "news", "limited", "busy", "private", "chat")
+        "east", ("shop", "cart", "docs", "news", "limited", "busy", "private", "staff", "chat")
     ),
     "sdk-1": Host("west", ("shop", "cart", "wiki")),
 }
@@ -33,6 +33,10 @@ CLONE = "clone"
 APPS = tuple(sorted({app for host in HOSTS.values() for app in host.apps}))
 OPEN_APPS = ("shop", "cart", "blog", "docs", "wiki")
 """The apps that get reads, writes and streams. Only `shop` and `cart` have more than one host."""
+GUARDED_APP = "staff"
+"""The app with a password and an `ip_filter`, whose one user and one open path keep changing."""
+CHANGES_PER_USER = 12
+"""The user changes less often than the path, because ten wrong passwords block an address."""
 BALANCED_APP = "news"
 """The app that a half-broken host fails. It never moves, so its owner always has two hosts."""
 MOVED_APPS = {"move": "shop", "force-move": "cart"}

@@ -169,6 +169,18 @@ def test_revocations(used_at: int, frozen: str, allowed: bool) -> None:
     assert found == ([] if allowed else ["revocations"])
 
 
+@pytest.mark.parametrize(("kind", "refusal"), [("use-password", 401), ("use-path", 403)])
+def test_replaced_guards_admit_nobody_even_after_two_crashes(kind: str, refusal: int) -> None:
+    changes = [request("change-guards", 10 * n, app="api", guards=n) for n in (1, 2)]
+
+    def found(**fields: Any) -> list[str]:
+        use = request(kind, 140, **fields)
+        return violated(requests=[*changes, use], events=[fault("kill-gateway-twice", "gw-1")])
+
+    assert found(guards=1) == ["guards"]
+    assert found(guards=1, status=refusal) == found(guards=2) == []
+
+
 @pytest.mark.parametrize(
     ("kind", "app", "limit"),
     [("limited", "limited", 2), ("limited", "busy", 255), ("model", "chat", 10)],
