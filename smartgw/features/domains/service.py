@@ -19,6 +19,7 @@ from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import (
     changed_apps,
     get_app,
+    is_tenant_suspended,
     name_holder,
 )
 from smartgw.features.apps.records import app_key
@@ -222,9 +223,12 @@ class DomainWatcher:
                 self._track(key, state)
         apps, tracked = changed_apps(diff), self._keys_by_app
         for app_id in apps if len(apps) < len(tracked) else tuple(tracked):
-            if app_id in apps and app_id in tracked and _is_app_deleted(app_id, state):
-                # Free the deleted app's domains at once, and invalidate its tokens.
-                for key in self._keys_by_app[app_id]:
+            for key in tracked.get(app_id, ()) if app_id in apps else ():
+                # Free a deleted app's domains at once, and invalidate its tokens. A claim may also
+                # have waited for nothing but its tenant to be resumed.
+                if _is_app_deleted(app_id, state) or _can_activate(
+                    self._watched[key].record, state
+                ):
                     self._schedule(key, IMMEDIATELY)
         if (self._watched or self._backlog) and self._task is None:
             with without_authorship():
@@ -462,6 +466,7 @@ class DomainWatcher:
             holder = suspended_holder(self._store.state, before)
             if activates and holder not in (None, claim.app_id):
                 held = True  # otherwise, an older claim could bypass the suspension
+            held = held or (activates and _has_suspended_tenant(claim, self._store.state))
             try:
                 held = held or (activates and await self.is_held_by_other(before, result.proof))
             except Conflict:
@@ -558,6 +563,8 @@ class DomainWatcher:
             return True
         if suspended_holder(self._store.state, claim) != suspended_holder(state, claim):
             return True  # suspended during the check
+        if _has_suspended_tenant(claim, self._store.state):
+            return True
         released = lifecycle.release(other.life, self._clock())
         updated = replace(other, state=released.state, since=released.since, taken=True)
         await self._store.write(updated, stored.revision)
@@ -611,6 +618,19 @@ def _rank(key: str, gateway: str) -> float:
 def _is_app_deleted(app_id: str, state: ConfigState) -> bool:
     """Return whether an app is not registered. An unreadable record counts as registered."""
     return app_key(app_id) not in state.records
+
+
+def _has_suspended_tenant(claim: DomainClaim, state: ConfigState) -> bool:
+    """Return whether a claim's tenant is suspended, and so must not gain a domain."""
+    app = get_app(state, claim.app_id)
+    return app is not None and is_tenant_suspended(state, app.effective_tenant)
+
+
+def _can_activate(claim: DomainClaim, state: ConfigState) -> bool:
+    """Return whether a proven claim has nothing left to wait for."""
+    is_waiting = claim.state is ClaimState.PROVEN and claim.mapped
+    is_free = name_holder(state, claim.domain) is None
+    return is_waiting and is_free and not _has_suspended_tenant(claim, state)
 
 
 def _schedule_inputs(claim: DomainClaim) -> tuple[object, ...]:

@@ -37,7 +37,8 @@ class DomainsConfig(FeatureSection):
         description=(
             "Number of clusters that must verify a domain before it is served, so that hijacking "
             "one cluster's network is not enough. Defaults to 2 if the directory lists several "
-            "clusters, otherwise 1. Use 1 if the other clusters do not share `state.bucket`."
+            "clusters or cannot be read, otherwise 1. Use 1 if the other clusters do not share "
+            "`state.bucket`."
         ),
     )
     allow_sessions: bool = Field(
