@@ -109,7 +109,7 @@ class HealthMonitor(BackgroundService):
         if not context.is_replaced:
             own_findings = self._findings(now, causes, holders)
             findings = [*self._health.findings(), *chain(*results), *own_findings]
-            self._record(findings, wall_time)
+            self._record([*context.staleness.with_deadline(findings)], wall_time)
         for event in self._events.flush(wall_time):
             if event.kind not in _LOGGED_ELSEWHERE:
                 _log.info("%s", event.text)

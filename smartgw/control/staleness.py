@@ -21,6 +21,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os import disk
+from smartgw.control.health.problems import outage_key
 from smartgw.control.services import Services
 from smartgw.proxy.worker.topics import ACCESS_STALE, RECENT_CHANGES
 from smartgw.routing.clusters.recent_changes import (
@@ -50,6 +51,8 @@ _MAX_QUERIES: Final = 8
 _FILE_NAME: Final = "changes.missed"
 """Exists in `state.dir` while the gateway is behind, so that a restart reopens nothing."""
 _NOTHING: Final = MissedChanges()
+_OUTAGES: Final = (NATS_DOWN.id, CHANGES_BLOCKED.id, BUCKET_LOST.id, outage_key("")[0])
+"""The problems that `smartgw status` may show as the root cause of a state that is aging."""
 
 _log = logging.getLogger(__name__)
 
@@ -229,8 +232,8 @@ class StalenessWatcher:
         if stale.all_apps:
             effect = "All apps get 503 there, because any of them may have been closed since."
         else:
-            closed = " and apps that have been restricted since" if stale.apps else ""
-            effect = f"Requests that need a credential{closed} get 503 there. Public apps work."
+            closed = ", as do apps that have been restricted since" if stale.apps else ""
+            effect = f"Requests that need a credential get 503 there{closed}. Public apps work."
         yield Finding(STATE_STALE, {"why": why, "effect": effect + others})
 
     def with_deadline(self, findings: Iterable[Finding]) -> Iterator[Finding]:
@@ -242,8 +245,7 @@ class StalenessWatcher:
         when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() + seconds))
         note = f"From {when}, passwords, keys and tokens are refused (access.max_staleness)."
         for finding in findings:
-            is_outage = finding.type in (NATS_DOWN, CHANGES_BLOCKED, BUCKET_LOST)
-            yield replace(finding, effect_note=note) if is_outage else finding
+            yield replace(finding, effect_note=note) if finding.type.id in _OUTAGES else finding
 
 
 async def _query(pool: PeerPool, gateway: GatewayAddress, generation: int) -> MissedChanges:

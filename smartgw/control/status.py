@@ -54,7 +54,7 @@ class GatewayHealth:
         context = self._context
         counters = context.data_plane.counters()
         yield from context.staleness.findings()
-        yield from context.staleness.with_deadline(context.nats.findings())
+        yield from context.nats.findings()
         yield from self._issuer_findings()
         yield from context.data_plane.findings()
         yield from context.recovery.findings(time.time())
@@ -75,8 +75,7 @@ class GatewayHealth:
             yield Finding(PYTHON_CHANGED, {"machines": f"gateway {context.settings.gateway}"})
         for feature in context.features:
             yield from feature.findings()
-        state_findings = bucket_findings(context.nats_client, context.shared.findings())
-        yield from context.staleness.with_deadline(state_findings)
+        yield from bucket_findings(context.nats_client, context.shared.findings())
 
     async def status(self) -> dict[str, Any]:
         """Return the status as JSON values, by section."""

@@ -15,6 +15,7 @@ from smartgw.features.apps.queries import (
     is_tenant_suspended,
 )
 from smartgw.features.apps.records import PLATFORM, App, Policy, RulesHead
+from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
@@ -23,18 +24,20 @@ from smartgw.state.kinds import Record
 
 _MAX_COMPARED_APPS: Final = 2_000
 """Comparing more would hold up the event loop."""
+_LIMITS: Final = ("body_limit", "rate_limit")
+_GUARD_NAMES: Final = (
+    b'"status"',  # an upstream that refuses requests
+    *(f'"{name}"'.encode() for name, each in PLUGINS.items() if each.guard and name not in _LIMITS),
+)
 
 
 def restricted_apps(before: ConfigState, after: ConfigState, diff: StateDiff) -> list[str] | None:
-    """Return the apps that may now refuse a request that they admitted before, or None for any.
-
-    Parsing rules is slow, so every change to an app's rules counts.
-    """
+    """Return the apps that may now refuse a request that they admitted before, or None for any."""
     changed = changed_apps(diff)
     if len(changed) > _MAX_COMPARED_APPS:
         return None
     platform_rules = get_rules(after, PLATFORM) if PLATFORM in changed else None
-    if platform_rules not in (None, get_rules(before, PLATFORM)):
+    if _may_guard(platform_rules) and platform_rules != get_rules(before, PLATFORM):
         return None
     if len(diff.written) == 1 and 0 not in diff.written:
         # No other gateway can know an earlier version of an app that this one change has created.
@@ -54,14 +57,21 @@ def _is_restricted(before: ConfigState, after: ConfigState, app_id: str) -> bool
 
 def _access_terms(state: ConfigState, app: App) -> tuple[object, ...]:
     """Return everything that can keep a caller out of an app. For a public app, all are false."""
+    rules = effective_rules(state, app.app_id)
     return (
         app.state is not AppState.ACTIVE,
         is_tenant_suspended(state, app.effective_tenant),
         is_internal_app(state, app.app_id),
         not (app.access or OPEN_ACCESS).anyone,
         app.listener,
-        effective_rules(state, app.app_id),
+        _may_guard(rules) and [rules],
     )
+
+
+def _may_guard(rules: bytes | None) -> bool:
+    """Return False if rules certainly keep nobody out. Parsing them would be too slow."""
+    is_unreadable = rules == b""
+    return is_unreadable or (rules is not None and any(name in rules for name in _GUARD_NAMES))
 
 
 def note_revocation(state: ConfigState, change: StateChange) -> None:

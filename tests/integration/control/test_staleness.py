@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import itertools
 import time
 from dataclasses import replace
 
@@ -16,9 +17,9 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.settings.model import settings_model
 from tests.support.api import issuer as issuing
-from tests.support.machine_setup import seed_file
 from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 from tests.support.local_plane import until
+from tests.support.machine_setup import seed_file
 from tests.support.raw_peer import entry, write_list
 from tests.support.relays import Relay
 from tests.support.servers import Nats, free_port
@@ -37,6 +38,7 @@ GUARDS = {
     "notes": [],
 }
 PUBLIC = {"exempt path", "public app", "other public app", "operator"}
+_numbers = itertools.count()
 
 
 class Pair:
@@ -83,8 +85,10 @@ class Pair:
             assert response.status == 200 or "_stale" in str(response.body), (way, response)
         return {way for way, response in responses.items() if response.status == 200}
 
-    def effects(self):
-        return {each.type.id: each for each in self.cut.core.health.findings()}
+    def problems(self):
+        return str(
+            [each.problem for each in self.cut.core.monitor.history.tracked if not each.ended]
+        )
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -131,7 +135,7 @@ async def test_only_public_apps_and_the_operator_outlast_max_staleness(pair):
     sign_in = pair.cut.core.credentials.page
     session = sign_in.token(sign_in.code(time.time()), time.time() - 10)
     async with pair.healthy.changed({"access.max_staleness": 0.5}), pair.partitioned():
-        await until(lambda: "state_stale" in pair.effects())
+        await until(lambda: "state_stale" in pair.problems())
         assert await pair.admitted() == PUBLIC
         assert (await pair.cut.call("GET apps", token=session)).status == 503
         session = sign_in.token(sign_in.code(time.time()), time.time())
@@ -149,9 +153,8 @@ async def test_a_gateway_that_has_missed_changes_is_unready_and_is_named(pair, m
         # Nothing has changed yet, so the gateway only announces the deadline.
         await core.staleness._investigate()
         assert (await pair.admitted(), core.readiness.ready) == (everything, True)
-        notes = [finding.effect_note for finding in pair.effects().values()]
         tomorrow = {time.strftime("%F", time.gmtime(time.time() + 86_400 - ago)) for ago in (0, 90)}
-        assert any(f"From {day}" in note for note in notes for day in tomorrow)
+        await until(lambda: any(f"From {day}" in pair.problems() for day in tomorrow))
 
         allow_one = {"ip_filter": {"allow": ["198.51.100.7"]}}
         await pair.healthy.ok("PUT apps/notes/rules", {"plugins": [allow_one, RESPOND]})
@@ -180,6 +183,29 @@ async def test_a_gateway_that_has_missed_changes_is_unready_and_is_named(pair, m
         await pair.healthy.ok("PUT apps/notes/rules?force=true", {"plugins": [RESPOND]})
     assert (await pair.admitted(), core.readiness.ready) == (everything, True)
     await until(lambda: not (core.settings.state.dir / "changes.missed").exists())
+
+
+@pytest.mark.parametrize(
+    ("line", "body", "is_restricted"),
+    [
+        ("PATCH apps/{app}", {"limit": 10}, False),
+        ("PUT apps/{app}/rules", {"plugins": [{"timeout": {"seconds": 5}}]}, False),
+        ("PUT apps/{app}/rules", {"plugins": GUARDS["blog"]}, True),
+        ("PATCH apps/{app}", {"callers": ["keys"]}, True),
+        ("PATCH apps/{app}", {"exposure": "internal"}, True),
+        ("PATCH apps/{app}", {"state": "suspended"}, True),
+        ("PUT tenants/{app}", {"suspended": True}, True),
+        ("DELETE apps/{app}", None, True),
+    ],
+)
+async def test_peers_are_told_of_the_apps_that_a_change_restricts(pair, line, body, is_restricted):
+    gateway, app = pair.healthy, f"app{next(_numbers)}"
+    await gateway.ok(f"PUT apps/{app}", {"tenant": app})
+    before = gateway.core.state.generation
+    await gateway.ok(line.format(app=app), body)
+    missed = gateway.core.staleness._recent.since(before)
+    assert missed.generation > before
+    assert (missed.restricts(app), missed.restricts("blog")) == (is_restricted, False)
 
 
 async def test_a_revocation_that_every_gateway_has_applied_has_no_warning(pair, monkeypatch):

@@ -25,6 +25,7 @@ def process(role: str) -> Services:
     context.data_plane.call_all = AsyncMock(return_value=[])
     context.recovery = AsyncMock()
     context.nats = Mock()
+    context.staleness = Mock(with_deadline=iter)
     return context
 
 

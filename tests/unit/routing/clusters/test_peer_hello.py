@@ -9,7 +9,12 @@ from hypothesis import strategies as st
 
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring
 from smartgw.routing.clusters.peer_hello import ASKS_FOR_CHANGES, HelloResult, accept, finish, hello
-from smartgw.routing.clusters.recent_changes import MAX_RECENT_APPS, MissedChanges, RecentChanges, decode_missed_changes
+from smartgw.routing.clusters.recent_changes import (
+    MAX_RECENT_APPS,
+    MissedChanges,
+    RecentChanges,
+    decode_missed_changes,
+)
 from smartgw.routing.clusters.recent_moves import MAX_RECENT_MOVES, MoveStep, RecentMoves
 from smartgw.telemetry.labels import TokenFault
 from smartgw_hosts.protocol.challenge import MAX_CHALLENGE_BYTES

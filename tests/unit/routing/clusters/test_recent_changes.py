@@ -15,7 +15,11 @@ def test_an_answer_names_only_the_apps_that_were_restricted_since():
     assert RECENT.since(9) == RECENT.since(12) == MissedChanges()
     assert RECENT.since(7) == MissedChanges(9)
     missed = RECENT.since(5)
-    assert (missed.generation, missed.restricts("wiki"), missed.restricts("blog")) == (9, True, False)
+    assert (missed.generation, missed.restricts("wiki"), missed.restricts("blog")) == (
+        9,
+        True,
+        False,
+    )
     assert decode_missed_changes(missed.encode()) == missed
     assert decode_missed_changes(missed.encode()[:-1]) is None
 
