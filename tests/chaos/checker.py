@@ -220,8 +220,8 @@ def revocations(history: History) -> Verdicts:
     """A connected gateway rejects a revoked API key within two seconds."""
     revoked_at = {
         change.key: change.end
-        for change in _lasting_changes(history)
-        if change.kind == "revoke-key"
+        for change in history.of_kind("revoke-key")
+        if _stays_closed(history, change)
     }
     for use in history.of_kind("use-key"):
         since = revoked_at.get(use.key)
@@ -234,7 +234,7 @@ def guards(history: History) -> Verdicts:
     """A connected gateway refuses a removed user, and a path that `ip_filter` has closed."""
     changes = history.of_kind("change-guards")
     unacknowledged = [change.guards for change in changes if not change.succeeded]
-    lasting = [change for change in changes if _is_lasting(history, change)]
+    lasting = [change for change in changes if _stays_closed(history, change)]
     for use in history.of_kind("use-password", "use-path"):
         since = next((change.end for change in lasting if change.guards > use.guards), None)
         # A change that was not acknowledged may have been stored after its successors.
@@ -696,13 +696,15 @@ def _spare_has_joined(history: History, start: float, end: float) -> bool:
 def _lasting_changes(history: History) -> Iterator[Request]:
     """Yield the acknowledged changes, except those made between a backup and its restore."""
     for change in history.of_kind("create-key", "revoke-key"):
-        if _is_lasting(history, change):
+        kinds = [event.step.kind for event in history.during(change.start, change.end)]
+        if change.succeeded and "restore" not in kinds:
             yield change
 
 
-def _is_lasting(history: History, change: Request) -> bool:
-    kinds = [event.step.kind for event in history.during(change.start, change.end)]
-    return change.succeeded and "restore" not in kinds
+def _stays_closed(history: History, change: Request) -> bool:
+    """Return whether a change was acknowledged, and not while a restore was writing."""
+    events = history.during(change.start, change.end)
+    return change.succeeded and all(change.end < each.rewound[1] for each in events if each.rewound)
 
 
 def _must_know(history: History, gateways: Iterable[str], changed_at: float, now: float) -> bool:
