@@ -17,6 +17,7 @@ from smartgw.features.domains.records import KINDS, PROBERS, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGET_KIND, shared_token
 from smartgw.features.domains.shared_target_api import SharedTargetApi
+from smartgw.routing.clusters.view import Mode
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import reserved_names
 from smartgw.telemetry.problem import Finding
@@ -121,8 +122,11 @@ class DomainsFeature(Feature):
 
             def quorum() -> int:
                 view = context.view
-                # The peers' keys outlive the list, so an unreadable directory lowers no quorum.
-                multi_cluster = len(view.clusters.voters) > 1 if view.clusters else bool(view.keys)
+                if view.clusters is not None:
+                    multi_cluster = len(view.clusters.voters) > 1
+                else:
+                    # A directory that cannot be read may list any number of clusters.
+                    multi_cluster = view.mode is not Mode.NONE
                 return context.settings.section(DomainsConfig).quorum or (2 if multi_cluster else 1)
 
             self.running_watcher = DomainWatcher(
