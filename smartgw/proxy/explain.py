@@ -213,8 +213,10 @@ class Explanation:
         return True
 
     def _preflight(self, exchange: Exchange) -> bool:
-        self._filters.preflight(exchange)
-        return True
+        reason = self._filters.preflight(exchange)
+        if reason is not None and self._within_limit(exchange):
+            self._recorder.refuse("origin", reason, exchange.detail)
+        return reason is None
 
     def _secure(self, exchange: Exchange) -> bool:
         reason = self._filters.redirect_to_https(exchange)

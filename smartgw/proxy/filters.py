@@ -44,6 +44,7 @@ from smartgw.proxy.plugins.platform_passwords import without_platform_password
 from smartgw.proxy.plugins.runner import PluginRunner
 from smartgw.proxy.plugins.sign_in_cookies import without_sign_in_cookies
 from smartgw.proxy.targets import Targets
+from smartgw.proxy.tenant_origins import check_origin
 from smartgw.proxy.upstreams import INACTIVE_REASONS, is_guarded
 from smartgw.routing import cors
 from smartgw.routing.app_config import AppState
@@ -156,6 +157,7 @@ class Filters:
         """Apply settings to new requests."""
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
         self._default_catalog = settings.proxy.default_catalog
+        self._is_remote = bool(settings.state.sources)
         self._max_requests = settings.limits.requests
         self._max_clients, _ = memory_limit(settings).connections(settings.limits)
         self.limits.configure(settings)
@@ -416,23 +418,29 @@ class Filters:
         exempt = is_gateway_api or client.private or client.edge is not None
         return None if exempt else self.https.check_redirect(exchange, self.platform)
 
-    def preflight(self, exchange: Exchange) -> None:
-        """Prepare the response to a CORS preflight, unless the app handles CORS itself.
+    def preflight(self, exchange: Exchange) -> Reason | None:
+        """Prepare the response to a CORS preflight, or check the origin of another request.
 
-        Forwarded requests are skipped because the peer has already made this decision.
+        Forwarded requests are skipped because the peer has already made these decisions.
         """
-        request = exchange.request
-        if request.method != b"OPTIONS" or exchange.forward_token is not None:
-            return
-        assert exchange.vhost is not None
-        config = exchange.vhost.config
-        captured = request.captured
-        origin = captured.get(headers.ORIGIN)
+        captured = exchange.request.captured
+        if headers.ORIGIN not in captured or exchange.forward_token is not None:
+            return None
+        vhost = exchange.vhost
+        assert vhost is not None
+        origin = captured[headers.ORIGIN]
         method = captured.get(headers.PREFLIGHT_METHOD)
-        if origin is None or method is None or cors.app_handles_cors(config):
-            return
-        requested_headers = captured.get(headers.PREFLIGHT_HEADERS, b"")
-        exchange.preflight = cors.preflight(config, origin, method, requested_headers)
+        is_options = exchange.request.method == b"OPTIONS"
+        if is_options and method is not None and not cors.app_handles_cors(vhost.config):
+            requested_headers = captured.get(headers.PREFLIGHT_HEADERS, b"")
+            exchange.preflight = cors.preflight(vhost.config, origin, method, requested_headers)
+            return None
+        snapshot = self._targets.snapshot
+        # A remote gateway does not know the other tenants.
+        has_other_tenants = snapshot.multi_tenant or self._is_remote
+        if not has_other_tenants or vhost is self._targets.own_vhost:
+            return None
+        return check_origin(exchange, origin, snapshot)
 
     def limit(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Charge the request to the caller's rate limit.
