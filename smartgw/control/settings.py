@@ -13,6 +13,7 @@ from smartgw.base.encryption import reveal
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_REQUIRED, SETTING_MISSING
+from smartgw.control.sign_in_grants import with_checked_grants
 from smartgw.settings.gateway import Settings
 from smartgw.settings.guards import safe_fallbacks
 from smartgw.settings.keys import load_encryptor
@@ -54,13 +55,13 @@ class InvalidSettings(ChangeRefused):
 
 
 def updated_settings(state: ConfigState, values: Mapping[str, Any]) -> SharedSettings:
-    """Return the stored settings with some values set or unset. Raises InvalidSettings."""
+    """Return the stored settings with some values set or unset. Raises ChangeRefused."""
     current = stored_settings(state)
     # A stored key can be removed even if this version does not know it.
     keys = sorted(flatten(values).keys() - current.values.keys())
     if problems := [*filter(None, (check_shared_key(settings_model(), key) for key in keys))]:
         raise InvalidSettings(problems)
-    return current.updated(values)
+    return with_checked_grants(state, current.updated(values))
 
 
 def restart_only_settings(model: type[BaseModel]) -> Iterator[tuple[str, ...]]:

@@ -42,17 +42,24 @@ class Grant(Section):
         examples=["acme-developers"],
         description="The exact value that the claim must have, or contain if it is a list.",
     )
-    tenant: Id | None = Field(
+    tenant: Id | Literal["*"] | None = Field(
         default=None,
         examples=["acme"],
-        description="Restricts matching users to one tenant. If unset, they are platform "
-        "operators.",
+        description=(
+            "Restricts matching users to one tenant. With `*` or no value, they are platform "
+            "operators. Once you have tenants, a new grant must set it."
+        ),
     )
     permissions: Annotated[tuple[_Permission, ...], AfterValidator(unique)] = Field(
         default=("read",),
         examples=[["read", "write", "rollout"]],
         description="API permissions for matching users. A session can never have `admin`.",
     )
+
+    @field_validator("tenant")
+    @classmethod
+    def _unset_for_all_tenants(cls, value: str | None) -> str | None:
+        return None if value == "*" else value
 
     @field_validator("permissions")
     @classmethod

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.smoke
 
 HOSTNAME = "api.test"
 GRANTS: list[dict[str, Any]] = [
-    {"claim": "groups", "value": "ops", "permissions": ["read", "write"]},
+    {"claim": "groups", "value": "ops", "tenant": "*", "permissions": ["read", "write"]},
     {"claim": "groups", "value": "acme", "tenant": "acme", "permissions": ["read", "write"]},
     {"claim": "email", "value": "audit@example.com"},
     {"claim": "groups", "value": "gone", "tenant": "gone"},
