@@ -49,7 +49,7 @@ class RulesFederation(Federation):
 
     def set_rules(self, app: str, rules: dict[str, Any], **record: object) -> None:
         """Set an app's rules and wait until all clusters have applied them."""
-        self.put(app, {"tenant": "acme", **record})
+        self.put(f"{app}?force=true", {"tenant": "acme", **record})  # its host may have created it
         hostname = self.hostname(str(record.get("label", app)))
         marker = f"rules-{next(self._marker_ids)}"
         marker_route = {"name": marker, "match": [{"path": f"/{marker}"}]}

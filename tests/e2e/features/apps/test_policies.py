@@ -262,7 +262,7 @@ def test_policies_belong_to_one_tenant(platform: Platform) -> None:
         ("POST", "rollbacks", undo),
     ):
         assert platform.call(method, path, body, rival).status == 404
-    put(platform, "apps/moved", {"tenant": "one", "policy": "own"})
+    put(platform, "apps/moved?force=true", {"tenant": "one", "policy": "own"})
     expect(platform.gateway, "moved", 403)
     platform.call_ok("POST", "rollbacks", undo, owner)
     moved = {"tenant": "two", "policy": "own"}
@@ -324,7 +324,7 @@ def test_a_policy_is_rolled_out_to_a_remote_gateway(platform: Platform) -> None:
     """A rollout of a policy stages the apps that use it."""
     put(platform, "policies/mark?tenant=acme", marked_rules("old"))
     put(platform, "policies/mark?tenant=beta", OFFICE)
-    put(platform, "apps/shop", {"tenant": "acme", "policy": "mark"})
+    put(platform, "apps/shop?force=true", {"tenant": "acme", "policy": "mark"})
     (edge,) = platform.cluster.start(platform.remote_gateway("edge-1", "acme"))
     gateways = [edge, platform.gateway]
     wait_until(lambda: platform.row("edge-1").get("version"))
