@@ -15,7 +15,6 @@ from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.routing.rules.document import Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import POLICY, PluginEntry, check_policy_name
-from smartgw.routing.rules.protection import Protection
 from smartgw.routing.rules.reader import Readers, read_plugins, read_rules
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, PlatformUpdate
@@ -123,17 +122,12 @@ def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -
             parse_object(update.rules), _secret_resolver(encryptor, update.secrets), strict=False
         )
         table = RouteTable(update.app_id, rules)
-        protection = Protection(table)
     except Exception as error:
         # The rules come from another version or triggered a bug. Either way, other apps must not be
         # blocked.
         _log.error("failed to load the rules of app %r: %r", update.app_id, error)
         table = RouteTable(update.app_id, None)
-        protection = Protection(table)
-    config = replace(
-        update.config, rules=table, protection=None if protection.is_empty else protection
-    )
-    return replace(update, config=config, rules=None)
+    return replace(update, config=replace(update.config, rules=table), rules=None)
 
 
 def platform_plugins(

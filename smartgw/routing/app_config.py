@@ -1,7 +1,7 @@
 """An app's routing config: state, origins, limits, timeouts and sticky sessions."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
@@ -9,7 +9,7 @@ from smartgw.base.secrets import Secret
 from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks
-from smartgw.routing.rules.protection import Protection
+from smartgw.routing.rules.protection import Protection, protection_of
 from smartgw.routing.rules.table import RouteTable
 from smartgw_hosts.http.syntax import is_token
 from smartgw_hosts.protocol.placement import Placement
@@ -142,7 +142,11 @@ class AppConfig:
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
     avoid_bad_hosts: bool = True
-    protection: Protection | None = None
+    protection: Protection | None = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        protection = None if self.rules is None else protection_of(self.rules)
+        object.__setattr__(self, "protection", protection)
 
     def networks_for(self, urls: Iterable[UpstreamUrl]) -> Networks | None:
         """Return the `networks` that apply to the URLs of an upstream or a login service."""

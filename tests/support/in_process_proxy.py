@@ -74,10 +74,17 @@ class InProcessProxy:
         self._table.set_complete(complete=True)
 
     def put_app(
-        self, app_id: str, tenant: str | None = None, rules: object = None, **terms: Any
+        self,
+        app_id: str,
+        tenant: str | None = None,
+        rules: object = None,
+        fields: Mapping[str, Any] | None = None,
+        **terms: Any,
     ) -> None:
-        """Register or replace an app that has one host."""
-        app = register(app_id=app_id, tenant=tenant, access=read_access_config(terms))
+        """Register or replace an app that has one host. `fields` are those of its record."""
+        app = register(
+            app_id=app_id, tenant=tenant, access=read_access_config(terms), **(fields or {})
+        )
         document = None if rules is None else json.dumps(rules).encode()
         update = AppUpdate(app_id, app_id.encode(), (), app.routing_config, document, tenant or "")
         self._table.register([with_compiled_rules(update)], ())

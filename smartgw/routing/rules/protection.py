@@ -30,7 +30,8 @@ Servers = frozenset[tuple[str, str] | UpstreamUrl]
 
 _UNROUTED: Final = (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED)
 WRITE_METHODS: Final = frozenset((b"PUT", b"PATCH", b"DELETE"))
-_MAX_ALIASES: Final = 32
+_MAX_LOOKUPS: Final = 64
+"""The number of other spellings and methods of one request that are matched against the routes."""
 
 
 class Page(NamedTuple):
@@ -187,11 +188,15 @@ class Protection:
         is_published = is_rewritten and path.exact and path.regex is None and not path.names
         if is_rewritten:
             aliases += [sent_target, *self._without_extensions(sent_target, None)]
+        if len(aliases) * (1 + len(overrides)) > _MAX_LOOKUPS:
+            raise PageClosed(Reason.AMBIGUOUS_PATH)
         for target in aliases:
             for method in (received.method, *overrides):
-                page = received._replace(method=method, target=target)
-                other = self._find_for(page, servers)
-                if other is not None and (not is_published or _selects_action(other.match)):
+                other = self._find_for(received._replace(method=method, target=target), servers)
+                if other is None or (is_published and not _selects_action(other.match)):
+                    continue
+                # Cutting off an extension finds guarded paths, and "everything else" is none.
+                if target == sent_target or not _is_catch_all(other.match):
                     yield from self._guards_at(other)
 
     def guards_for_other_apps(
@@ -288,9 +293,16 @@ class Protection:
                 for path in (alias, alias[: index + 1]):  # `/a.php/x` runs `/a.php`
                     escaped = "/".join(quote_from_bytes(part, safe="") for part in path)
                     aliases[b"/" + escaped.encode() + separator + query] = None
-                if len(aliases) > _MAX_ALIASES:
+                if len(aliases) > _MAX_LOOKUPS:
                     raise PageClosed(Reason.AMBIGUOUS_PATH)
         return list(aliases)
+
+
+def protection_of(table: RouteTable) -> Protection | None:
+    """Return what the guards in some rules protect, or None if they turn nobody away."""
+    if not isinstance(table.protection, Protection):
+        table.protection = Protection(table)
+    return None if table.protection.is_empty else table.protection
 
 
 def _guards(plugins: Iterable[PluginEntry]) -> tuple[PluginEntry, ...]:

@@ -161,6 +161,7 @@ class RouteTable:
         rows: one row per match, hostname and SNI name, in precedence order.
         upstreams: the named upstreams, excluding `HOSTS`.
         apps: per route, the other apps that it leads to. Routes without any are left out.
+        protection: the cached result of `protection_of`.
         statuses: the status of each upstream that the gateway answers itself, or None if none is.
         others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
             This keeps a new version from getting more than its share of callers.
@@ -185,6 +186,7 @@ class RouteTable:
             if isinstance(upstream, StatusUpstream)
         } or None
         self.others: dict[str, HostSubset] = {}
+        self.protection: object = None
         self.apps: dict[str, list[str]] = {}
         for route in rules.routes:
             named = [self.upstreams.get(name) for name, _ in route.to]

@@ -130,9 +130,13 @@ def test_a_route_from_another_app(plugged: PluginGateway, padding: int) -> None:
     front = plugged.app(shared | routes({"to": "back", "plugins": [KEY]}, {}))
     expect(plugged, host, "private", ["/"], via=front)
     plugged.put(front.app, "/rules?force=true", shared | routes({"to": "back"}, {"plugins": [KEY]}))
+    expect(plugged, host, "private", [], via=front)
+    plugged.put(host.app, "", {"exposure": "internal"})
+    expect(plugged, host, "internal", [], via=front)
+    plugged.put(host.app, "/rules?force=true", {})
     expect(plugged, host, "partly_public", ["/hook"], via=front)
     plugged.put(front.app, "/rules?force=true", {})
-    expect(plugged, host, "private", [])
+    expect(plugged, host, "internal", [])
 
 
 def test_a_catalog(plugged: PluginGateway) -> None:

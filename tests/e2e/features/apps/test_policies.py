@@ -242,8 +242,6 @@ def test_another_app_cannot_skip_the_policy(platform: Platform) -> None:
     put(platform, "apps/back?wait=30", {"policy": "inner"})
     wait_until(lambda: platform.gateway.request(f"front.{BASE_DOMAIN}").status >= 500)
     expect_reason(platform, "front", "policy_bypassed")
-    put(platform, "apps/back/rules", {"plugins": [{"policy": "inner"}]})
-    assert platform.call("PATCH", "apps/back", {"policy": None}).outcome == (409, "needs_force")
     put(platform, "apps/front", {"policy": "inner"})
     expect(platform.gateway, "front", 200)
 

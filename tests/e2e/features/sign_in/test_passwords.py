@@ -394,7 +394,10 @@ def test_the_apps_own_credentials_pass_and_are_no_guesses(app: App, client: Clie
     key = app.platform.call_ok("POST", "keys?wait=30", body)["key"]
     own = ["Authorization: Bearer abc", *(basic(password=str(number)) for number in range(12))]
     for header in own:
-        assert seen(client.send(app.url, header, f"X-API-Key: {key}")) == [header]
+        # A program that names a listed user may be sending the policy's password.
+        kept = [header] if "Bearer" in header else []
+        assert seen(client.send(app.url, header, f"X-API-Key: {key}")) == kept
+    assert seen(client.send(app.url, basic("bob"), f"X-API-Key: {key}")) == [basic("bob")]
     client.sign_in(f"{app.url}/")
     for header in own:
         assert seen(client.send(app.url, header)) == [header, *SIGNED_IN]
