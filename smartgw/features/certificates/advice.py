@@ -111,8 +111,8 @@ _OWNER_FIXES: Final[dict[str, str | None]] = {
     "covered": None,
     "busy": None,
     "no_challenge": (
-        "add the _acme-challenge CNAME record that is listed with the domain's records; if it "
-        f"exists, {ASK_SUPPORT}"
+        "add the _acme-challenge CNAME record that is listed with the domain's records, or "
+        "contact support if it exists already"
     ),
     "caa": _CODE_ONLY["caa"],
     "limits": "wait for the next attempt, which is planned for when the CA allows it",

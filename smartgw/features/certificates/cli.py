@@ -62,7 +62,8 @@ def _upload(args: argparse.Namespace) -> int:
     result = api.result(api.request("PUT", path + query, body, condition))
     names = ", ".join(result["hostnames"])
     effect = "All gateways will serve it within seconds."
-    if result["state"] in ("unused", "missing") or result.get("served_by"):
+    is_other_served = result.get("served_by") or result["renew"] == args.no_renew
+    if is_other_served or result["state"] in ("unused", "missing"):
         effect = f"To see what visitors get, run: smartgw certs show {shlex.quote(args.name)}"
     lines = [f"Uploaded the certificate for {names}. {effect}"]
     if args.no_renew:

@@ -32,7 +32,6 @@ from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.nats_connection import bucket_findings
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
-from smartgw_dns.zones.records import read_name
 from smartgw_hosts.keyfile import KeyFileError
 
 if TYPE_CHECKING:
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder
 
 _WORKER_POLL_SECONDS: Final = 0.01
-_TXT: Final = 16
 
 
 class CertificatesFeature(Feature):
@@ -77,14 +75,7 @@ class CertificatesFeature(Feature):
         extensions.answers_dns_challenge = self._answers_dns_challenge
 
     def _answers_dns_challenge(self, name: str) -> bool:
-        """Return whether a name is in a hosted zone, or in one that accepts dynamic updates."""
-        if self.service is None:
-            return False
-        updates = self.context.settings.section(AcmeConfig).dns_updates
-        is_updated = any(name.endswith(f".{each.zone.lower().rstrip('.')}") for each in updates)
-        return (
-            is_updated or self._dns.nameserver.catalog.find(read_name(f"{name}."), _TXT) is not None
-        )
+        return self.service is not None and self.service.answers_dns_challenge(name)
 
     def routes(self) -> Iterable[BoundOperation]:
         control = CertificateControl(lambda: self.service, self._served, self.context)

@@ -42,6 +42,8 @@ def describe_order(
         return order if order["state"] == "ordering" else order | {"state": "missing"}
     if first.uploaded and is_needed and _is_valid(first):
         order["actions"] = []  # a new order would not be served either
+        if is_supplied(first):
+            order["next_order_at"] = None
     if order["state"] == "missing" or not _is_renewed(first):
         order["state"] = "valid"
     return _with_condition(order | _origin(first), first)

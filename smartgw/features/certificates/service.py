@@ -176,6 +176,10 @@ class CertificateService:
         """Apply a change of the shared state."""
         self.scheduler.apply(diff)
 
+    def answers_dns_challenge(self, name: str) -> bool:
+        """Return whether the gateways can publish a DNS challenge at a name."""
+        return self._proofs.is_managed(name)
+
     async def set_dns_provider(self, domain: str, provider: DnsProvider | None) -> None:
         """Verify and store the DNS provider of a base domain, or remove it.
 

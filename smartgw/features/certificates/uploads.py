@@ -7,10 +7,11 @@ from smartgw.base.hostnames import is_wildcard, wildcard_of
 from smartgw.features.certificates.data.supplied import patterns_for
 from smartgw.features.certificates.data.trust import trust_of
 from smartgw.features.certificates.replacement import Candidate, breakage, upload_warning
-from smartgw.features.certificates.served import ServedCertificates
+from smartgw.features.certificates.served import ServedCertificates, source_of
 from smartgw.features.certificates.supplied.records import SuppliedCertificate
 from smartgw_certs.checks import peek
 from smartgw_certs.selection import Certificate, rank
+from smartgw_certs.trust import Audience
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +89,12 @@ def _candidate(served: ServedCertificates, certificate: Certificate) -> Candidat
     if certificate.load is not None:
         certificate = certificate.load() or certificate
     listed = peek(certificate.chain)
+    trust = trust_of(certificate.chain)
+    if trust.is_rejected and source_of(certificate) == "ordered":
+        # A CA sends complete chains, so this is a private root that signs directly.
+        trust = replace(trust, audience=Audience.PRIVATE)
     return Candidate(
         certificate=replace(certificate, names=frozenset() if listed is None else listed.names),
-        trust=trust_of(certificate.chain),
+        trust=trust,
         is_built_in=served.is_built_in(certificate),
     )

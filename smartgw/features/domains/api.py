@@ -379,8 +379,8 @@ class Domains(Endpoints, tag="domains"):
         # After a conflict, the write below finds out whether the domain is free.
         with contextlib.suppress(Conflict):
             await self._check_contested(watcher, before, mapped=body.mapped)
-        if not claim.zone and claim != before:
-            # The response lists the records, which depend on the zone.
+        # The records in the response depend on the zone, but a bulk import must not wait for DNS.
+        if not claim.zone and claim != before and not watcher.is_busy(app_id):
             zone = await self._look_up_zone(domain)
             claim = replace(claim, zone=zone)
         await self._refresh_addresses(claim)

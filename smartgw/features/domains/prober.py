@@ -113,7 +113,7 @@ class Claim(Protocol):
 class CheckResult:
     """The result of a check: the deciding proof, its finding and the domain's zone.
 
-    `zone` is "" if no name server answered. `is_reassigned` means that the domain's CNAME record
+    `zone` is "" if the check did not learn it. `is_reassigned` means that the domain's CNAME record
     leads to another app's target.
     """
 
@@ -182,10 +182,12 @@ class ProofProber:
             async with asyncio.timeout(CHECK_TIMEOUT):
                 for proof in sorted(possible, key=lambda proof: proof is not first):
                     findings[proof] = _TIMED_OUT
-                    soa = soa or await query_zone(self._resolver, claim.domain)
                     findings[proof] = await self._check_proof(proof, claim)
                     if findings[proof].verdict is ProofVerdict.PROVEN:
                         break
+                # The zone is needed only for advice, so a routine check that passes saves a query.
+                if claim.proof is None or findings[proof].verdict is not ProofVerdict.PROVEN:
+                    soa = await query_zone(self._resolver, claim.domain)
         except TimeoutError:
             pass
         proof, finding = proofs.decisive_finding(findings, claim.proof)

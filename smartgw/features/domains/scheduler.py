@@ -49,6 +49,10 @@ class FairSlots:
                 return holder, key
         return None
 
+    def in_use(self, holder: str) -> int:
+        """Return how many slots a holder has."""
+        return self._in_use[holder]
+
     def release(self, holder: str) -> None:
         """Release a slot."""
         self._running -= 1

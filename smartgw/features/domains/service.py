@@ -157,6 +157,10 @@ class DomainWatcher:
         """Return the number of domains that an app has claimed, in any state."""
         return len(self._keys_by_app.get(app_id, ()))
 
+    def is_busy(self, app_id: str) -> bool:
+        """Return whether so many checks of an app's tenant are running that lookups may queue."""
+        return self._slots.in_use(self._slot_holder(app_id)) >= MAX_REQUESTED
+
     def next_check_at(self, key: str) -> float | None:
         """Return the time of the next check of a claim, or None."""
         watched = self._watched.get(key)

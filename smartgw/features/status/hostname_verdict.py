@@ -84,10 +84,6 @@ def check_ownership(
     if claim.state in ENDED_STATES:
         state = LiveState.DOWN
         reason, message, step = _ended_claim(claim, held_by_other=held_by_other)
-    elif is_movable:
-        reason = "domain_taken"
-        message = "Another app of the same account serves the domain."
-        step = "Move the domain from that app, which needs no DNS change."
     elif claim.state is ClaimState.PROVEN and claim.mapped:
         reason = "domain_taken"
         message = "Ownership is proven, but another app has the domain."
@@ -110,6 +106,12 @@ def check_ownership(
         elif claim.state is ClaimState.MOVED:
             state = LiveState.DOWN
             reason = "ownership_lost"
+    if is_movable and claim.mapped:
+        # The records in DNS are that app's, so they are not a mistake.
+        reason = "domain_taken"
+        message = "Another app of the same account serves the domain."
+        alternative = step[:1].lower() + step[1:]
+        step = f"Move the domain from that app, which needs no DNS change, or {alternative}"
     return Status(state=state, reason=reason, message=message, next_step=step, since=claim.since)
 
 
