@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.host import service, token, tunnel
-from smartgw.cli.host.check import CheckResult, check_key, print_steps
+from smartgw.cli.host.check import check_key, print_steps
 from smartgw.client.errors import CommandError
 from smartgw_hosts.containers.model import Inventory, LabelProblem, Source
 from smartgw_hosts.protocol.enrollment import allows
+from smartgw_hosts.sidecar.app_check import CheckResult
 from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:

@@ -33,6 +33,7 @@ from smartgw_hosts.protocol.addresses import Address, is_loopback, quote_url
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_cluster_id
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
+from smartgw_hosts.sidecar.deploy import DEPLOY_TIMEOUT
 from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,
@@ -906,8 +907,8 @@ _DEPLOY = (
         "DURATION",
         lambda text: parse_duration(text, low="0s"),
         "with --install: how long to wait for a new version to pass its check (default: "
-        f"{deploy.DEPLOY_TIMEOUT:g}s)",
-        default=deploy.DEPLOY_TIMEOUT,
+        f"{DEPLOY_TIMEOUT:g}s)",
+        default=DEPLOY_TIMEOUT,
     ),
     _switch(
         "skip-checks",

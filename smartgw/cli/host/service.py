@@ -32,6 +32,7 @@ from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.identity import beside
 from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.sidecar.deploy import check_failure, wait_for_app
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.handshake import HandshakeReason
@@ -443,7 +444,7 @@ def _has_neighbors(args: argparse.Namespace, earlier: Mapping[str, _Role]) -> bo
 
 def _check_app(args: argparse.Namespace, timeout: float) -> str | None:
     """Return why the app fails its check after `timeout` seconds, or None if it passes."""
-    result = asyncio.run(deploy.wait_for_app(args.provider, timeout, deploy.say, http2=args.http2))
+    result = asyncio.run(wait_for_app(args.provider, timeout, deploy.say, http2=args.http2))
     if result.warning:
         print_error("smartgw host", f"warning: {result.warning}")
     return f"{result.text}; {result.fix}" if result.fix else None
@@ -504,11 +505,9 @@ class _Update:
     def _require_working_app(self) -> None:
         args = self._args
         timeout = args.deploy_timeout
-        result = asyncio.run(
-            deploy.wait_for_app(args.provider, timeout, deploy.say, http2=args.http2)
-        )
+        result = asyncio.run(wait_for_app(args.provider, timeout, deploy.say, http2=args.http2))
         if result.fix:
-            raise CommandError(f"{deploy.check_failure(result, timeout)}. Nothing has changed")
+            raise CommandError(f"{check_failure(result, timeout)}. Nothing has changed")
 
     def _write(self) -> None:
         self._have_files_changed = _write_files(self._service, self._args)

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 from smartgw.base.build.extras import install_command
 from smartgw.cli.host import deploy, service
 from smartgw.cli.host.access import report_started
-from smartgw.cli.host.check import CheckResult, check_app, check_key, print_steps, upstream_servers
+from smartgw.cli.host.check import check_key, print_steps, upstream_servers
 from smartgw.cli.host.token import watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import beside, pin_file_for
+from smartgw_hosts.sidecar.app_check import CheckResult, check_app
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
