@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
-from itertools import chain
 from typing import Final
 
 from smartgw.client.client import segment
@@ -22,9 +21,11 @@ from smartgw.kubernetes.compiler import (
     backends_in,
     compile_backend,
     compile_site,
+    fits,
     rejection,
     site_id,
 )
+from smartgw.kubernetes.early_guards import with_wanted_guards
 from smartgw.kubernetes.limits import within_limits
 from smartgw.kubernetes.listener_records import ListenerRecords
 from smartgw.kubernetes.model import (
@@ -48,9 +49,9 @@ from smartgw.kubernetes.ownership import (
     decide,
     holder_name,
     holds,
-    missing_guards,
     outdated_verdicts,
     stored_app,
+    unique_holder,
 )
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
@@ -72,11 +73,14 @@ class Applier:
     safe to call them again.
 
     Args:
-        holder: The controller's name, which must be unique among all Kubernetes clusters.
+        holder: The controller's name.
+        cluster_uid: Identifies the Kubernetes cluster, in case another one uses the same name.
     """
 
-    def __init__(self, api: AdminClient, *, holder: str) -> None:
+    def __init__(self, api: AdminClient, *, holder: str, cluster_uid: str = "") -> None:
         self._api = api
+        self._name = holder
+        self._cluster_uid = cluster_uid
         self._holder = holder_name(holder)
         self._listeners = ListenerRecords(api, holder=self._holder)
         self._stored: dict[str, StoredApp] = {}
@@ -100,7 +104,21 @@ class Applier:
             if app["app_id"].startswith((SITE_PREFIX, BACKEND_PREFIX))
         }
         self._refusals.clear()
+        self._avoid_name_clash()
         await self._listeners.refresh()
+
+    def _avoid_name_clash(self) -> None:
+        holder = unique_holder(self._name, self._cluster_uid, self._stored.values())
+        if holder not in (self._holder, holder_name(self._name)):
+            _log.warning(
+                "another Kubernetes cluster has used the name %s, so this controller is %s; if "
+                "that cluster is gone, run: smartgw controller --release %s",
+                self._name,
+                holder,
+                self._name,
+            )
+            self._holder = holder
+            self._listeners = ListenerRecords(self._api, holder=holder)
 
     def site_tenants(self) -> dict[str, str]:
         """Return the tenant of each hostname that has a stored site with routes."""
@@ -430,11 +448,19 @@ class Applier:
         actions: dict[str, Action] = {}
         for app_id, app in wanted.items():
             action = decide(app, self._stored.get(app_id), self._holder)
+            if action is Action.NOTHING and app is not None and self._lacks_cluster_uid(app):
+                action = Action.RELABEL
             refusal = self._refusals.get(app_id)
             is_refused = refusal is not None and refusal[0] == (app and app.digest)
             if action is not Action.NOTHING and not is_refused:
                 actions[app_id] = action
         return actions
+
+    def _lacks_cluster_uid(self, app: DesiredApp) -> bool:
+        stored = self._stored.get(app.app_id)
+        if not self._cluster_uid or stored is None:
+            return False
+        return holds(app, stored, self._holder) and not stored.cluster_of(self._holder)
 
     async def _send(self, wanted: _Wanted, tenant: str) -> None:
         """Write a batch. If the gateway refuses it, write everything but the apps at fault."""
@@ -472,11 +498,22 @@ class Applier:
             if action is Action.DELETE:
                 change["delete"] += (f"rules/{app_id}", f"apps/{app_id}")
                 continue
-            guards: list[str] = []
-            if action is Action.RELABEL and app is not None and app.sources:
-                missing = missing_guards(app, await self._read_rules(app_id))
-                guards += chain.from_iterable(missing.values())
-            change["apps"][app_id] = app_body(action, app, stored, self._holder, guards=guards)
+            missing: list[str] = []
+            if action is Action.RELABEL and app is not None and app.rules is not None:
+                rules, added = with_wanted_guards(await self._read_rules(app_id), app.rules)
+                if added and fits(rules):
+                    change["rules"][app_id] = rules
+                else:
+                    missing = [guard.description for guard in added]
+            change["apps"][app_id] = app_body(
+                action,
+                app,
+                stored,
+                self._holder,
+                cluster_uid=self._cluster_uid,
+                guards=missing,
+                adds_guards=app_id in change["rules"],
+            )
             if action is Action.WRITE and app is not None and app.rules is not None:
                 change["rules"][app_id] = app.rules
         # The objects decide which guards a site has. A forced deletion would also delete domains.

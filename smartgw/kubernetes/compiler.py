@@ -413,7 +413,8 @@ def _close_invalid(
                 break
 
 
-def _fits(document: Json) -> bool:
+def fits(document: Json) -> bool:
+    """Return whether a rules document is within the gateway's limits."""
     routes = document["routes"]
     if len(routes) > MAX_ROUTES or any(route["priority"] <= -MAX_PRIORITY for route in routes[:-1]):
         return False
@@ -444,9 +445,9 @@ def _within_limits(
             document["plugins"] = [json.loads(entry) for entry in plugins]
         return document, names
 
-    if _fits((complete := without(0))[0]):
+    if fits((complete := without(0))[0]):
         return complete, []
-    count = bisect_left(range(len(sources) + 1), True, key=lambda count: _fits(without(count)[0]))
+    count = bisect_left(range(len(sources) + 1), True, key=lambda count: fits(without(count)[0]))
     if count > len(sources):  # even the closed rules do not fit
         return _document([]), sources
     return without(count), sources[:count]

@@ -262,7 +262,15 @@ class Leader:
         gateway = await self._api.get("/api/v3/listener-pool")
         self._policy = replace(self._policy, base_domains=tuple(gateway["base_domains"]))
         applier = self._applier or Applier(
-            self._api, holder=self._options.holder or gateway["cluster"]
+            self._api,
+            holder=self._options.holder or gateway["cluster"],
+            # The ID of the gateways' cluster is unique, and stays valid in a rebuilt cluster.
+            cluster_uid=self._cluster_uid() if self._options.holder else "",
         )
         await applier.refresh()
         return applier
+
+    def _cluster_uid(self) -> str:
+        """Return the UID of `kube-system`, which lasts exactly as long as the cluster."""
+        namespace = self._watch.objects().namespaces.get(("", "kube-system"))
+        return "" if namespace is None else namespace.uid

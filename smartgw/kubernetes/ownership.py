@@ -1,10 +1,10 @@
 """Decides how a controller changes an app that the controllers of other clusters may also hold.
 
 Each controller records the digest that it wants in a label. The stored content changes only when
-all holders want the same digest, so clusters never overwrite each other in turn.
+all holders want the same digest, so clusters never overwrite each other in turn. Guards do not
+wait for that: a holder adds its new guards to the stored routes at once.
 """
 
-import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,8 @@ from hashlib import sha256
 from typing import Final
 
 from smartgw.features.apps.holders import GUARDS_PREFIX, HOLDER_PREFIX, SERVED_LABEL, holders_of
-from smartgw.kubernetes.compiler import DesiredApp, Json, is_guard, rejection
+from smartgw.kubernetes.compiler import DesiredApp, Json, rejection
+from smartgw.kubernetes.early_guards import with_wanted_guards
 from smartgw.kubernetes.model import (
     CONFLICTED,
     DEFAULT_TENANT,
@@ -24,6 +25,10 @@ from smartgw.kubernetes.model import (
 
 _EMPTY_LABEL: Final = "k8s/empty"
 """Marks a site without routes, which does not reserve its hostname for its tenant."""
+_WITH_GUARDS: Final = "+guards"
+"""Ends the served digest while the stored routes have guards that not all holders want."""
+_CLUSTER_PREFIX: Final = "k8s/uid."
+"""Followed by a controller's name. The label's value identifies its Kubernetes cluster."""
 _VALID_NAME: Final = re.compile(r"[A-Za-z0-9._-]{0,51}[A-Za-z0-9]")
 _NOT_WRITTEN: Final = frozenset(
     (
@@ -77,6 +82,10 @@ class StoredApp:
     def tenant(self) -> str:
         return self.fields["tenant"] or DEFAULT_TENANT
 
+    def cluster_of(self, holder: str) -> str:
+        """Return the UID of a holder's Kubernetes cluster, or "" if it is not recorded."""
+        return str(self.fields["labels"].get(_CLUSTER_PREFIX + holder, ""))
+
     @property
     def has_routes(self) -> bool:
         """Whether a controller has stored routes in this site."""
@@ -101,6 +110,22 @@ def holder_name(name: str) -> str:
         return name
     readable = re.sub(r"[^A-Za-z0-9._-]", "-", name)[:40]
     return f"{readable}-{sha256(name.encode()).hexdigest()[:8]}"
+
+
+def unique_holder(name: str, cluster_uid: str, apps: Collection[StoredApp]) -> str:
+    """Return the name under which a controller holds apps.
+
+    If another Kubernetes cluster already uses the configured name, the controller would take that
+    cluster's apps for its own, and delete them. It then adds a suffix to its name.
+    """
+    if not cluster_uid:
+        return holder_name(name)
+    plain = holder_name(name)
+    suffixed = holder_name(f"{name}-{cluster_uid[:8]}")
+    users = {app.cluster_of(plain) for app in apps if plain in app.holders} - {""}
+    # If two clusters have started at the same time, exactly one of them keeps the name.
+    is_taken = bool(users) and min(users) != cluster_uid
+    return suffixed if is_taken or any(suffixed in app.holders for app in apps) else plain
 
 
 def decide(wanted: DesiredApp | None, stored: StoredApp | None, holder: str) -> Action:
@@ -147,19 +172,29 @@ def app_body(
     stored: StoredApp | None,
     holder: str,
     *,
+    cluster_uid: str = "",
     guards: Sequence[str] = (),
+    adds_guards: bool = False,
 ) -> Json:
     """Return the app to store. Fields and labels that the controller does not manage are kept.
 
-    `guards` are the wanted guards that remain missing, which the gateways report as a problem.
+    Args:
+        cluster_uid: see `unique_holder`.
+        guards: the wanted guards that remain missing, which the gateways report as a problem.
+        adds_guards: whether the same change adds guards to the stored routes.
     """
     body = {} if stored is None else dict(stored.fields)
     labels = dict(body.get("labels", {}))
     labels.pop(GUARDS_PREFIX + holder, None)
     if wanted is None or action is Action.RELEASE:
         del labels[HOLDER_PREFIX + holder]
+        labels.pop(_CLUSTER_PREFIX + holder, None)
         return body | {"labels": labels}
     labels[HOLDER_PREFIX + holder] = wanted.digest
+    if cluster_uid:
+        labels[_CLUSTER_PREFIX + holder] = cluster_uid
+    if adds_guards:
+        labels[SERVED_LABEL] = labels[SERVED_LABEL].removesuffix(_WITH_GUARDS) + _WITH_GUARDS
     if guards:
         labels[GUARDS_PREFIX + holder] = _summarize(guards)[:_MAX_LABEL_LENGTH]
     if action is Action.WRITE:
@@ -261,22 +296,9 @@ def _changed_routes(routes: Collection[Json], served: Collection[Json]) -> list[
 
 
 def missing_guards(wanted: DesiredApp, rules: Json) -> dict[Source, list[str]]:
-    """Describe each object's guards that the stored route with the same match lacks."""
-    served_plugins: dict[str, list[Json]] = {}
-    for route in rules.get("routes", ()):
-        served_plugins.setdefault(json.dumps(route.get("match")), route.get("plugins", []))
-    seen: set[str] = set()
+    """Describe each object's guards that the stored routes lack for some of its requests."""
     missing: dict[Source, list[str]] = {}
-    for route in _own_routes(wanted):
-        key = json.dumps(route["match"])
-        if key in seen:
-            continue  # shadowed by an earlier route
-        seen.add(key)
-        match = route["match"][0]
-        path = match.get("path") or match.get("regex") or match["prefix"]
-        for entry in route.get("plugins", ()):
-            if is_guard(entry) and entry not in served_plugins.get(key, ()):
-                (name,) = entry
-                text = f"the block on {path}" if name == "respond" else f"{name} on {path}"
-                missing.setdefault(wanted.sources[route["name"]], []).append(text)
+    for guard in with_wanted_guards(rules, wanted.rules or {})[1]:
+        if guard.route in wanted.sources:
+            missing.setdefault(wanted.sources[guard.route], []).append(guard.description)
     return missing

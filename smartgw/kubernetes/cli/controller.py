@@ -74,7 +74,6 @@ def run(args: argparse.Namespace) -> int:
     if args.service is None:
         args.usage_error("--service is required")
     if args.address and not args.name:
-        # Two controllers with one name would delete each other's apps.
         args.usage_error("--address needs --name, because Kubernetes clusters may share gateways")
     options = _options(args)
     _connect(args)  # Fail now if the endpoint or the token file is unusable.

@@ -73,9 +73,13 @@ class Side:
         )
         self.restart()
 
-    def restart(self) -> None:
+    def restart(self, holder: str = "", cluster_uid: str = "") -> None:
         client = ApiClient(ApiEndpoint(f"127.0.0.1:{self.gateway.internal_port}"))
-        self.applier = Applier(AdminClient(lambda: client), holder=self.gateway.cluster.cluster_id)
+        self.applier = Applier(
+            AdminClient(lambda: client),
+            holder=holder or self.gateway.cluster.cluster_id,
+            cluster_uid=cluster_uid,
+        )
 
     def sync(self, *objects: Object, refresh: bool = True) -> ApplyOutcome:
         """Make these the cluster's objects."""
@@ -198,35 +202,48 @@ def test_the_same_route_in_two_clusters_is_one_app_that_fails_over(
         assert served_by(west) == "west"
 
 
-def test_a_guard_that_waits_for_another_cluster_is_reported(sides: tuple[Side, Side]) -> None:
+def test_a_new_guard_does_not_wait_for_another_cluster(sides: tuple[Side, Side]) -> None:
     east, west = sides
-    unguarded = (ingress("root", host="shop"), ingress("admin", host="shop", path="/admin"))
-    guarded = (unguarded[0], ingress("admin", host="shop", path="/admin", annotations=ALLOWLIST))
+    unguarded = (ingress("root", host="shop"),)
+    guarded = (*unguarded, ingress("admin", host="shop", path="/admin", annotations=ALLOWLIST))
     east.sync(*unguarded)
     west.sync(*unguarded)
 
     # East has not seen West join, so only the precondition prevents it from overwriting the site.
     outcome = east.sync(*guarded, refresh=False)
-    assert reasons(outcome) == {"admin": "GuardNotEnforced"}
-    (verdict,) = outcome.failures.values()
-    assert "WITHOUT ip_filter on /admin" in verdict.message
-    assert "--release west" in verdict.message
-    assert east.status("shop", "/admin") == 503
+    assert reasons(outcome)["admin"] == "Conflicted"
+    assert all("--release west" in verdict.message for verdict in outcome.failures.values())
+    assert east.status("shop", "/admin") == west.status("shop", "/admin") == 403
+    assert east.status("shop") == 503
     wait_until(lambda: "routes_differ" in west.gateway.problems())
-    problem = west.gateway.problems()["routes_differ"]
-    assert problem["severity"] == "critical"
-    assert "WITHOUT ip_filter on /admin" in problem["effect"]
+    assert west.gateway.problems()["routes_differ"]["severity"] == "warning"
 
     before = east.etags()
     east.restart()
-    assert reasons(east.sync(*guarded)) == {"admin": "GuardNotEnforced"}
-    assert not west.sync(*unguarded).failures
+    east.sync(*guarded)
+    assert "GuardNotEnforced" not in reasons(west.sync(*unguarded)).values()
     assert east.etags() == before
 
+    assert not east.sync(*unguarded).failures
+    assert east.status("shop", "/admin") == 503
+    east.sync(*guarded)
     assert not west.sync(*guarded).failures
     assert east.status("shop", "/admin") == west.status("shop", "/admin") == 403
     assert not east.sync(*guarded).failures
     wait_until(lambda: "routes_differ" not in west.gateway.problems())
+
+
+def test_controllers_with_the_same_name_keep_their_own_apps(sides: tuple[Side, Side]) -> None:
+    east, west = sides
+    east.restart(holder="same")
+    east.sync(ingress("shop"))
+    for _ in ("first start", "restart"):
+        east.restart(holder="same", cluster_uid="bbbbbbbb-1")
+        west.restart(holder="same", cluster_uid="aaaaaaaa-2")
+        assert not east.sync(ingress("shop")).failures
+        assert not west.sync(ingress("blog")).failures
+        assert {"site.shop.example", "site.blog.example"} <= east.etags().keys()
+    assert west.applier.holders() == {"same", "same-aaaaaaaa"}
 
 
 def test_old_backends_serve_until_a_dead_cluster_is_released(

@@ -351,8 +351,8 @@ def test_releasing_a_lost_cluster_lets_the_other_change(clusters: tuple[Cluster,
     west.expect("east")
     allowlist = {"nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24"}
     east.api.patch("Ingress", "shop", "web", {"metadata": {"annotations": allowlist}})
-    wait_until(lambda: "GuardNotEnforced" in str(east.api.get("Ingress", "shop", "web")["status"]))
-    east.expect("east")
+    wait_until(lambda: "Conflicted" in str(east.api.get("Ingress", "shop", "web")["status"]))
+    east.expect("403")
 
     assert json.loads(output(east.machine, "controller --release west --json"))["apps"] == 4
     for cluster in clusters:

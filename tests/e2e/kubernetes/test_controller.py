@@ -457,7 +457,7 @@ def test_an_api_server_restart_changes_nothing(stack: Stack) -> None:
     assert before.items() <= records(stack).items()
 
 
-def test_a_guard_that_waits_for_another_cluster_shows_in_the_status(stack: Stack) -> None:
+def test_a_change_that_waits_for_another_cluster_shows_in_the_status(stack: Stack) -> None:
     """The other cluster is represented by the label that its controller would have set."""
     site = "site.shared.example.test"
     stack.api.apply(ingress("shared"))
@@ -469,15 +469,15 @@ def test_a_guard_that_waits_for_another_cluster_shows_in_the_status(stack: Stack
 
     allowlist = {"nginx.ingress.kubernetes.io/whitelist-source-range": "192.0.2.0/24"}
     stack.api.apply(ingress("shared", annotations=allowlist))
-    wait_event(stack, "shop", "shared", "WITHOUT ip_filter on /")
+    wait_event(stack, "shop", "shared", "--release west")
 
     def entry() -> Any:
         return status_of(stack, "Ingress", "shared")["loadBalancer"]["ingress"][0]
 
     wait_until(lambda: "ports" in entry())
-    assert entry()["ports"][0]["error"] == "smartgw.io/GuardNotEnforced"
+    assert entry()["ports"][0]["error"] == "smartgw.io/Conflicted"
     assert entry()["ip"]
-    assert status_at(stack.gateway.port, "shared") == 200
+    wait_served(stack, "shared", 403)
 
     endpoint = f"--endpoint=127.0.0.1:{stack.gateway.internal_port}"
     code, output, _ = run("controller", "--release=west", "--json", endpoint)
