@@ -293,14 +293,12 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        """Opens only the apps that the backup has as public, and revives only what it lists."""
-        listed = self.site.restore()
-        self.guards |= self.backed_up_guards
-        for credential in self.credentials:
-            # A revived join token admits anyone who has it, including its former hosts.
-            sources = (credential, credential.parent if credential.kind == "host" else None)
-            if any(source and (source.kind, source.id) in listed for source in sources):
-                credential.is_revoked = False
+        """Opens no app that exists, and revives no credential."""
+        existing = {app for tenant in _NAMES for app in self._apps_of(tenant)}
+        assert not self.site.restore()
+        for app, guards in self.backed_up_guards.items():
+            if not (app in existing and self.guards[app]):
+                self.guards[app] = guards
         self._await_disconnections()
 
     # ---- what the steps share ----

@@ -211,6 +211,9 @@ class GatewayMachine(RuleBasedStateMachine):
 
     @rule(change=_changes, force=st.booleans())
     def apply(self, change: Change, force: bool) -> None:
+        self._submit(lambda forced: self._send_change(change, forced), lambda: change, force)
+
+    def _send_change(self, change: Change, force: bool) -> Answer:
         body: dict[str, Any] = {}
         for key, record in change.items():
             if record is None:
@@ -218,11 +221,7 @@ class GatewayMachine(RuleBasedStateMachine):
             else:
                 kind, _, name = self.name_of(key).partition("/")
                 body.setdefault(kind, {})[name] = model.document_of(key, record, self.name_of)
-        self._submit(
-            lambda forced: self.site.call("POST", "changes", body | {"force": forced}),
-            lambda: change,
-            force,
-        )
+        return self.site.call("POST", "changes", body | {"force": force})
 
     @precondition(lambda self: self.history)
     @rule(age=st.sampled_from((1, 1, 1, 2, 3, 5)), force=st.booleans())
@@ -246,13 +245,20 @@ class GatewayMachine(RuleBasedStateMachine):
                         change.pop(f"rules/{app}", None)
             return change
 
-        body = {"generation": generation}
-        self._submit(
-            lambda forced: self.site.call("POST", "rollbacks", body | {"force": forced}),
-            undo,
-            force,
-            is_rollback=True,
-        )
+        keeps_guards = False
+
+        def send(forced: bool) -> Answer:
+            nonlocal keeps_guards
+            body = {"generation": generation, "force": forced}
+            answer = self.site.call("POST", "rollbacks", body)
+            keeps_guards = answer.is_accepted and "a later change restricted" in str(answer.body)
+            if keeps_guards:  # The model cannot express combined rules, so replace them.
+                assert self._send_change(undo(), force=True).is_accepted
+            return answer
+
+        self._submit(send, undo, force, is_rollback=True)
+        if keeps_guards:
+            self.history.clear()
 
     @precondition(lambda self: self.may_take("invitation"))
     @rule(app=model.app_names, policy=st.none() | model.policy_names)
@@ -291,13 +297,22 @@ class GatewayMachine(RuleBasedStateMachine):
     )
     @rule()
     def restore(self) -> None:
-        """Go back to the backup, which always needs `force`."""
+        """Go back to the backup, which opens nothing, and then reopen what it has kept closed."""
         assert self.backup is not None
         self.slow_steps["restore"] += 1
         # The backup may not know these hosts. A later step can start those that it does know.
         while self.invited_hosts:
             self.site.stop_host(self.invited_hosts.popitem()[1])
-        self._run_backup_command("restore", "--force", "--only=state")
+        output = self._run_backup_command("restore", "--force", "--only=state", "--json")
+        report = json.loads(output.splitlines()[-1])  # It follows the warnings.
+        previous = self.observed
+        self.observed = self.site.observe({app: self.name_of(app) for app in APPS})
+        self._check_guards(previous, lambda *_: False)
+        if records := [item["record"] for item in report["kept_closed"]]:
+            later = self.config.records.keys() - self.backup[0].records.keys()
+            policies = (self.name_of(key) for key in later if key.startswith("policies/"))
+            records += [path for path in policies if self.site.call("GET", path).is_accepted]
+            self._run_backup_command("restore", *(f"--reopen={record}" for record in records))
         for app in filter(self.config.app, APPS):
             self.later_invitations[app] = []
         self.config, self.invitations = self.backup
@@ -405,10 +420,10 @@ class GatewayMachine(RuleBasedStateMachine):
         app, token = invitation
         self.invited_hosts[invitation] = self.site.start_invited_host(app, self.name_of(app), token)
 
-    def _run_backup_command(self, action: str, *options: str) -> None:
+    def _run_backup_command(self, action: str, *options: str) -> str:
         config = f"--config={self.site.gateway.config}"
-        self.site.run("backup", action, str(self.backup_file), config, *options)
         self.counts[f"backup {action}"] += 1
+        return self.site.run("backup", action, str(self.backup_file), config, *options)
 
     def _invite(self, app: str, policy: str | None) -> None:
         def change() -> Change:

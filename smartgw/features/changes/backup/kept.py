@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
+from smartgw.features.apps.policy_history import history_key
 from smartgw.features.apps.queries import policy_keys_of
 from smartgw.features.apps.records import PLATFORM, App, app_of_key, rules_key
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
@@ -80,6 +81,7 @@ def _keys_of(key: str, earlier: Records, current: Records) -> set[str]:
     if (app_id := app_of_key(key)) is not None:
         if older.get(key, App) is None:
             raise BackupError(f"the backup has no app {app_id}")
-        keys |= {rules_key(app_id), *(policy_keys_of(older, app_id) - current.keys())}
+        keys |= {rules_key(app_id), history_key(app_id)}
+        keys |= policy_keys_of(older, app_id) - current.keys()
     heads = [(each, state.record(each)) for each in keys for state in (older, newest)]
     return keys.union(*(kind_at(each).parts(head) for each, head in heads if head is not None))

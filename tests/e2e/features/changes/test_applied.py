@@ -286,7 +286,8 @@ def test_rejected_change_is_reported_everywhere(
 
     gateway_pair[1].terminate()
     gateway_pair[1].start()
-    assert fetch_text(gateway_pair[1], "a") == "old"
+    # The missing plugin may be a guard.
+    assert [fetch_text(gateway_pair[1], app) for app in "ab"] == ["503", "old"]
     wait_until(lambda: call(gateway_pair[1], "GET", "/api/v3/changes?match=geo")["found"] == 1)
     (folder / "gw-1/plugins/geo.py").write_text(plugin)
     gateway_pair[1].signal(signal.SIGHUP)
