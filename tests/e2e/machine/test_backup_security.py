@@ -126,7 +126,7 @@ def test_a_restore_says_what_it_keeps_closed_and_removes(
         api.put(f"/api/v3/{path}", {})
     _succeeds(machine.run("backup", "create", file))
     for path, body in changes.items():
-        api.put(f"/api/v3/{path}", body)
+        api.put(f"/api/v3/{path}?force=true", body)
     api.put("/api/v3/apps/newer", {})
     api.put("/api/v3/apps/wiki/rules", {"plugins": [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]})
 
