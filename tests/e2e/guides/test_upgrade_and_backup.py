@@ -86,7 +86,7 @@ def rotate(operator: Operator, guide: Guide) -> None:
 
 
 def restore(operator: Operator, guide: Guide) -> None:
-    operator.type("gw-1", "smartgw apps set shop --state suspended --wait")
+    operator.type("gw-1", "smartgw apps set shop --label mistake --wait")
     operator.run(guide.next("--dry-run"))
     assert operator.get(SHOP) != "shop-1"
     operator.run(guide.next("--force"))

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from hashlib import sha256
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field, SkipValidation
@@ -44,16 +43,14 @@ from smartgw.features.apps.queries import get_app, get_rules, name_holder
 from smartgw.features.apps.records import (
     PLATFORM,
     App,
-    RulesHead,
-    RulesPart,
     app_key,
     app_of_key,
     app_of_rules_key,
     policy_key,
     rules_key,
-    rules_part_key,
 )
 from smartgw.features.apps.references import upstream_apps
+from smartgw.features.apps.rule_parts import rules_records
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import head_key, origin_of_key
@@ -83,7 +80,6 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import MAX_CHANGE, warn
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
-from smartgw.state.parts import ID_BYTES, part_name, split_content
 from smartgw.state.settings import SETTINGS, SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw_dns.zones.records import absolute, read_name
 from smartgw_dns.zones.zone import text_of
@@ -355,7 +351,7 @@ class ChangeDocument:
                 continue  # the app would otherwise be served without its guards
             elif content != get_rules(desired, app_id):
                 assert isinstance(content, bytes | None)
-                change |= _rules_records(desired, app_id, content)
+                change |= rules_records(desired, app_id, content)
         for key, fields in self.app_fields.items():
             if isinstance(app := change[key], App):
                 if "callers" not in fields:
@@ -665,23 +661,6 @@ def _collect_errors(pointer: str, document: ChangeDocument) -> Iterator[None]:
         )
     except ValueError as error:
         document.errors.append((pointer, str(error)))
-
-
-def _rules_records(desired: ConfigState, app_id: str, document: bytes | None) -> StateChange:
-    """Return the records that replace an app's rules, with the head record last."""
-    head = desired.record(rules_key(app_id))
-    old_parts = head.parts if isinstance(head, RulesHead) else ()
-    deletions = dict.fromkeys(rules_part_key(app_id, name) for name in old_parts)
-    if document is None:
-        return {**deletions, rules_key(app_id): None}
-    content, *pieces = split_content(document)
-    # Part names are deterministic, so a rollback restores the previous version hash.
-    parts = [
-        RulesPart(app_id, part_name(sha256(b"%d %b" % (n, document)).digest()[:ID_BYTES]), piece)
-        for n, piece in enumerate(pieces)
-    ]
-    head = RulesHead(app_id, content, tuple(part.name for part in parts))
-    return {**deletions, **{key_of(part): part for part in parts}, key_of(head): head}
 
 
 # ---- record names ----

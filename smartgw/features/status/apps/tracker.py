@@ -12,6 +12,7 @@ from typing import Final
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, LostApps, Status, Transition
+from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.apps.queries import (
     changed_apps,
     effective_rules,
@@ -276,7 +277,11 @@ class AppStatuses(BackgroundService):
             loading = decide.fault("rules_loading", app.app_id, LiveState.PENDING)
             return self._routable.get(app.app_id, loading)
         key = app.policy_key
-        if key and key in context.state.records and key not in context.applier.active_state.records:
+        if (
+            key
+            and context.applier.holds_back(key)
+            and not _is_usable(context.applier.active_state, key)
+        ):
             return decide.fault("policy_rejected", app.app_id, policy=app.policy)
         routing = self._routing.get(app.app_id)
         found = destinations(app, None) if routing is None else routing.destinations
@@ -343,3 +348,7 @@ def _for_hostnames(app_id: str, status: Status) -> Status:
 def _dated(status: Status, before: Status | None) -> Status:
     is_same = before is not None and before.state is status.state
     return replace(status, since=before.since if before and is_same else time.time())
+
+
+def _is_usable(state: ConfigState, policy_key: str) -> bool:
+    return policy_key in state.records and policy_key not in state.index(CLOSED_RECORDS)

@@ -66,7 +66,6 @@ def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> Non
         ("PUT", path, {"callers": ["anyone"]}),
         ("PATCH", path, dict.fromkeys(settings)),
         ("POST", f"{V3}/changes", change),
-        ("POST", f"{V3}/changes", {**change, "rollout": "canary"}),
     ):
         before = api.put(path, settings)
         result = api.result(api.request(method, target, body))
@@ -77,6 +76,13 @@ def test_every_way_to_make_a_change_has_the_same_warnings(api: ApiClient) -> Non
         ], (method, target, body)
         if result.get("dry_run"):
             assert api.get(path) == before
+    # A rollout cannot open an app, but it has the other warnings.
+    api.put(path, settings)
+    staged = {"apps": {"vault": {"callers": ["keys"]}}, "rollout": "canary"}
+    assert [warning["message"] for warning in api.post(f"{V3}/changes", staged)["warnings"]] == [
+        "app vault is no longer served as vault.example",
+        "app vault loses its budget day=9",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -26,9 +26,9 @@ NEARLY_ALL_CALLERS = {"waves": [{"gateways": "100%", "callers": 99}]}
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
     with run_platform() as instance:
-        instance.cluster.host(app=["shop", "hidden", "blog"])
         for app, tenant in (("shop", "acme"), ("hidden", "beta"), ("blog", None)):
             register(instance.gateway, app, {**STICKY, "tenant": tenant})
+        instance.cluster.host(app=["shop", "hidden", "blog"])
         yield instance
 
 

@@ -73,7 +73,7 @@ async def test_only_an_abort_drops_the_guards_of_a_rollout(gateway, ending, stra
     await gateway.ok("POST changes", {"apps": {app: {}}, "rules": {app: page("old")}})
     change = {"rules": {app: page("new", OFFICE)}, "rollout": "canary"}
     rollout_id = (await gateway.ok("POST changes", change))["rollout"]["id"]
-    await until(lambda: all(each.progress.wave for each, _ in active_rollouts(gateway.core.state)))
+    await gateway.ok(f"POST rollouts/{rollout_id}/start", {})
     if ending == "abort":
         await gateway.ok(f"POST rollouts/{rollout_id}/abort", {})
     else:
