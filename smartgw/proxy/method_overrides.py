@@ -121,7 +121,8 @@ def form_scanner(request: RequestHead) -> FormScanner | None:
     if not used:
         return None
     scanner = FormScanner(used)
-    if _values(request, b"content-encoding") not in (b"", b"identity"):
+    is_compressed = _values(request, b"content-encoding") not in (b"", b"identity")
+    if is_compressed and b"urlencoded" in media_type:  # Express inflates such a form
         scanner.methods.add(ANY_METHOD)
     return scanner
 
