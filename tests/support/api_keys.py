@@ -11,7 +11,8 @@ from tests.support.gateway import Gateway
 
 def register(gateway: Gateway, app: str, **fields: Any) -> None:
     """Create or replace an app."""
-    status, body = gateway.internal(f"/api/v3/apps/{app}", "PUT", open_if_catalog(fields))
+    query = "?force=true" if "tenant" in fields else ""  # its host may have registered it
+    status, body = gateway.internal(f"/api/v3/apps/{app}{query}", "PUT", open_if_catalog(fields))
     assert status in (200, 201), body
 
 

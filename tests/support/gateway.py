@@ -597,7 +597,8 @@ class Cluster:
         """Create an app, and wait until the running gateways of all clusters serve it."""
         for bucket in self._buckets:
             if gateways := bucket.following():
-                _write(gateways, "PUT", f"/api/v3/apps/{app_id}", open_if_catalog(fields))
+                path = f"/api/v3/apps/{app_id}{'?force=true' if 'tenant' in fields else ''}"
+                _write(gateways, "PUT", path, open_if_catalog(fields))
                 gateways[-1].wait_for_routing_table()
 
     def bucket_for(self, shared_settings: dict[str, Any], *, default: str) -> str:

@@ -47,7 +47,8 @@ def wait_for_all_reports(gateways: Sequence[Gateway]) -> None:
 def register(gateway: Gateway, app: str, record: object = STICKY) -> None:
     """Register an app with rules marked "old", and wait for all gateways."""
     change = {"apps": {app: record}, "rules": {app: marked_rules("old")}}
-    response = call(gateway, "POST", "changes?wait=20", change)
+    names_tenant = isinstance(record, dict) and "tenant" in record
+    response = call(gateway, "POST", "changes?wait=20", {**change, "force": names_tenant})
     assert response.get("acked"), response
 
 

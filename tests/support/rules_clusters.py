@@ -44,12 +44,13 @@ class RulesFederation(Federation):
 
     def put(self, path: str, body: object) -> None:
         """Write an app's record or its rules."""
-        status, answer = self.gateways["c1"].internal(f"/api/v3/apps/{path}", "PUT", body)
+        query = "?force=true" if isinstance(body, dict) and "tenant" in body else ""
+        status, answer = self.gateways["c1"].internal(f"/api/v3/apps/{path}{query}", "PUT", body)
         assert status in (200, 201), answer
 
     def set_rules(self, app: str, rules: dict[str, Any], **record: object) -> None:
         """Set an app's rules and wait until all clusters have applied them."""
-        self.put(f"{app}?force=true", {"tenant": "acme", **record})  # its host may have created it
+        self.put(app, {"tenant": "acme", **record})
         hostname = self.hostname(str(record.get("label", app)))
         marker = f"rules-{next(self._marker_ids)}"
         marker_route = {"name": marker, "match": [{"path": f"/{marker}"}]}

@@ -139,11 +139,11 @@ def test_a_domain_moves_between_apps_of_one_tenant(cluster: Cluster) -> None:
     set_record(cluster, expected(claim, "cname"))
     assert call(cluster, f"{path_of('shop', domain)}/check", "POST")["state"] == "active"
     source = {"from": "shop"}
-    call(cluster, "/api/v3/apps/blog", "PUT", tenant)
+    call(cluster, "/api/v3/apps/blog?force=true", "PUT", tenant)
     assert call(cluster, path_of("blog", domain), "PUT", source, 409)["error"]["reason"] == (
         "name_taken"
     )
-    call(cluster, "/api/v3/apps/shop", "PUT", tenant)
+    call(cluster, "/api/v3/apps/shop?force=true", "PUT", tenant)
     moved = call(cluster, path_of("blog", domain), "PUT", source)
     assert moved["state"] == "active"
     assert expected(moved, "cname") == expected(claim, "cname") | {"verified": True}

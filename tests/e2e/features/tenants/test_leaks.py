@@ -166,7 +166,7 @@ def test_a_cookie_domain_is_shared_within_a_tenant_only(
     assert cookies() == {cookie}
     for tenant, expected in (("beta", "a=b; Path=/"), ("acme", cookie), (None, "a=b; Path=/")):
         record = {"tenant": tenant or "default", "hostnames": ["bank.eu.corp.example"]}
-        platform.call_ok("PUT", "apps/bank?wait=30", record)
+        platform.call_ok("PUT", "apps/bank?wait=30&force=true", record)
         assert cookies() == {expected}
     platform.call_ok("DELETE", "apps/bank?wait=30")
     assert cookies() == {cookie}
