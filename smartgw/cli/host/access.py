@@ -1,6 +1,5 @@
 """Asks a gateway who can reach a host's apps, and tells the user what a new host publishes."""
 
-import argparse
 import asyncio
 import json
 import logging
@@ -13,6 +12,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from smartgw.base.os import notify
+from smartgw.cli.host.options import Host
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
@@ -33,63 +33,66 @@ _URL_POLL_SECONDS: Final = 1.0
 _log = logging.getLogger("smartgw.host")
 
 
-async def access_levels(args: argparse.Namespace, apps: Sequence[str]) -> dict[str, str]:
+async def access_levels(host: Host, apps: Sequence[str]) -> dict[str, str]:
     """Return the current access level of each app. This enrolls a new host, but serves nothing."""
     levels = dict.fromkeys(apps, UNKNOWN)
-    if not (args.join or args.tunnel):
+    if not (host.join or host.options.tunnel):
         return levels
-    with suppress(*_LOOKUP_ERRORS), closing(_client(args)) as client:
+    with suppress(*_LOOKUP_ERRORS), closing(_client(host)) as client:
         async with asyncio.timeout(LOOKUP_SECONDS):
             for app in apps:
                 levels[app] = (await client.check_in((app,), None)).app_access
     return levels
 
 
-async def wait_for_url(args: argparse.Namespace) -> None:
+async def wait_for_url(host: Host) -> None:
     """Wait for the first app's certificate, and say what else keeps visitors from its URL."""
-    if not (args.app and (args.join or args.tunnel)):
+    if not (host.apps and (host.join or host.options.tunnel)):
         return
     deadline = time.monotonic() + _URL_SECONDS
     has_announced = False
-    with suppress(*_LOOKUP_ERRORS), closing(_client(args)) as client:
+    with suppress(*_LOOKUP_ERRORS), closing(_client(host)) as client:
         while True:
             async with asyncio.timeout(LOOKUP_SECONDS):
-                response = await client.check_in((args.app[0],), None)
+                response = await client.check_in((host.apps[0],), None)
             if not response.url_reason:
                 return
             hostname = urlsplit(response.app_url).hostname
             if response.url_reason not in _PASSING_REASONS or time.monotonic() > deadline:
-                _say(args, f"Visitors cannot reach {hostname} yet. {response.url_message}")
+                _say(host, f"Visitors cannot reach {hostname} yet. {response.url_message}")
                 return
             if response.url_reason == _ORDERING and not has_announced:
                 has_announced = True
-                _say(args, f"Waiting for a certificate for {hostname}.")
+                _say(host, f"Waiting for a certificate for {hostname}.")
             await asyncio.sleep(_URL_POLL_SECONDS)
     if has_announced:
-        _say(args, "The gateway has stopped answering, so the certificate may not exist yet.")
+        _say(host, "The gateway has stopped answering, so the certificate may not exist yet.")
 
 
-def _say(args: argparse.Namespace, text: str) -> None:
-    if args.json:
+def _say(host: Host, text: str) -> None:
+    if host.options.json:
         _log.info("%s", text)
     else:
         print(text, file=sys.stderr, flush=True)
 
 
-def _client(args: argparse.Namespace) -> CheckInClient:
-    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
-    return CheckInClient(_token(args), host_id=args.id, key_file=args.key, tls=tls, read_only=True)
+def _client(host: Host) -> CheckInClient:
+    tls = (
+        ssl.create_default_context(cafile=host.options.gateway_ca)
+        if host.options.gateway_ca
+        else None
+    )
+    return CheckInClient(_token(host), host_id=host.id, key_file=host.key, tls=tls, read_only=True)
 
 
-def _token(args: argparse.Namespace) -> JoinToken:
+def _token(host: Host) -> JoinToken:
     """Return the host's join token, or the equivalent of a tunnel host's options."""
-    token: JoinToken | None = args.join
-    return token or JoinToken(
-        cluster=args.cluster or "",
-        urls=tuple(args.tunnel),
-        pins=tuple(args.pin or ()),
+    return host.join or JoinToken(
+        cluster=host.options.cluster or "",
+        urls=tuple(host.options.tunnel),
+        pins=tuple(host.options.pin),
         secret="",
-        apps=tuple(args.app),
+        apps=tuple(host.apps),
     )
 
 
@@ -102,18 +105,18 @@ def describe(app: str, level: str, address: object) -> str:
     return f'App "{name}" serves {address} and is {level.replace("_", " ")}{warning}.'
 
 
-async def report_started(args: argparse.Namespace, url: str) -> None:
+async def report_started(host: Host, url: str) -> None:
     """Print the local address and the access level of each app, and the first app's URL."""
     notify.send(f"STATUS={STARTED_STATUS}")
-    levels = await access_levels(args, args.app)
-    first = args.app[0]
+    levels = await access_levels(host, host.apps)
+    first = host.apps[0]
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
-        for app, level in () if args.json else levels.items():
-            print(describe(app, level, args.to), file=sys.stderr, flush=True)
+        for app, level in () if host.options.json else levels.items():
+            print(describe(app, level, host.options.to), file=sys.stderr, flush=True)
         if url:
-            await wait_for_url(args)
-            result = started_json(args, url, levels[first])
-            print(json.dumps(result) if args.json else url, flush=True)
+            await wait_for_url(host)
+            result = started_json(host, url, levels[first])
+            print(json.dumps(result) if host.options.json else url, flush=True)
     if not url:
         name = ascii(first)[1:-1]
         _log.info(
@@ -124,12 +127,12 @@ async def report_started(args: argparse.Namespace, url: str) -> None:
         )
 
 
-def started_json(args: argparse.Namespace, url: str, level: str) -> dict[str, object]:
+def started_json(host: Host, url: str, level: str) -> dict[str, object]:
     """Return what `--json` prints about a host that has started."""
     return {
-        "app_id": args.app[0] if args.app else None,
-        "host_id": args.id,
+        "app_id": host.apps[0] if host.apps else None,
+        "host_id": host.id,
         "urls": [url] if url else [],
-        "address": str(args.to) if args.to else None,
+        "address": str(host.options.to) if host.options.to else None,
         "access": level or None,
     }

@@ -4,7 +4,6 @@ The check announces the host and then withdraws it. If the host is already runni
 process is checked instead, because a second instance would replace it.
 """
 
-import argparse
 import asyncio
 import errno
 import http.client
@@ -16,6 +15,7 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path
 from typing import Any
 
+from smartgw.cli.host.options import Direct, Host
 from smartgw.client.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.client.output import width, with_label, wrap_line
 from smartgw_hosts import keyfile
@@ -46,9 +46,9 @@ _UNTRUSTED_REASONS = ("not_enrolled", "wrong_cluster", "expired_enrollment", "ke
 HostFactory = Callable[[], tuple[HostAgent, Sidecar]]
 
 
-async def check(args: argparse.Namespace, create_host: HostFactory) -> int:
+async def check(host: Host, direct: Direct, create_host: HostFactory) -> int:
     """Check a host that listens for gateway connections, and return the exit code."""
-    return await print_steps(_Check(args).steps(create_host), as_json=args.json)
+    return await print_steps(_Check(host, direct).steps(create_host), as_json=host.options.json)
 
 
 async def print_steps(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> int:
@@ -83,16 +83,17 @@ def _lines(step: CheckResult) -> Iterator[str]:
 class _Check:
     """Runs the checks for a listening host, in order."""
 
-    def __init__(self, args: argparse.Namespace) -> None:
-        self._args = args
-        self._gateways = [ApiEndpoint(url) for url in args.gateway or ()]
+    def __init__(self, host: Host, direct: Direct) -> None:
+        self._host = host
+        self._direct = direct
+        self._gateways = [ApiEndpoint(url) for url in host.options.gateway]
 
     async def steps(self, create_host: HostFactory) -> AsyncGenerator[CheckResult, None]:
         """Yield the result of each step. The caller stops after the first failure."""
-        args = self._args
-        for server in upstream_servers(args):
-            yield await check_app(server, http2=args.http2)
-        yield check_key(args)
+        host = self._host
+        for server in upstream_servers(host):
+            yield await check_app(server, http2=host.options.http2)
+        yield check_key(host)
         try:
             agent, sidecar = create_host()
         except OSError as error:
@@ -112,40 +113,42 @@ class _Check:
                 yield await self._port_in_use(error)
                 stack.push_async_callback(agent.guard.stop)
                 agent.guard.start()
-                for step in () if args.join else await self._check_running_host():
+                for step in () if host.join else await self._check_running_host():
                     yield step
             else:
-                yield CheckResult("port", f"can listen on {args.listen.authority}")
+                yield CheckResult("port", f"can listen on {self._direct.listen.authority}")
                 await stack.enter_async_context(agent)
                 async for step in self._check_new_host(agent):
                     yield step
-            for app in args.app:
+            for app in host.apps:
                 yield await self._check_owner(agent, app)
 
     # ---- a host started for this check ----
 
     async def _check_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
-        args, servers = self._args, ", ".join(agent.nats.addresses)
+        host, servers = self._host, ", ".join(agent.nats.addresses)
         if not await _wait_until(lambda: agent.nats_connected, NATS_CONNECT_TIMEOUT):
             fix = "start NATS, or check --nats, --nats-nkey and --nats-ca"
-            if args.join:
+            if host.join:
                 fix = f"allow connections from this machine to {servers}, or use a tunnel"
             elif "authorization violation" in agent.nats.last_error.lower():
-                fix = _authorization_fix(args.nats_nkey)
+                fix = _authorization_fix(host.options.nats_nkey)
             yield CheckResult("nats", agent.nats.last_error or f"{servers} is not responding", fix)
             return
         yield CheckResult("nats", f"connected: {servers}")
         yield await self._check_announcement(agent)
         await _wait_until(lambda: agent.responder.signed_at is not None, FIRST_CHALLENGE_SECONDS)
         if agent.responder.signed_at is not None:
-            yield CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
             yield CheckResult(
-                "challenged", f"this host passed the key challenge at {args.announce}"
+                "enrolled", f"a gateway of cluster {self._direct.cluster} trusts this key"
+            )
+            yield CheckResult(
+                "challenged", f"this host passed the key challenge at {self._direct.announce}"
             )
             return
-        host = await self._fetch_host()
-        if host is not None:
-            for step in self._results_for(host):
+        view = await self._fetch_host()
+        if view is not None:
+            for step in self._results_for(view):
                 yield step
             return
         reason, command = agent.diagnose()
@@ -154,8 +157,8 @@ class _Check:
 
     async def _check_announcement(self, agent: HostAgent) -> CheckResult:
         """Check that NATS accepts the announcement and, if possible, that a gateway receives it."""
-        args = self._args
-        subject = f"smartgw.{args.cluster}.host.{args.id}.>"
+        host = self._host
+        subject = f"smartgw.{self._direct.cluster}.host.{host.id}.>"
         try:
             await agent.nats.ping()
         except NatsUnavailable as error:
@@ -172,7 +175,7 @@ class _Check:
                     "announced",
                     (
                         f"NATS accepted the announcement, but {self._gateways[0].address} does "
-                        f"not list host {args.id}"
+                        f"not list host {host.id}"
                     ),
                     (
                         "that gateway either uses different NATS servers or rejects this host's "
@@ -181,13 +184,12 @@ class _Check:
                     ),
                 )
             await asyncio.sleep(_POLL_INTERVAL)
-        return CheckResult("announced", f"as {args.id}, for {', '.join(map(ascii, args.app))}")
+        return CheckResult("announced", f"as {host.id}, for {', '.join(map(ascii, host.apps))}")
 
     # ---- a host that is already running ----
 
     async def _port_in_use(self, error: OSError) -> CheckResult:
-        args = self._args
-        address = args.listen.authority
+        address = self._direct.listen.authority
         if error.errno == errno.EADDRINUSE and await asyncio.to_thread(self._is_this_host):
             return CheckResult(
                 "port", f"this host is already running on {address}; checking the running process"
@@ -201,20 +203,22 @@ class _Check:
 
     def _is_this_host(self) -> bool:
         """Challenge the program at this host's address to find out whether it is this host."""
-        args, identity = self._args, keyfile.load(self._args.key)
+        host, identity = self._host, keyfile.load(self._host.key)
         now_ms = time.time_ns() // 1_000_000
         probe = challenge.Challenge(
             nonce=os.urandom(challenge.NONCE_BYTES),
             gateway_id="check",
-            cluster_id=args.cluster,
-            host_id=args.id,
-            address=args.announce,
+            cluster_id=self._direct.cluster,
+            host_id=host.id,
+            address=self._direct.announce,
             key=identity.public_key,
             issued_ms=now_ms,
         )
         body = challenge.request(probe).partition(b"\r\n\r\n")[2]
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(args.listen.host, args.listen.host)
-        connection = http.client.HTTPConnection(host, args.listen.port, timeout=2)
+        ip = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(
+            self._direct.listen.host, self._direct.listen.host
+        )
+        connection = http.client.HTTPConnection(ip, self._direct.listen.port, timeout=2)
         try:
             connection.request("POST", challenge.PATH.decode(), body)
             response = connection.getresponse()
@@ -228,7 +232,7 @@ class _Check:
             connection.close()
 
     async def _check_running_host(self) -> list[CheckResult]:
-        host = await self._fetch_host()
+        view = await self._fetch_host()
         no_status = CheckResult(
             "enrolled",
             "cannot get the running host's status from any gateway",
@@ -238,7 +242,7 @@ class _Check:
                 "gateway's user"
             ),
         )
-        return [no_status] if host is None else self._results_for(host)
+        return [no_status] if view is None else self._results_for(view)
 
     # ---- the gateway's view ----
 
@@ -252,38 +256,42 @@ class _Check:
         """Return the gateway's view of this host, or None."""
         for gateway in self._gateways:
             with suppress(Unreachable):
-                path = f"/api/v3/hosts/{self._args.id}"
+                path = f"/api/v3/hosts/{self._host.id}"
                 response = await asyncio.to_thread(send_api_request, gateway, "GET", path)
                 if response.status == 200 and isinstance(response.body, dict):
                     return response.body
         return None
 
-    def _results_for(self, host: dict[str, Any]) -> list[CheckResult]:
+    def _results_for(self, view: dict[str, Any]) -> list[CheckResult]:
         """Convert the gateway's view of this host into check results."""
-        args, reason = self._args, str(host["reason"])
-        summary = f"the gateway reports: {host['state']}, {reason}"
-        if host["detail"]:
-            summary += f" ({host['detail']})"
+        host, reason = self._host, str(view["reason"])
+        summary = f"the gateway reports: {view['state']}, {reason}"
+        if view["detail"]:
+            summary += f" ({view['detail']})"
         if reason in _UNTRUSTED_REASONS:
-            key = keyfile.load(args.key).public_key
-            command = enrollment_command(args.id, key, args.cluster, args.app)
+            key = keyfile.load(host.key).public_key
+            command = enrollment_command(host.id, key, self._direct.cluster, host.apps)
             return [CheckResult("enrolled", summary, f"enroll it on a gateway:\n\n{command}")]
-        trusted = CheckResult("enrolled", f"a gateway of cluster {args.cluster} trusts this key")
-        if host["state"] == "healthy":
+        trusted = CheckResult(
+            "enrolled", f"a gateway of cluster {self._direct.cluster} trusts this key"
+        )
+        if view["state"] == "healthy":
             return [
                 trusted,
-                CheckResult("challenged", f"{args.id} passed the key challenge at {args.announce}"),
+                CheckResult(
+                    "challenged", f"{host.id} passed the key challenge at {self._direct.announce}"
+                ),
             ]
         fix = (
             f"see {reason.partition(':')[0]!r} in docs/reference/host-states.md; "
-            f"gateways connect to {args.announce}"
+            f"gateways connect to {self._direct.announce}"
         )
         return [trusted, CheckResult("challenged", summary, fix)]
 
     async def _check_owner(self, agent: HostAgent, app: str) -> CheckResult:
         """Report the app's owner cluster and whether it has a healthy host for the app."""
-        cluster, app_name = self._args.cluster, ascii(app)[1:-1]
-        if self._args.gateway:
+        cluster, app_name = self._direct.cluster, ascii(app)[1:-1]
+        if self._host.options.gateway:
             await _wait_until(lambda: agent.owner_of(app) is not None, PROPAGATION_TIMEOUT)
         owner = agent.owner_of(app)
         if owner is None:
@@ -308,20 +316,21 @@ async def _check_token(renewal: Renewal) -> CheckResult:
     return CheckResult("token", "a gateway accepts this host and has issued NATS credentials")
 
 
-def upstream_servers(args: argparse.Namespace) -> list[Provider]:
+def upstream_servers(host: Host) -> list[Provider]:
     """Return the upstream options for the app and for each named `--deployment` server."""
-    app: Provider = args.provider
-    urls = [url for name, url in args.deployment or () if name != ANY_DEPLOYMENT]
+    app = host.provider
+    assert app is not None
+    urls = [url for name, url in host.options.deployment if name != ANY_DEPLOYMENT]
     return [app, *(app.for_server(read_app_address(url)) for url in urls)]
 
 
-def check_key(args: argparse.Namespace) -> CheckResult:
+def check_key(host: Host) -> CheckResult:
     """Check that the host's key can be read."""
     try:
-        key = keyfile.load(args.key).public_key
+        key = keyfile.load(host.key).public_key
     except keyfile.KeyFileError as error:
         return CheckResult("key", str(error), "pass this host's key file with --key")
-    return CheckResult("key", f"{args.key}: {key.text}")
+    return CheckResult("key", f"{host.key}: {key.text}")
 
 
 def _can_read_hosts(gateway: ApiEndpoint) -> bool:

@@ -1,6 +1,5 @@
 """`smartgw host docker` and `kubernetes`: runs the container agent."""
 
-import argparse
 import asyncio
 import os
 import re
@@ -10,8 +9,10 @@ from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.build.extras import install_command
-from smartgw.cli.host import service, token, tunnel
+from smartgw.cli.host import token, tunnel
 from smartgw.cli.host.check import check_key, print_steps
+from smartgw.cli.host.install import install
+from smartgw.cli.host.options import Host, Options
 from smartgw.client.errors import CommandError
 from smartgw_hosts.containers.model import Inventory, LabelProblem, Source
 from smartgw_hosts.protocol.enrollment import allows
@@ -26,35 +27,35 @@ LIST_TIMEOUT: Final = 10.0
 
 
 # The sources are imported lazily, because they need the libraries of the `containers` extra.
-def _docker_source(args: argparse.Namespace) -> Source:
+def _docker_source(options: Options) -> Source:
     from smartgw_hosts.containers.docker import DockerSource, find_engine
 
     return DockerSource(find_engine(os.environ))
 
 
-def _kubernetes_source(args: argparse.Namespace) -> Source:
+def _kubernetes_source(options: Options) -> Source:
     from smartgw_hosts.containers.kubernetes.credentials import load_credentials
     from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
     from smartgw_hosts.containers.kubernetes.source import KubernetesSource
 
-    node = args.node or os.environ.get("NODE_NAME", "")
+    node = options.node or os.environ.get("NODE_NAME", "")
     if not node:
-        args.usage_error("pass --node or set $NODE_NAME; see `kubectl get nodes`")
-    of_tenants = args.tenant_namespace or ()
+        options.usage_error("pass --node or set $NODE_NAME; see `kubectl get nodes`")
+    of_tenants = options.tenant_namespace
     if not all(re.fullmatch(r"[a-z0-9-]+", name) for name in of_tenants):
-        args.usage_error("--tenant-namespace must be the name of one namespace, such as shop")
+        options.usage_error("--tenant-namespace must be the name of one namespace, such as shop")
     try:
-        namespaces = Namespaces(args.namespace or (), of_tenants=of_tenants)
+        namespaces = Namespaces(options.namespace, of_tenants=of_tenants)
     except ValueError as error:
-        args.usage_error(f"--namespace: {error}")
+        options.usage_error(f"--namespace: {error}")
     try:
-        networks = [ip_network(text) for text in args.external_network or ()]
+        networks = [ip_network(text) for text in options.external_network]
     except ValueError as error:
-        args.usage_error(f"--external-network: {error}")
-    backends = _object_key(args, "backends")
-    agents = _object_key(args, "agents")
+        options.usage_error(f"--external-network: {error}")
+    backends = _object_key(options, "backends", options.backends)
+    agents = _object_key(options, "agents", options.agents)
     return KubernetesSource(
-        load_credentials(args.kubeconfig),
+        load_credentials(options.kubeconfig),
         node=node,
         namespaces=namespaces,
         backends=backends,
@@ -63,11 +64,11 @@ def _kubernetes_source(args: argparse.Namespace) -> Source:
     )
 
 
-def _object_key(args: argparse.Namespace, option: str) -> tuple[str, str] | None:
-    if (text := getattr(args, option)) is None:
+def _object_key(options: Options, option: str, text: str | None) -> tuple[str, str] | None:
+    if text is None:
         return None
     if not re.fullmatch(r"[a-z0-9-]+/[a-z0-9.-]+", text):
-        args.usage_error(f"--{option} must be NAMESPACE/NAME, such as smartgw/smartgw-{option}")
+        options.usage_error(f"--{option} must be NAMESPACE/NAME, such as smartgw/smartgw-{option}")
     namespace, _, name = text.partition("/")
     return namespace, name
 
@@ -75,53 +76,57 @@ def _object_key(args: argparse.Namespace, option: str) -> tuple[str, str] | None
 _SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
 
 
-def run(args: argparse.Namespace) -> int:
+def run(host: Host) -> int:
     """Serve until a signal arrives."""
     with tunnel.command_errors():
-        source, agent = _create_agent(args)
-        if args.check:
-            return asyncio.run(print_steps(_steps(args, source, agent), as_json=args.json))
-        if args.install:
+        source, agent = _create_agent(host)
+        if host.options.check:
+            return asyncio.run(print_steps(_steps(host, source, agent), as_json=host.options.json))
+        if host.options.install:
             from smartgw_hosts.containers.docker import find_engine
 
-            return service.install(args, docker_host=find_engine(os.environ))
-        tunnel.serve(args, agent, f"{args.source} agent {args.id}")
+            return install(host, docker_host=find_engine(os.environ))
+        tunnel.serve(host, agent, f"{host.options.source} agent {host.id}")
     return 0
 
 
-def _create_agent(args: argparse.Namespace) -> tuple[Source, "ContainerAgent"]:
+def _create_agent(host: Host) -> tuple[Source, "ContainerAgent"]:
     """Create the source and its agent. Raises OSError, ValueError or keyfile.KeyFileError."""
     try:
         from smartgw_hosts.containers.agent import ContainerAgent
 
-        source = _SOURCES[args.source](args)
+        source = _SOURCES[str(host.options.source)](host.options)
     except ModuleNotFoundError as error:
-        extra = "kubernetes" if args.source == "kubernetes" else "containers"
+        extra = "kubernetes" if host.options.source == "kubernetes" else "containers"
         raise CommandError(f"{error.name} is missing: {install_command(extra)}") from None
-    on_url = partial(token.print_app_url, args)
-    options = tunnel.tunnel_options(args)
-    if args.ready_file and not args.check:
-        args.ready_file.touch()  # fail now if the file cannot be created
-        args.ready_file.unlink()
-        options["on_serving"] = lambda _: args.ready_file.touch()
-    return source, ContainerAgent(source, region=args.region, on_url=on_url, **options)
+    on_url = partial(token.print_app_url, host)
+    options = tunnel.tunnel_options(host)
+    if (ready_file := host.options.ready_file) and not host.options.check:
+        ready_file.touch()  # fail now if the file cannot be created
+        ready_file.unlink()
+        options["on_serving"] = lambda _: ready_file.touch()
+    return source, ContainerAgent(source, region=host.options.region, on_url=on_url, **options)
 
 
 async def _steps(
-    args: argparse.Namespace, source: Source, agent: "ContainerAgent"
+    host: Host, source: Source, agent: "ContainerAgent"
 ) -> AsyncGenerator[CheckResult, None]:
     """Yield the result of each check. The caller stops after the first failure."""
     inventory = await _list_once(source)
     if inventory is None:
-        fix = f"follow the advice in the log above, or see docs/guides/{args.source}.md"
-        yield CheckResult(args.source, f"no list of containers within {LIST_TIMEOUT:g} s", fix)
+        fix = f"follow the advice in the log above, or see docs/guides/{host.options.source}.md"
+        yield CheckResult(
+            str(host.options.source), f"no list of containers within {LIST_TIMEOUT:g} s", fix
+        )
         return
-    if args.join is not None:
-        inventory = _restrict(inventory, args.join.apps)
+    if host.join is not None:
+        inventory = _restrict(inventory, host.join.apps)
     apps = ", ".join(sorted({container.app for container in inventory.containers})) or "none"
-    yield CheckResult(args.source, f"containers ready: {len(inventory.containers)}; apps: {apps}")
-    yield check_key(args)
-    async for result in tunnel.check_tunnels(args, agent):
+    yield CheckResult(
+        str(host.options.source), f"containers ready: {len(inventory.containers)}; apps: {apps}"
+    )
+    yield check_key(host)
+    async for result in tunnel.check_tunnels(host, agent):
         yield result
     if problems := inventory.problems:
         yield CheckResult("labels", f"problems: {len(problems)}", "\n".join(map(str, problems)))

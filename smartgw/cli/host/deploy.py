@@ -1,6 +1,5 @@
 """The command's side of a deploy. See `smartgw_hosts.sidecar.control`."""
 
-import argparse
 import json
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -10,11 +9,12 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
 
 from smartgw.cli.host import neighbors
+from smartgw.cli.host.options import Host
 from smartgw.cli.host.unit import TOKEN_FILE_NAME, read_options
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
@@ -36,9 +36,7 @@ def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def switch_running(
-    args: argparse.Namespace, directory: Path, unit: Path, commit: Callable[[], None]
-) -> bool:
+def switch_running(host: Host, directory: Path, unit: Path, commit: Callable[[], None]) -> bool:
     """Have a service switch to the app's new address. Return False if it is not listening.
 
     Args:
@@ -48,17 +46,20 @@ def switch_running(
     Raises:
         CommandError: The new version is broken, or the service has stopped answering.
     """
-    provider: Provider = args.provider
+    provider = host.provider
+    assert provider is not None
     request = Request(
-        host_id=args.id,
+        host_id=host.id,
         unit=str(unit),
         address=str(provider.address),
         check=provider.check,
         check_timeout=provider.check_timeout,
-        shutdown_timeout=args.shutdown_timeout,
-        checks=Checks(timeout=args.deploy_timeout, skip=args.skip_checks),
+        shutdown_timeout=host.options.shutdown_timeout,
+        checks=Checks(timeout=host.options.deploy_timeout, skip=host.options.skip_checks),
     )
-    longest_step = max(args.deploy_timeout + 3 * provider.check_timeout, args.shutdown_timeout)
+    longest_step = max(
+        host.options.deploy_timeout + 3 * provider.check_timeout, host.options.shutdown_timeout
+    )
     with system.unix_socket() as connection:
         connection.settimeout(longest_step + _SPARE_SECONDS)
         try:
@@ -101,34 +102,45 @@ def _service_errors(name: str) -> Iterator[None]:
         ) from None
 
 
-def switchable_pool(args: argparse.Namespace) -> SwitchablePool | None:
+def switchable_pool(host: Host) -> SwitchablePool | None:
     """Return the pool for a host that runs as a service, if it can switch between two requests."""
-    is_service = args.join_file is not None and args.join_file.name == TOKEN_FILE_NAME
-    if not (is_service and system.IS_LINUX) or args.install or args.check or not can_switch(args):
+    is_service = (
+        host.options.join_file is not None and host.options.join_file.name == TOKEN_FILE_NAME
+    )
+    if (
+        not (is_service and system.IS_LINUX)
+        or host.options.install
+        or host.options.check
+        or not can_switch(host)
+    ):
         return None
-    return SwitchablePool(args.provider)
+    assert host.provider is not None
+    return SwitchablePool(host.provider)
 
 
-def can_switch(args: argparse.Namespace) -> bool:
+def can_switch(host: Host) -> bool:
     """Return whether a host parses HTTP/1 requests for a single server."""
-    return args.provider is not None and not (args.raw or args.http2 or args.deployment)
+    return host.provider is not None and not (
+        host.options.raw or host.options.http2 or host.options.deployment
+    )
 
 
 @asynccontextmanager
-async def locally_reachable(args: argparse.Namespace, pool: object) -> AsyncIterator[None]:
+async def locally_reachable(host: Host, pool: object) -> AsyncIterator[None]:
     """Answer this machine's other hosts, and a service's deploys, for the duration of the block."""
     async with AsyncExitStack() as discoverable, AsyncExitStack() as stack:
-        await discoverable.enter_async_context(neighbors.discoverable(args))
+        await discoverable.enter_async_context(neighbors.discoverable(host))
 
         async def follow(provider: Provider) -> None:
-            args.to = provider.address
             await discoverable.aclose()
-            await discoverable.enter_async_context(neighbors.discoverable(args))
+            await discoverable.enter_async_context(
+                neighbors.discoverable(replace(host, provider=provider))
+            )
 
-        if isinstance(pool, SwitchablePool):
+        if isinstance(pool, SwitchablePool) and host.options.join_file:
             installation = Installation(
-                host_id=args.id,
-                directory=args.join_file.parent,
+                host_id=host.id,
+                directory=host.options.join_file.parent,
                 is_in_unit=_names,
                 on_switched=follow,
             )

@@ -9,10 +9,13 @@ import secrets
 import shlex
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from smartgw.cli.host import conflicts, invite, service, token
 from smartgw.cli.host.access import UNKNOWN
+from smartgw.cli.host.options import Options
+from smartgw.cli.host.uninstall import remove_replaced
 from smartgw.client import local_gateway
 from smartgw.client.client import (
     ENDPOINT_VARIABLE,
@@ -34,66 +37,70 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.system import state_directory
 
 
-def fill_options(args: argparse.Namespace) -> None:
-    """Set `args.join`, unless there is no installation to join. Raises CommandError."""
-    endpoint = _select_installation(args)
+def with_token(options: Options) -> Options:
+    """Add a join token, unless there is no installation to join. Raises CommandError."""
+    endpoint = _select_installation(options)
     if endpoint is None:
-        return
-    if any("*" in app for app in args.app or ()):
-        args.usage_error("--app must name an app, without *")
-    _check_policy(args)
-    host = (sorted(args.app or ()), args.cluster, args.id or str(args.to))
+        return options
+    if any("*" in app for app in options.app):
+        options.usage_error("--app must name an app, without *")
+    _check_policy(options)
+    host = (sorted(options.app), options.cluster, options.id or str(options.to))
     path = (
         state_directory() / f"login-{short_digest(endpoint.context, endpoint.address, host)}.token"
     )
     key = path.with_suffix(".seed")
     previous = _saved_token(path)
     try:
-        if path.exists() and not args.rejoin:
-            args.join = JoinToken.parse(path.read_text(encoding="ascii"))
+        if path.exists() and not options.rejoin:
+            join = JoinToken.parse(path.read_text(encoding="ascii"))
             target = endpoint.context or endpoint.address
             report([f"Reconnecting to {target}. If that is rejected, add --rejoin."], sys.stderr)
             # The earlier run may have published the app without a policy.
-            for app in args.join.apps if args.policy else ():
-                attach_policy(ApiClient(endpoint), args.policy, app)
+            if options.policy:
+                for app in join.apps:
+                    attach_policy(ApiClient(endpoint), options.policy, app)
         else:
             make_directory(path.parent)
-            args.join = _invite(ApiClient(endpoint), args, path)
-            if args.rejoin and args.id:
+            join, is_confirmed = _invite(ApiClient(endpoint), options, path)
+            options = replace(options, is_exposure_confirmed=is_confirmed)
+            if options.rejoin and options.id:
                 # The ID would select its earlier key, which may have been stolen and revoked.
                 key.unlink(missing_ok=True)
                 keyfile.generate(key)
-            write_atomic(path, args.join.encode())
-            report(invite.access_notes(ApiClient(endpoint), args.join.apps), sys.stderr)
+            write_atomic(path, join.encode())
+            report(invite.access_notes(ApiClient(endpoint), join.apps), sys.stderr)
     except OSError as error:
         raise CommandError(f"cannot keep the join token in {path} ({error.strerror})") from None
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     except ValueError:
         raise CommandError(f"{path} is damaged; add --rejoin to replace it") from None
-    if args.id and not args.id.startswith(args.join.prefix):
-        args.id = args.join.prefix + args.id  # the gateway chooses the prefix of a tenant's hosts
+    if options.id and not options.id.startswith(join.prefix):
+        # The gateway chooses the prefix of a tenant's hosts.
+        options = replace(options, id=join.prefix + options.id)
     if key.exists():
-        args.key = key
-    if args.install:
-        _make_permanent(ApiClient(endpoint), args.join.default_apps)
-    if args.rejoin and args.install:
-        service.remove_replaced(args.id, previous)
+        options = replace(options, key=key)
+    if options.install:
+        _make_permanent(ApiClient(endpoint), join.default_apps)
+    if options.rejoin and options.install:
+        remove_replaced(options.id, previous)
+    return replace(options, join=join)
 
 
-def _check_policy(args: argparse.Namespace) -> None:
+def _check_policy(options: Options) -> None:
     """Exit with a usage error if `--policy` is invalid."""
-    values = [text for name, text in args.given if name == "policy"]
+    values = [text for name, text in options.given if name == "policy"]
     if len(values) > 1:
-        args.usage_error(REPEATED_POLICY)
+        options.usage_error(REPEATED_POLICY)
     try:
         for text in values:
             check_policy_option(text)
     except ValueError as error:
-        args.usage_error(f"--policy: {error}")
+        options.usage_error(f"--policy: {error}")
 
 
-def _select_installation(args: argparse.Namespace) -> ApiEndpoint | None:
+def _select_installation(options: Options) -> ApiEndpoint | None:
     """Return the API that other commands would use, or None if they would have to guess."""
     is_selected_locally = (
         bool(os.environ.get(ENDPOINT_VARIABLE))
@@ -101,16 +108,20 @@ def _select_installation(args: argparse.Namespace) -> ApiEndpoint | None:
         or local_gateway.demo_machine(None) is not None
         or os.path.exists(local_gateway.machine_directory() / local_gateway.CONFIG_NAME)
     )
-    home = token.home_before_sudo(args)
-    if home and (args.context or not is_selected_locally) and not contexts_file().exists():
+    home = token.home_before_sudo(options)
+    if home and (options.context or not is_selected_locally) and not contexts_file().exists():
         os.environ["XDG_CONFIG_HOME"] = str(home / ".config")
     no_options = dict.fromkeys(("endpoint", "dir", "token", "token_file"))
-    endpoint = select_gateway(argparse.Namespace(context=args.context, **no_options))
-    return endpoint if args.context or endpoint.context or is_selected_locally else None
+    endpoint = select_gateway(argparse.Namespace(context=options.context, **no_options))
+    return endpoint if options.context or endpoint.context or is_selected_locally else None
 
 
-def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
-    """Create a join token, and revoke the one that is saved in `path`, if any."""
+def _invite(api: ApiClient, options: Options, path: Path) -> tuple[JoinToken, bool]:
+    """Create a join token, and revoke the one that is saved in `path`, if any.
+
+    Returns:
+        The token, and whether the user has agreed to publish a private app's address.
+    """
     caller = api.get("/api/v3/whoami")
     is_tenant = caller["tenants"] is not None
     if missing := sorted({"read", "write"}.difference(caller["permissions"])):
@@ -118,26 +129,29 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
             f"publishing an app requires the read and write permissions, and your API token lacks "
             f"{' and '.join(missing)}; log in with another token, or get a join token for --join"
         )
-    if is_tenant and (token.listens(args) or len(args.app or ()) > 1):
+    if is_tenant and (token.listens(options) or len(options.app) > 1):
         raise CommandError("a tenant's host serves one --app, without --listen or --announce")
     previous = replaced = _saved_token(path)
-    if previous is None and (home := token.home_before_sudo(args)):
+    if previous is None and (home := token.home_before_sudo(options)):
         # The service keeps the URL that the user has tried out.
         previous = _saved_token(home / ".local/state/smartgw" / path.name)
     # The prefix selects the host's key, which must differ between installations, and after
     # --rejoin, because the earlier key may have been revoked.
-    unique = secrets.token_hex(3) if args.rejoin else short_digest(api.gateway.address)[:6]
-    prefix = None if is_tenant or args.id else f"{unique}-"
-    apps = args.app or [app for app in (previous.apps if previous else ()) if _exists(api, app)]
-    if args.install and not path.exists():
+    unique = secrets.token_hex(3) if options.rejoin else short_digest(api.gateway.address)[:6]
+    prefix = None if is_tenant or options.id else f"{unique}-"
+    apps = list(options.app) or [
+        app for app in (previous.apps if previous else ()) if _exists(api, app)
+    ]
+    if options.install and not path.exists():
         _refuse_mistyped_deploy(api, apps)
     # Random, so that the URL is hard to guess and says nothing about this machine.
     app = f"app-{secrets.token_hex(5)}"
+    is_confirmed = False
     # The effect of --policy is known only once it is attached, so `conflicts.check` judges that.
-    if not (args.force or args.check or args.policy):
+    if not (options.force or options.check or options.policy):
         names = apps or [app]
-        conflicts.confirm_exposure(
-            args, names, lambda: {name: _access_level(api, name) for name in names}
+        is_confirmed = conflicts.confirm_exposure(
+            options, names, lambda: {name: _access_level(api, name) for name in names}
         )
     if replaced is not None:
         # First, so that a tenant at its quota of hosts has room for the new token.
@@ -147,17 +161,21 @@ def _invite(api: ApiClient, args: argparse.Namespace, path: Path) -> JoinToken:
     if apps:
         # Only the platform's invitations register their apps.
         if is_tenant and not _exists(api, apps[0]):
-            _create_app(api, apps[0], args.cluster)
-        return invite.host_token(api, apps, cluster=args.cluster, prefix=prefix, policy=args.policy)
-    _create_app(api, app, args.cluster, is_temporary=not args.install)
+            _create_app(api, apps[0], options.cluster)
+        join = invite.host_token(
+            api, apps, cluster=options.cluster, prefix=prefix, policy=options.policy
+        )
+        return join, is_confirmed
+    _create_app(api, app, options.cluster, is_temporary=not options.install)
     try:
-        return invite.host_token(
-            api, [app], cluster=args.cluster, prefix=prefix, policy=args.policy
+        join = invite.host_token(
+            api, [app], cluster=options.cluster, prefix=prefix, policy=options.policy
         )
     except CommandError:
         with suppress(CommandError):  # otherwise, each attempt would leave another app behind
             api.delete(_app_path(app))
         raise
+    return join, is_confirmed
 
 
 def _refuse_mistyped_deploy(api: ApiClient, apps: list[str]) -> None:

@@ -7,7 +7,6 @@ disappears with its process. On macOS it is in the user's state directory. Windo
 Any local user can pose as a host, so an answer may only lead to a question or a refusal.
 """
 
-import argparse
 import asyncio
 import json
 import os
@@ -22,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.cli.host.access import LOOKUP_SECONDS, UNKNOWN, access_levels
+from smartgw.cli.host.options import Host
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import short_digest
 from smartgw_hosts.sidecar.options import AppAddress
@@ -74,19 +74,19 @@ def _is_this_machine(host: str) -> bool:
     return False
 
 
-def _key_tag(args: argparse.Namespace) -> str:
-    return keyfile.load(args.key).public_key.key_id[:12]
+def _key_tag(key: Path) -> str:
+    return keyfile.load(key).public_key.key_id[:12]
 
 
-def at_same_address(args: argparse.Namespace) -> list[Neighbor]:
-    """Return the running hosts that serve this host's address."""
-    tag = f".{address_tag(args.to)}."
+def at_same_address(address: AppAddress) -> list[Neighbor]:
+    """Return the running hosts that serve an address."""
+    tag = f".{address_tag(address)}."
     return _ask_all(name for name in _socket_names() if tag in name)
 
 
-def displaced(args: argparse.Namespace) -> list[Neighbor]:
+def displaced(host: Host) -> list[Neighbor]:
     """Return the processes of this host that serve another address, and that it would replace."""
-    key, address = f".{_key_tag(args)}.", f".{address_tag(args.to)}."
+    key, address = f".{_key_tag(host.key)}.", f".{address_tag(host.address)}."
     return _ask_all(name for name in _socket_names() if key in name and address not in name)
 
 
@@ -142,13 +142,14 @@ def _escape(value: object) -> str:
 
 
 @asynccontextmanager
-async def discoverable(args: argparse.Namespace) -> AsyncIterator[None]:
+async def discoverable(host: Host) -> AsyncIterator[None]:
     """Answer the other hosts on this machine for the duration of the block, where possible."""
     tasks: list[asyncio.Task[None]] = []
     with ExitStack() as stack:
-        if system.HAS_UNIX_SOCKETS and args.to is not None:
+        if system.HAS_UNIX_SOCKETS and host.provider is not None:
             with suppress(OSError, keyfile.KeyFileError):
-                name = f"{_PREFIX}{_key_tag(args)}.{address_tag(args.to)}.{secrets.token_hex(3)}"
+                tags = f"{_key_tag(host.key)}.{address_tag(host.address)}"
+                name = f"{_PREFIX}{tags}.{secrets.token_hex(3)}"
                 listener = stack.enter_context(system.unix_socket())
                 if system.IS_LINUX:
                     listener.bind(f"\0{name}")
@@ -158,14 +159,14 @@ async def discoverable(args: argparse.Namespace) -> AsyncIterator[None]:
                     stack.callback(path.unlink, missing_ok=True)
                 listener.listen()
                 listener.setblocking(False)
-                tasks.append(asyncio.create_task(_answer(listener, args), name="smartgw-neighbors"))
+                tasks.append(asyncio.create_task(_answer(listener, host), name="smartgw-neighbors"))
         try:
             yield
         finally:
             await cancel_and_wait(*tasks)
 
 
-async def _answer(listener: socket.socket, args: argparse.Namespace) -> None:
+async def _answer(listener: socket.socket, host: Host) -> None:
     loop = asyncio.get_running_loop()
     answer, expires_at = b"", float("-inf")
     while True:
@@ -177,8 +178,8 @@ async def _answer(listener: socket.socket, args: argparse.Namespace) -> None:
         with connection, suppress(OSError):
             if time.monotonic() >= expires_at:
                 # The gateway is asked again, because the app may have become private since.
-                levels = await access_levels(args, args.app)
-                answer = json.dumps(asdict(Neighbor(args.id, str(args.to), levels))).encode()
+                levels = await access_levels(host, host.apps)
+                answer = json.dumps(asdict(Neighbor(host.id, str(host.address), levels))).encode()
                 expires_at = time.monotonic() + _SECONDS_PER_LOOKUP * len(levels)
             connection.send(answer)
         await asyncio.sleep(0)  # a stream of connections must not starve the app's requests

@@ -1,6 +1,5 @@
 """`smartgw host --join`: derives a host's options from its join token."""
 
-import argparse
 import asyncio
 import errno
 import json
@@ -15,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from smartgw.cli.host.options import Direct, Host, Options
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
@@ -32,14 +32,13 @@ class Replaced(Exception):
     """The file that `--join-file` names contains a new token."""
 
 
-def read_file(args: argparse.Namespace) -> JoinToken:
+def read_file(options: Options, path: Path) -> JoinToken:
     """Read `--join-file`. Raises CommandError.
 
     An agent waits for the file, because a gateway that starts at the same time may write it.
     """
-    path = args.join_file
     try:
-        if args.source and not (args.check or args.install or path.exists()):
+        if options.source and not (options.check or options.install or path.exists()):
             print_error("smartgw host", f"waiting for a join token in {path}")
             # The first process of a container ignores signals for which it has no handler.
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
@@ -52,66 +51,65 @@ def read_file(args: argparse.Namespace) -> JoinToken:
         raise CommandError(f"--join-file: {error}") from None
 
 
-async def watch_file(args: argparse.Namespace) -> None:
+async def watch_file(path: Path, token: JoinToken) -> None:
     """Raise Replaced as soon as `--join-file` contains a token with another secret."""
     while True:
         await asyncio.sleep(_FILE_POLL_SECONDS)
         with suppress(OSError, ValueError):
-            if JoinToken.parse(args.join_file.read_text()).secret != args.join.secret:
-                _log.info("%s contains a new token; joining again", args.join_file)
+            if JoinToken.parse(await asyncio.to_thread(path.read_text)).secret != token.secret:
+                _log.info("%s contains a new token; joining again", path)
                 raise Replaced
 
 
-def listens(args: argparse.Namespace) -> bool:
+def listens(options: Options) -> bool:
     """Return whether a host with a token announces itself on NATS instead of using a tunnel."""
-    return bool(args.listen or args.announce)
+    return bool(options.listen or options.announce)
 
 
-def home_before_sudo(args: argparse.Namespace) -> Path | None:
+def home_before_sudo(options: Options) -> Path | None:
     """Return the home of the user who became root for `--install`."""
     user = os.environ.get("SUDO_USER")
-    return Path(os.path.expanduser(f"~{user}")) if user and args.install else None
+    return Path(os.path.expanduser(f"~{user}")) if user and options.install else None
 
 
-def fill_options(args: argparse.Namespace) -> None:
+def with_identity(options: Options, token: JoinToken) -> Options:
     """Fill in missing options from the token, and create the host's key. Usage errors exit."""
-    token: JoinToken = args.join
-    args.app = [] if args.source else args.app or token.default_apps
-    _validate(args, token)
-    args.cluster = token.cluster
-    args.join = replace(
-        token, urls=tuple(args.tunnel or token.urls), pins=tuple(args.pin or token.pins)
+    options = replace(options, app=() if options.source else options.app or token.default_apps)
+    _validate(options, token)
+    join = replace(
+        token, urls=tuple(options.tunnel or token.urls), pins=tuple(options.pin or token.pins)
     )
-    if args.key is None and (home := home_before_sudo(args)):
+    if options.key is None and (home := home_before_sudo(options)):
         # Trying the command without sudo first has used up the token.
         adopt_identity(token, home / ".local/state/smartgw")
     try:
-        key_file, host_id = ensure_identity(token, args.source or str(args.to), args.key, args.id)
+        key_file, host_id = ensure_identity(
+            token, options.source or str(options.to), options.key, options.id
+        )
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
-    args.key = key_file
-    args.id = host_id
+    return replace(options, join=join, cluster=token.cluster, key=key_file, id=host_id)
 
 
-def _validate(args: argparse.Namespace, token: JoinToken) -> None:
-    if not args.app and not args.source:
-        args.usage_error(f"the token allows {', '.join(token.apps)}; name the app with --app")
-    if args.cluster not in (None, token.cluster):
-        args.usage_error(
-            f'the join token is for cluster "{token.cluster}", not "{args.cluster}"; create '
-            f"one for that cluster with: smartgw invite host --cluster {args.cluster} --app APP"
+def _validate(options: Options, token: JoinToken) -> None:
+    if not options.app and not options.source:
+        options.usage_error(f"the token allows {', '.join(token.apps)}; name the app with --app")
+    if options.cluster not in (None, token.cluster):
+        options.usage_error(
+            f'the join token is for cluster "{token.cluster}", not "{options.cluster}"; create '
+            f"one for that cluster with: smartgw invite host --cluster {options.cluster} --app APP"
         )
-    if args.id and not args.id.startswith(token.prefix):
-        args.usage_error(f'--id must start with "{token.prefix}", the prefix of the join token')
+    if options.id and not options.id.startswith(token.prefix):
+        options.usage_error(f'--id must start with "{token.prefix}", the prefix of the join token')
     unused = ["nats", "nats_nkey", "nats_ca"]
-    if listens(args):
+    if listens(options):
         unused += ["tunnel", "gateway", "token_file", "insecure"]
     for name in unused:
-        if getattr(args, name):
-            mode = "--join and --listen" if listens(args) else "--join"
-            args.usage_error(f"--{name.replace('_', '-')} cannot be used with {mode}")
+        if getattr(options, name):
+            mode = "--join and --listen" if listens(options) else "--join"
+            options.usage_error(f"--{name.replace('_', '-')} cannot be used with {mode}")
 
 
 def route_to_gateways(token: JoinToken, listen: Address) -> str | None:
@@ -125,15 +123,15 @@ def route_to_gateways(token: JoinToken, listen: Address) -> str | None:
     return None
 
 
-async def next_address(args: argparse.Namespace) -> str:
+async def next_address(token: JoinToken, direct: Direct) -> str:
     """Wait until the machine has lost the announced address, and return its new URL."""
-    announced = parse_address(args.announce)
+    announced = parse_address(direct.announce)
     while True:
         await asyncio.sleep(_ADDRESS_POLL_SECONDS)
         if _is_assigned(announced.host):
             continue
-        current = await asyncio.to_thread(route_to_gateways, args.join, args.listen)
-        if current is not None and current != args.announce:
+        current = await asyncio.to_thread(route_to_gateways, token, direct.listen)
+        if current is not None and current != direct.announce:
             _log.warning("this machine has lost %s; announcing %s", announced.host, current)
             return current
 
@@ -147,8 +145,8 @@ def _is_assigned(ip: str) -> bool:
     return True
 
 
-def print_app_url(args: argparse.Namespace, app_id: str, url: str) -> None:
+def print_app_url(host: Host, app_id: str, url: str) -> None:
     """Print an app's URL on a line of its own."""
-    result = {"app_id": app_id, "host_id": args.id, "urls": [url]}
+    result = {"app_id": app_id, "host_id": host.id, "urls": [url]}
     with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
-        print(json.dumps(result) if args.json else url, flush=True)
+        print(json.dumps(result) if host.options.json else url, flush=True)

@@ -1,6 +1,5 @@
 """`smartgw host --tunnel`: runs a host that connects out to the gateways."""
 
-import argparse
 import asyncio
 import logging
 import ssl
@@ -10,9 +9,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
-from smartgw.cli.host import deploy, service
+from smartgw.cli.host import deploy
 from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import check_key, print_steps, upstream_servers
+from smartgw.cli.host.install import install
+from smartgw.cli.host.options import Host, Tunnel
 from smartgw.cli.host.token import watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
@@ -30,36 +31,16 @@ _log = logging.getLogger("smartgw.host")
 _reports: set[asyncio.Task[None]] = set()
 
 
-def fill_missing_options(args: argparse.Namespace) -> None:
-    """Fill in missing options from the join token, exiting on usage errors."""
-    args.token = None
-    if args.join:
-        args.tunnel = args.join.urls
-        args.pin = args.join.pins
-        args.token = args.join.secret
-    required = ("id", "key") if args.source else ("app", "to", "id", "key")
-    missing = [f"--{name}" for name in required if not getattr(args, name)]
-    if missing:
-        args.usage_error(f"--tunnel also requires: {', '.join(missing)}")
-    if args.raw:
-        args.usage_error(
-            "--raw cannot be used with --tunnel, because tunnels carry HTTP/2 requests instead "
-            "of raw bytes"
-        )
-    if args.gateway and not args.cluster:
-        args.usage_error("--gateway needs --cluster to determine which writes this cluster owns")
-
-
-def run(args: argparse.Namespace) -> int:
+def run(host: Host) -> int:
     """Serve until a signal arrives or a newer process of this host takes over."""
     with command_errors():
-        if args.check:
-            return asyncio.run(print_steps(_steps(args), as_json=args.json))
-        agent = _create_agent(args)  # also validates the options that a service will use
-        if args.install:
-            return service.install(args)
-        app_names = ", ".join(ascii(app)[1:-1] for app in args.app)
-        serve(args, agent, f"host {args.id} of {app_names}")
+        if host.options.check:
+            return asyncio.run(print_steps(_steps(host), as_json=host.options.json))
+        agent = _create_agent(host)  # also validates the options that a service will use
+        if host.options.install:
+            return install(host)
+        app_names = ", ".join(ascii(app)[1:-1] for app in host.apps)
+        serve(host, agent, f"host {host.id} of {app_names}")
     return 0
 
 
@@ -74,37 +55,48 @@ def command_errors() -> Iterator[None]:
         raise CommandError(str(error)) from None
 
 
-def tunnel_options(args: argparse.Namespace) -> "TunnelOptions":
+def tunnel_options(host: Host) -> "TunnelOptions":
     """Return how to reach the gateways. Raises OSError, ValueError or keyfile.KeyFileError."""
-    tls = ssl.create_default_context(cafile=args.gateway_ca) if args.gateway_ca else None
-    apps: list[str] = args.app or []
+    tls = (
+        ssl.create_default_context(cafile=host.options.gateway_ca)
+        if host.options.gateway_ca
+        else None
+    )
+    tunnel, cluster = _connection(host), host.options.cluster
     return {
-        "gateways": args.tunnel,
-        "host_id": args.id,
-        "identity": keyfile.load(args.key),
-        "pin": args.pin,
-        "pin_file": pin_file_for(args.key),
+        "gateways": tunnel.urls,
+        "host_id": host.id,
+        "identity": keyfile.load(host.key),
+        "pin": tunnel.pins,
+        "pin_file": pin_file_for(host.key),
         "tls": tls,
-        "token": args.token_file or args.token,
-        "cluster": args.cluster,
-        "on_serving": None if args.check or args.source else partial(_report_soon, args),
-        "insecure": args.insecure,
-        "boot_file": beside(args.key, "boot"),
-        "gateways_file": beside(args.key, "gateways"),
-        "guard": WriteGuard(args.cluster, lambda: apps, args.gateway, tls)
-        if args.gateway
+        "token": host.options.token_file or (host.join.secret if host.join else None),
+        "cluster": cluster,
+        "on_serving": None
+        if host.options.check or host.options.source
+        else partial(_report_soon, host),
+        "insecure": host.options.insecure,
+        "boot_file": beside(host.key, "boot"),
+        "gateways_file": beside(host.key, "gateways"),
+        "guard": WriteGuard(cluster, lambda: host.apps, host.options.gateway, tls)
+        if host.options.gateway and cluster
         else None,
-        "shutdown_timeout": args.shutdown_timeout,
+        "shutdown_timeout": host.options.shutdown_timeout,
         # Nobody would start a service or an agent again when the newer process stops.
-        "outlast": bool(args.source or args.join_file),
+        "outlast": bool(host.options.source or host.options.join_file),
     }
 
 
-def _report_soon(args: argparse.Namespace, url: str) -> None:
-    spawn(_reports, report_started(args, url), name="smartgw-host-report")
+def _connection(host: Host) -> Tunnel:
+    assert isinstance(host.connection, Tunnel)
+    return host.connection
 
 
-def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
+def _report_soon(host: Host, url: str) -> None:
+    spawn(_reports, report_started(host, url), name="smartgw-host-report")
+
+
+def _create_agent(host: Host) -> "TunnelAgent":
     """Create the tunnel agent. Raises OSError, ValueError or keyfile.KeyFileError."""
     try:
         # Imported lazily, because only tunnel hosts have the HTTP/2 library installed.
@@ -113,27 +105,27 @@ def _create_agent(args: argparse.Namespace) -> "TunnelAgent":
         raise CommandError(f"{error.name} is missing: {install_command('tunnel')}") from None
     return TunnelAgent(
         handle_signals=False,
-        to=(args.to.host, args.to.port),
-        apps=args.app,
-        weight=args.weight,
-        region=args.region,
-        version=args.app_version,
-        http2=args.http2,
-        deployments=dict(args.deployment or ()),
-        provider=args.provider,
-        pool=deploy.switchable_pool(args),
-        **tunnel_options(args),
+        to=(host.address.host, host.address.port),
+        apps=host.apps,
+        weight=host.options.weight,
+        region=host.options.region,
+        version=host.options.app_version,
+        http2=host.options.http2,
+        deployments=dict(host.options.deployment),
+        provider=host.provider,
+        pool=deploy.switchable_pool(host),
+        **tunnel_options(host),
     )
 
 
-def serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
+def serve(host: Host, agent: "TunnelClient", name: str) -> None:
     """Run the agent until it is stopped or superseded. `name` describes it in the log."""
     if system.IS_LINUX:
         from smartgw.base.os.memory import tune_for_traffic
 
         tune_for_traffic()
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
-        runner.run(_serve(args, agent, name))
+        runner.run(_serve(host, agent, name))
 
 
 def _new_event_loop() -> asyncio.AbstractEventLoop:
@@ -144,17 +136,17 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-async def _serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> None:
+async def _serve(host: Host, agent: "TunnelClient", name: str) -> None:
     from smartgw_hosts.tunnel.agent import Superseded
 
-    if args.insecure:
+    if host.options.insecure:
         _log.warning("--insecure: tunnel traffic without TLS can be read and modified in transit")
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with agent, deploy.locally_reachable(args, agent.pool):
-            _log.info("%s: dialing %s", name, ", ".join(args.tunnel))
+        async with agent, deploy.locally_reachable(host, agent.pool):
+            _log.info("%s: dialing %s", name, ", ".join(_connection(host).urls))
             try:
-                await _wait(args, agent)
+                await _wait(host, agent)
             except Superseded as superseded:
                 # Exit with status 0. Otherwise a supervisor would restart this process, which would
                 # take the tunnels back from its replacement.
@@ -163,12 +155,12 @@ async def _serve(args: argparse.Namespace, agent: "TunnelClient", name: str) -> 
                 _log.info("shutting down: waiting for in-flight requests to finish")
 
 
-async def _wait(args: argparse.Namespace, agent: "TunnelClient") -> None:
+async def _wait(host: Host, agent: "TunnelClient") -> None:
     """Wait for the agent to end. Raises Superseded, Replaced or CommandError."""
     tasks = [asyncio.create_task(agent.wait())]
-    if args.source and args.join_file:
-        tasks.append(asyncio.create_task(watch_file(args)))
-    elif args.join and not (args.source or args.join_file):
+    if host.options.source and host.options.join_file and host.join:
+        tasks.append(asyncio.create_task(watch_file(host.options.join_file, host.join)))
+    elif host.join and not (host.options.source or host.options.join_file):
         # Services and agents keep trying, because their supervisor would only restart them.
         tasks.append(asyncio.create_task(_fail_on_unusable_token(agent)))
     try:
@@ -186,23 +178,21 @@ async def _fail_on_unusable_token(agent: "TunnelClient") -> None:
     )
 
 
-async def _steps(args: argparse.Namespace) -> AsyncGenerator[CheckResult, None]:
+async def _steps(host: Host) -> AsyncGenerator[CheckResult, None]:
     """Yield the result of each check. The caller stops after the first failure."""
-    for server in upstream_servers(args):
-        yield await check_app(server, http2=args.http2)
-    yield check_key(args)
-    async for result in check_tunnels(args, _create_agent(args)):
+    for server in upstream_servers(host):
+        yield await check_app(server, http2=host.options.http2)
+    yield check_key(host)
+    async for result in check_tunnels(host, _create_agent(host)):
         yield result
 
 
-async def check_tunnels(
-    args: argparse.Namespace, agent: "TunnelClient"
-) -> AsyncGenerator[CheckResult, None]:
+async def check_tunnels(host: Host, agent: "TunnelClient") -> AsyncGenerator[CheckResult, None]:
     """Yield whether the gateways accept this host's tunnels."""
-    if args.join:  # a token also lists addresses that only some hosts can reach
-        yield await _check_tunnel(agent, None, args.tunnel[0])
+    if host.join:  # a token also lists addresses that only some hosts can reach
+        yield await _check_tunnel(agent, None, _connection(host).urls[0])
     else:
-        for number, url in enumerate(args.tunnel):
+        for number, url in enumerate(_connection(host).urls):
             yield await _check_tunnel(agent, number, url)
 
 

@@ -1,6 +1,5 @@
 """Deploys by repeating `smartgw host --install`, with a stand-in for systemd that runs the unit."""
 
-import argparse
 import json
 import os
 import socket
@@ -307,7 +306,7 @@ def test_other_hosts_on_the_machine_see_the_new_address(site: Site) -> None:
     second = site.version("v2")
     assert site.deploy(second.address, "--skip-checks") == 0
     for version, expected in ((site.first, []), (second, [site.service.host_id])):
-        found = neighbors.at_same_address(argparse.Namespace(to=read_app_address(version.address)))
+        found = neighbors.at_same_address(read_app_address(version.address))
         assert [each.host_id for each in found] == expected
 
 

@@ -265,7 +265,7 @@ def test_only_a_running_host_is_said_to_still_serve(
     token = join_string(tunnel_setup, capsys, "--app", app, "--uses", "2")
     argv = [tunnel_setup.app.address, "--join", token]
     blue = install(capsys, *argv, "--id", f"{app}-blue")
-    monkeypatch.setattr(service, "is_running", lambda _: is_running)
+    monkeypatch.setattr("smartgw.cli.host.install.is_running", lambda _: is_running)
     assert main(["host", *argv, "--id", f"{app}-green", "--install"]) == 0
     hint = f"To stop it: systemctl disable --now {blue.name}"
     assert (hint in capsys.readouterr().err) == is_running

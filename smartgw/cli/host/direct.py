@@ -1,0 +1,200 @@
+"""Runs a host that gateways connect to."""
+
+import asyncio
+import logging
+import socket
+import ssl
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from smartgw.cli.host import deploy, service, token, tunnel
+from smartgw.cli.host.access import report_started
+from smartgw.cli.host.check import check
+from smartgw.cli.host.install import install
+from smartgw.cli.host.options import Direct, Host
+from smartgw.client.errors import CommandError
+from smartgw.client.process import cancel_on_signal
+from smartgw_hosts import keyfile, system
+from smartgw_hosts.agent import HostAgent
+from smartgw_hosts.joining.client import describe_failure
+from smartgw_hosts.joining.identity import pin_file_for
+from smartgw_hosts.joining.renewal import Renewal
+from smartgw_hosts.protocol.addresses import Address
+from smartgw_hosts.sidecar.server import Sidecar
+from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tunnel.dial import TunnelRefused
+
+_POLL_INTERVAL = 0.2
+
+_log = logging.getLogger("smartgw.host")
+
+
+def run(host: Host, direct: Direct) -> int:
+    if host.options.check:
+        return asyncio.run(check(host, direct, lambda: _create_host(host, direct)))
+    with tunnel.command_errors():
+        agent, sidecar = _create_host(host, direct)
+    try:
+        if host.options.install:
+            if not service.Service(host.id).unit.exists():
+                _require_free_port(direct.listen)
+            return install(host)
+        with asyncio.Runner(loop_factory=system.new_event_loop) as runner:
+            new_address = runner.run(_serve(sidecar, agent, host, direct))
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise CommandError(f"cannot listen on {direct.listen.authority}: {reason}") from None
+    if new_address is None:
+        return 0
+    direct = replace(direct, announce=new_address)
+    return run(replace(host, connection=direct), direct)
+
+
+def _require_free_port(listen: Address) -> None:
+    """Raise OSError if the address cannot be bound."""
+    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
+    socket.create_server((listen.host, listen.port), family=family).close()
+
+
+async def _serve(sidecar: Sidecar, agent: HostAgent, host: Host, direct: Direct) -> str | None:
+    """Listen and announce the host. On shutdown, withdraw it and drain in-flight requests.
+
+    Returns:
+        The URL to announce instead, if the machine's address has changed.
+
+    Raises:
+        OSError: The sidecar could not start.
+    """
+    cancel_on_signal()
+    with suppress(asyncio.CancelledError):
+        async with sidecar, deploy.locally_reachable(host, sidecar.pool):
+            if agent.renewal is not None:
+                await _first_check_in(agent.renewal)
+            async with agent:
+                apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
+                text = "host for %s: listening on %s, forwarding to %s, announced as %s"
+                _log.info(
+                    text, apps, direct.listen.authority, host.options.to, agent.description.address
+                )
+                reports: set[asyncio.Task[None]] = set()
+                spawn(reports, _report_when_verified(sidecar, agent, host))
+                try:
+                    if direct.detects_address and host.join:
+                        return await token.next_address(host.join, direct)
+                    await asyncio.Event().wait()
+                finally:
+                    await cancel_and_wait(*reports)
+                    _log.info("shutting down: waiting for in-flight requests to finish")
+    return None
+
+
+async def _first_check_in(renewal: Renewal) -> None:
+    """Raise CommandError if a gateway rejects the host for a reason that needs the operator."""
+    try:
+        await renewal.check_in()
+    except (OSError, TunnelRefused) as error:
+        if isinstance(error, TunnelRefused) and error.fix:
+            raise CommandError(describe_failure(error)) from None
+
+
+async def _report_when_verified(sidecar: Sidecar, agent: HostAgent, host: Host) -> None:
+    """Print a joined host's URL once its app is up and a gateway has verified the host."""
+    if agent.renewal is None:
+        return
+    await _wait_for_app(sidecar)
+    while True:
+        if agent.responder.signed_at is not None:
+            return await report_started(host, agent.renewal.app_url)
+        await asyncio.sleep(_POLL_INTERVAL)
+
+
+async def _wait_for_app(sidecar: Sidecar) -> None:
+    """Wait until the app is up. In the meantime, the sidecar logs why it is unavailable."""
+    while True:
+        if sidecar.pool.first_result.is_set() and sidecar.pool.ready:
+            return
+        await asyncio.sleep(_POLL_INTERVAL)
+
+
+def _create_host(host: Host, direct: Direct) -> tuple[HostAgent, Sidecar]:
+    """Create the agent and the sidecar.
+
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is invalid.
+    """
+    agent = _create_agent(host, direct)
+    listen = direct.listen
+
+    def report(up: bool) -> None:
+        agent.update(ready=up, reason=sidecar.pool.reason)
+
+    sidecar = Sidecar(
+        agent.responder,
+        (listen.host, listen.port),
+        (host.address.host, host.address.port),
+        raw=host.options.raw,
+        http2=host.options.http2,
+        guard=agent.guard,
+        on_app=report,
+        deployments=dict(host.options.deployment),
+        provider=host.provider,
+        pool=deploy.switchable_pool(host),
+        shutdown_timeout=host.options.shutdown_timeout,
+    )
+    return agent, sidecar
+
+
+def _create_agent(host: Host, direct: Direct) -> HostAgent:
+    """Create the host agent.
+
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is invalid.
+    """
+    key = host.key
+    gateway_tls = tls_context_for(host.options.gateway_ca) if host.options.gateway_ca else None
+    description: dict[str, Any] = {
+        "weight": host.options.weight,
+        "region": host.options.region,
+        "version": host.options.app_version,
+        "http2": host.options.http2,
+    }
+    if host.join:
+        return HostAgent.join(
+            host.join,
+            address=direct.announce,
+            apps=host.apps,
+            host_id=host.id,
+            key_file=key,
+            gateway_tls=gateway_tls,
+            handle_signals=False,
+            **description,
+        )
+    return HostAgent(
+        cluster=direct.cluster,
+        host_id=host.id,
+        identity=keyfile.load(key),
+        address=direct.announce,
+        apps=host.apps,
+        nats_servers=direct.nats,
+        nkey_seed=host.options.nats_nkey.read_text() if host.options.nats_nkey else None,
+        tls=tls_context_for(host.options.nats_ca) if host.options.nats_ca else None,
+        boot_file=key.with_name(f"{key.name}.boot"),
+        pin=host.options.pin,
+        pin_file=pin_file_for(key),
+        remote_pin=host.options.remote_pin,
+        gateways=() if host.options.raw or host.options.http2 else host.options.gateway,
+        gateway_tls=gateway_tls,
+        handle_signals=False,
+        **description,
+    )
+
+
+def tls_context_for(ca: Path) -> ssl.SSLContext:
+    try:
+        return ssl.create_default_context(cafile=ca)
+    except ssl.SSLError:
+        raise ValueError(f"{ca}: contains no PEM certificates") from None

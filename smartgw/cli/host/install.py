@@ -1,0 +1,333 @@
+"""`smartgw host --install`: sets up a host's service, or deploys a change to it."""
+
+import asyncio
+import json
+import os
+import ssl
+import sys
+import time
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from smartgw.cli.host import access, deploy, token
+from smartgw.cli.host.options import Host
+from smartgw.cli.host.service import (
+    Role,
+    Service,
+    describe,
+    installed_ids,
+    installed_roles,
+    is_running,
+    program_for_sudo,
+)
+from smartgw.cli.host.service_files import (
+    check_socket_directories,
+    engine_settings,
+    unit_text,
+    update_file,
+    write_files,
+)
+from smartgw.cli.host.unit import read_options, read_setting
+from smartgw.client import systemd
+from smartgw.client.errors import CommandError
+from smartgw.client.output import print_error
+from smartgw_hosts import keyfile
+from smartgw_hosts.joining.client import CheckInClient, describe_failure
+from smartgw_hosts.joining.messages import CheckInResponse
+from smartgw_hosts.sidecar.deploy import check_failure, wait_for_app
+from smartgw_hosts.tunnel.dial import TunnelRefused
+from smartgw_hosts.tunnel.pins import KeyNotPinned
+
+_CONNECTION_OPTIONS: Final = (
+    "host-header",
+    "upstream-key",
+    "upstream-ca",
+    "header-file",
+    "cache-salt",
+    "deployment",
+    "raw",
+    "http2",
+)
+"""The options for reaching the app that only a restart can change."""
+_CONNECT_SECONDS: Final = 15.0
+_POLL_SECONDS: Final = 0.2
+
+
+def install(host: Host, docker_host: str | None = None) -> int:
+    """Enroll the host, then create or update its service.
+
+    Neither a rejected host nor a new address that fails its checks changes anything.
+
+    Args:
+        docker_host: For a Docker agent, the URL of the engine.
+
+    Returns:
+        The exit status, which is 0 if the host serves. An app's first host need not do so yet.
+    """
+    try:
+        return _install(host, docker_host)
+    except KeyboardInterrupt:
+        if host.id not in installed_ids():
+            raise CommandError("interrupted before the host was installed") from None
+        raise CommandError(
+            f"interrupted; the installed host is {describe(host.id)}. Run this command again "
+            "to finish, and stop no version of the app until then"
+        ) from None
+
+
+def _install(host: Host, docker_host: str | None) -> int:
+    service = Service(host.id)
+    systemd.check_code_readable(service.user)
+    check_socket_directories(host.options)
+    earlier = installed_roles()
+    try:
+        if service.key.exists():
+            if service.key.read_bytes() != host.key.read_bytes():
+                raise CommandError(
+                    f"a host named {host.id} is already installed with another key; choose another "
+                    f"--id, or remove it first: smartgw host --uninstall {host.id}"
+                )
+            # The service knows the cluster's current keys and gateways.
+            host = replace(host, key=service.key)
+        engine_access = [] if docker_host is None else engine_settings(docker_host)
+        enrolled = asyncio.run(_enroll(host))
+        is_first = _is_first_host(service, host, enrolled, earlier)
+        update = _Update(service, host, unit_text(service, host.options, engine_access))
+        update.apply(earlier.get(host.id))
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from None
+    except (ValueError, keyfile.KeyFileError) as error:
+        raise CommandError(str(error)) from None
+    app_problem = service_problem = None
+    if host.provider is not None:
+        may_wait = not (is_first or host.options.skip_checks)
+        app_problem = _check_app(host, host.options.deploy_timeout if may_wait else 0)
+        if app_problem is None and not _wait_until_serving(service):
+            service_problem = (
+                f"the service has not connected yet; see: journalctl -u {service.name}"
+            )
+    is_ready = not (app_problem or service_problem)
+    if is_ready and enrolled.app_url and host.provider is not None:
+        asyncio.run(access.wait_for_url(host))
+    _report_earlier_hosts(host, earlier, is_ready=is_ready)
+    # The other hosts that are installed here have just been named.
+    if enrolled.has_other_hosts and host.id not in earlier and not _has_neighbors(host, earlier):
+        deploy.say(f"Added the host {host.id}. It replaces none of the app's other hosts.")
+    is_app_excused = is_first or host.options.skip_checks
+    if app_problem and is_app_excused:
+        print_error("smartgw host", f"warning: {app_problem}")
+    problems = (enrolled.app_refusal, None if is_app_excused else app_problem, service_problem)
+    errors = [problem for problem in problems if problem]
+    _report_installed(service, host, enrolled, is_ready=is_ready, is_new=host.id not in earlier)
+    for problem in errors:
+        print_error("smartgw host", problem)
+    return 1 if errors else 0
+
+
+def _is_first_host(
+    service: Service,
+    host: Host,
+    enrolled: CheckInResponse,
+    earlier: Mapping[str, Role],
+) -> bool:
+    """Return whether the host replaces nothing, so that it may be installed before its app."""
+    if enrolled.has_other_hosts or _has_neighbors(host, earlier):
+        return False
+    return host.id not in earlier or not _has_served(_show(service))
+
+
+def _has_neighbors(host: Host, earlier: Mapping[str, Role]) -> bool:
+    """Return whether another service on this machine has one of the host's apps."""
+    role = Role.of(host.options)
+    return any(host_id != host.id and role.shares_apps(other) for host_id, other in earlier.items())
+
+
+def _check_app(host: Host, timeout: float) -> str | None:
+    """Return why the app fails its check after `timeout` seconds, or None if it passes."""
+    assert host.provider is not None
+    result = asyncio.run(wait_for_app(host.provider, timeout, deploy.say, http2=host.options.http2))
+    if result.warning:
+        print_error("smartgw host", f"warning: {result.warning}")
+    return f"{result.text}; {result.fix}" if result.fix else None
+
+
+class _Update:
+    """Brings a service in line with the text of a new unit."""
+
+    def __init__(self, service: Service, host: Host, unit: str) -> None:
+        self._service = service
+        self._host = host
+        self._unit = unit
+        self._previous = service.unit.read_text() if service.unit.exists() else ""
+        self._have_files_changed = False
+
+    def apply(self, earlier: Role | None) -> None:
+        """Switch the running service if possible, and restart it if anything else has changed.
+
+        Raises:
+            CommandError: The app's new address fails its checks.
+            OSError: A file cannot be written.
+        """
+        service, host = self._service, self._host
+        changes_app = earlier is not None and self._changes(
+            deploy.LIVE_OPTIONS + _CONNECTION_OPTIONS
+        )
+        # Even with the same unit, because the service may still have an address from before.
+        if self._can_switch(earlier) and deploy.switch_running(
+            host, service.directory, service.unit, self._write
+        ):
+            has_unit_changed = _fixed_part(self._previous) != _fixed_part(self._unit)
+        else:
+            if changes_app and not host.options.skip_checks:
+                self._require_working_app()
+            self._write()
+            has_unit_changed = self._previous != self._unit
+        must_restart = has_unit_changed or self._have_files_changed
+        if must_restart and earlier is not None:
+            deploy.say(f"Restarting {service.name} with the new options.")
+        systemd.run("systemctl", "enable", service.name)
+        systemd.run("systemctl", "restart" if must_restart else "start", service.name)
+
+    def _changes(self, names: Collection[str]) -> bool:
+        before, after = (
+            [option for option in sorted(read_options(unit)) if option[0] in names]
+            for unit in (self._previous, self._unit)
+        )
+        return before != after
+
+    def _can_switch(self, earlier: Role | None) -> bool:
+        # Otherwise the new address would be published under the earlier apps for a moment.
+        has_same_apps = earlier is not None and earlier.apps == Role.of(self._host.options).apps
+        mounts = [line for line in self._unit.splitlines() if line.startswith("BindReadOnlyPaths=")]
+        sees_same_files = set(mounts) <= set(self._previous.splitlines())
+        connects_alike = deploy.can_switch(self._host) and not self._changes(_CONNECTION_OPTIONS)
+        return has_same_apps and sees_same_files and connects_alike
+
+    def _require_working_app(self) -> None:
+        host = self._host
+        assert host.provider is not None
+        timeout = host.options.deploy_timeout
+
+        result = asyncio.run(
+            wait_for_app(host.provider, timeout, deploy.say, http2=host.options.http2)
+        )
+        if result.fix:
+            raise CommandError(f"{check_failure(result, timeout)}. Nothing has changed")
+
+    def _write(self) -> None:
+        self._have_files_changed = write_files(self._service, self._host)
+        update_file(self._service.unit, self._unit, mode=0o644)
+        systemd.run("systemctl", "daemon-reload")
+
+
+def _fixed_part(unit: str) -> list[object]:
+    """Return what a running service cannot change of its unit."""
+    lines = [line for line in unit.splitlines() if not line.startswith(("ExecStart=", "X-Role="))]
+    # The apps are compared in the role, because the token may name them instead of an option.
+    ignored = (*deploy.LIVE_OPTIONS, "app")
+    options = [option for option in read_options(unit) if option[0] not in ignored]
+    program = read_setting(unit, "ExecStart").partition(" --")[0]
+    return [lines, program, sorted(options)]
+
+
+def _report_installed(
+    service: Service,
+    host: Host,
+    enrolled: CheckInResponse,
+    *,
+    is_ready: bool,
+    is_new: bool,
+) -> None:
+    if host.options.json:
+        result = access.started_json(host, enrolled.app_url, enrolled.app_access)
+        print(json.dumps({**result, "unit": service.name, "ready": is_ready}))
+        return
+    if is_new:
+        print(f"Started {service.name}, which also starts at boot.", file=sys.stderr)
+        print(f"  User:    {service.user}", file=sys.stderr)
+        print(f"  Logs:    journalctl -u {service.name}", file=sys.stderr)
+        print(f"  Remove:  sudo {program_for_sudo()} host --uninstall {host.id}", file=sys.stderr)
+    _report_access(host, enrolled)
+    if enrolled.app_url and is_ready:
+        print(enrolled.app_url)
+    elif enrolled.app_url:
+        print(f"This host is not ready to serve {enrolled.app_url} yet.", file=sys.stderr)
+
+
+def _report_access(host: Host, enrolled: CheckInResponse) -> None:
+    """Say who can reach each app that the gateway has not refused."""
+    levels = dict.fromkeys(host.apps[:1], enrolled.app_access)
+    if other_apps := host.apps[1:]:
+        levels |= asyncio.run(access.access_levels(host, other_apps))
+    for app, level in levels.items():
+        may_be_refused = enrolled.app_refusal and level == access.UNKNOWN
+        if not may_be_refused:
+            print(access.describe(app, level, host.options.to), file=sys.stderr)
+
+
+def _wait_until_serving(service: Service) -> bool:
+    """Return whether a service starts to serve its app before it exits or the wait times out."""
+    deadline = time.monotonic() + _CONNECT_SECONDS
+    with suppress(CommandError):
+        while time.monotonic() < deadline:
+            properties = _show(service)
+            if _has_served(properties):
+                return True
+            if "ActiveState=active" not in properties:
+                return False
+            time.sleep(_POLL_SECONDS)
+    return False
+
+
+def _show(service: Service) -> list[str]:
+    """Return a service's state as `NAME=VALUE` lines. Raises CommandError."""
+    return systemd.run(
+        "systemctl", "show", "--property=ActiveState,StatusText", service.name
+    ).splitlines()
+
+
+def _has_served(properties: list[str]) -> bool:
+    return f"StatusText={access.STARTED_STATUS}" in properties
+
+
+async def _enroll(host: Host) -> CheckInResponse:
+    """Check in as the service will."""
+    assert host.join is not None
+    tls = (
+        ssl.create_default_context(cafile=host.options.gateway_ca)
+        if host.options.gateway_ca
+        else None
+    )
+    client = CheckInClient(host.join, host_id=host.id, key_file=host.key, tls=tls)
+    nats_user = client.nats_key.public_key if token.listens(host.options) else None
+    try:
+        return await client.check_in(tuple(host.apps), nats_user)
+    except (OSError, TunnelRefused) as error:
+        message = describe_failure(error)
+        if "SUDO_USER" in os.environ and not isinstance(error, TunnelRefused | KeyNotPinned):
+            message += ". Behind a proxy, use: sudo --preserve-env=HTTPS_PROXY,https_proxy"
+        raise CommandError(message) from None
+    finally:
+        client.close()
+
+
+def _report_earlier_hosts(host: Host, earlier: Mapping[str, Role], *, is_ready: bool) -> None:
+    """Say which apps and addresses are no longer public, and which still are."""
+    role = Role.of(host.options)
+    for host_id, other in earlier.items():
+        address = other.address or "Docker"
+        dropped = [app for app in other.apps if app not in role.apps]
+        if host_id == host.id and dropped:
+            former = ", ".join(dropped)
+            note = f"no longer serves {former}. To run several hosts, give each its own --id."
+        elif host_id == host.id and other.address != role.address:
+            note = f"no longer serves {address}."
+        elif host_id != host.id and role.shares_apps(other) and is_running(host_id):
+            # Not --uninstall, which revokes the host, so that a rollback would need a new token.
+            stop = f"To stop it: systemctl disable --now {Service(host_id).name}"
+            note = f"still serves {address}. {stop if is_ready else 'Keep it running.'}"
+        else:
+            continue
+        print(f"Host {host_id} {note}", file=sys.stderr)
