@@ -147,10 +147,8 @@ class DestinationGuards:
     ) -> list[DestinationGuard]:
         """Return the destination's guards that a request has not passed. Raises PageClosed."""
         routed = cast("Routed", exchange.routed)
-        request = exchange.request
-        target = _sent_target(exchange)
         clearance = clearance_of(routed)
-        overrides = overrides_in_head(request, target)
+        overrides = overrides_in_head(exchange.request, _sent_target(exchange))
         if clearance.form is not None:
             overrides |= clearance.form.methods
         if any_method:
@@ -160,40 +158,39 @@ class DestinationGuards:
             raise PageClosed(Reason.NOT_ALLOWED)
         pending: dict[tuple[str, str], DestinationGuard] = {}
         for visit, guards in self._guards(exchange, destination, overrides):
-            # A secret's name means something else to another tenant, or to the platform.
-            plugins = cast("list[Plugin]", routed.plugins)
-            passed = {
-                plugin.text
-                for plugin in (plugins if _is_same_tenant(exchange, visit.app) else ())
-                if not (plugin.is_platform or isinstance(plugin, DestinationGuard))
-                and not plugin.is_exempt(request.target)
-            }
-            needed = [
-                guard
-                for guard in guards
-                if guard.plugin.text not in passed
-                and not cast("Plugin", guard.plugin).is_exempt(target)
-            ]
-            # A client whose address is denied must not get to try a password.
-            needed.sort(key=lambda guard: not isinstance(guard.plugin, IpFilterPlugin))
-            rules = visit.app.config.rules
-            if routed.visit is None and rules is not None and rules.sign_ins:
-                # The gate also removes the identity headers that a client has made up.
-                needed.insert(0, PageGuard(self._sign_in_gate(), None))
-            for guard in needed:
+            for guard in self._needed(exchange, visit, guards):
                 wrapped = DestinationGuard(guard, visit)
                 if wrapped.key not in clearance.passed:
                     pending.setdefault(wrapped.key, wrapped)
-            if visit.app.app_id != self._own_app(exchange).app_id and _asks_who_calls(
-                [guard.plugin for guard in needed]
-            ):
-                refusal = self._key_refusal(exchange, visit.app)
-                if refusal is not None:
-                    raise PageClosed(refusal.reason)
         is_stale = self._callers.stale is not None
         if is_stale and any(guard.needs_credential for guard in pending.values()):
             raise PageClosed(Reason.ACCESS_POLICY_STALE)
         return list(pending.values())
+
+    def _needed(self, exchange: Exchange, visit: Visit, guards: list[PageGuard]) -> list[PageGuard]:
+        """Return the guards of one app that the request's own plugins don't include, in order."""
+        routed, app = cast("Routed", exchange.routed), visit.app
+        guards = [guard for guard in guards if not guard.plugin.is_exempt(visit.target)]
+        # A secret's name means something else to another tenant, or to the platform.
+        own_plugins = cast("list[Plugin]", routed.plugins if _is_same_tenant(exchange, app) else [])
+        passed = {
+            plugin.text
+            for plugin in own_plugins
+            if not (plugin.is_platform or isinstance(plugin, DestinationGuard))
+            and not plugin.is_exempt(exchange.request.target)
+        }
+        needed = [guard for guard in guards if guard.plugin.text not in passed]
+        # Even if both apps have the same guard, a key for one is no key for the other.
+        with_key = [guard.plugin for guard in (needed if upstreams.is_internal(app) else guards)]
+        is_other_app = app.app_id != self._own_app(exchange).app_id
+        if is_other_app and _asks_who_calls(with_key) and (why := self._key_refusal(exchange, app)):
+            raise PageClosed(why.reason)
+        # A client whose address is denied must not get to try a password.
+        needed.sort(key=lambda guard: not isinstance(guard.plugin, IpFilterPlugin))
+        if routed.visit is None and app.config.rules is not None and app.config.rules.sign_ins:
+            # The gate also removes the identity headers that a client has made up.
+            needed.insert(0, PageGuard(self._sign_in_gate(), None))
+        return needed
 
     def _guards(
         self, exchange: Exchange, destination: VirtualHost, overrides: set[bytes]

@@ -180,7 +180,13 @@ def restricts_callers(app: VirtualHost) -> bool:
     For an internal app, they count as callers inside the platform, who need none.
     """
     access = app.config.access
-    return access is not None and not (access.anyone or access.internal or app.config.catalog_only)
+    return access is not None and not access.anyone and not is_internal(app)
+
+
+def is_internal(app: VirtualHost) -> bool:
+    """Return whether an app is internal, by its own record or because of a catalog."""
+    access = app.config.access
+    return app.config.catalog_only or (access is not None and access.internal)
 
 
 def resolve_upstream(

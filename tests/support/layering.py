@@ -37,7 +37,7 @@ DOES_IO = _patterns("""
     smartgw.control.sync: acks applier
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
-    smartgw.features.apps: loading monitor preparation
+    smartgw.features.apps: loading mistakes monitor preparation
     smartgw.features.apps.moves: doubt
     smartgw.features.certificates: acme bucket bucket_file listing served uploads
     smartgw.features.certificates.probes: addresses client monitor schedule
@@ -68,9 +68,9 @@ DOES_IO = _patterns("""
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
-    smartgw.proxy: access_log api_responses app_rules chooser explain filters hooks https
-        local_reply proxy readmission response_headers router selection targets trace_exporter
-        tracer upstreams waiting worker write_fence
+    smartgw.proxy: access_log api_responses app_rules chooser destination_guards explain filters
+        hooks https local_reply proxy readmission response_headers router selection targets
+        trace_exporter tracer upstreams waiting worker write_fence
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters counter deferred filter meter redis_client
         redis_connection redis_counter redis_discovery selector shared_counters shared_table

@@ -63,8 +63,8 @@ class Visit:
         """Address the request to the destination during a block. Changes to its headers stay."""
         routed = cast("Routed", exchange.routed)
         request = exchange.request
-        address = exchange.vhost, exchange.hostname, exchange.forwarding
-        route = routed.found, routed.target
+        vhost, hostname, forwarding = exchange.vhost, exchange.hostname, exchange.forwarding
+        own_route, own_target = routed.found, routed.target
         routed.received = routed.received or request
         authority = request.authority
         if self.hostname != exchange.hostname:
@@ -72,8 +72,10 @@ class Visit:
             authority = self.hostname
             exchange.forwarding = _forwarded_to(authority, exchange.forwarding)
         exchange.request = request.copy(request.method, self.target, authority, request.lines)
-        exchange.vhost, exchange.hostname = self.app, self.hostname
-        routed.found, routed.target = found, None
+        exchange.vhost = self.app
+        exchange.hostname = self.hostname
+        routed.found = found
+        routed.target = None
         try:
             yield
         finally:
@@ -81,8 +83,11 @@ class Visit:
             if lines is not request.lines:
                 request = request.copy(request.method, request.target, request.authority, lines)
             exchange.request = request
-            exchange.vhost, exchange.hostname, exchange.forwarding = address
-            routed.found, routed.target = route
+            exchange.vhost = vhost
+            exchange.hostname = hostname
+            exchange.forwarding = forwarding
+            routed.found = own_route
+            routed.target = own_target
 
 
 class DestinationGuard(Plugin):

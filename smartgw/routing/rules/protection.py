@@ -97,7 +97,9 @@ class Protection:
         self._selective = RouteIndex(selective, fold=True) if selective else None
         guarded = {name for name, guards in self._own.items() if guards}
         guarded |= {*self._closed, *(row.route.name for row in selective)}
-        self.is_empty = table.readable and not (guarded or self._shared or table.restricts_methods)
+        self.is_empty = table.readable and not (
+            guarded or self._shared or table.restricts_methods or table.statuses
+        )
         self.methods = WRITE_METHODS.union(*(row.match.methods for row in table.rows))
         self._guarded_servers: Servers = frozenset().union(*map(self._servers.__getitem__, guarded))
         self._has_exemptions = any(plugin.signs_in for plugin in self._shared)
@@ -208,6 +210,8 @@ class Protection:
             return
         found = self._find(page)
         yield from self._guards_at(found)
+        if self._table.error_statuses(found.route):
+            raise PageClosed(Reason.NO_UPSTREAM)  # such as a 503 during maintenance
         yield from self.guards_on_detours(page, found, page.target, overrides, self._hosts)
         is_served_by_hosts = self._hosts <= self._servers[found.route.name]
         if not is_served_by_hosts and self._is_for_some_clients(page, self._hosts):

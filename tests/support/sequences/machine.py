@@ -41,7 +41,6 @@ from tests.support.sequences.model import (
     Route,
     Rules,
     Verdict,
-    other_app,
 )
 from tests.support.sequences.site import API_HOSTNAME, Answer, Observation, Site
 from tests.support.tunnel_hosts import TunneledHost
@@ -360,6 +359,8 @@ class GatewayMachine(RuleBasedStateMachine):
         settings, routes = self.config.app(app), self.config.candidates(app, probe)
         if settings is None or settings.needs_key or len(routes) != 1:
             return
+        if self.config.meets_other_guards(app, probe):
+            return
         (route,) = routes
         guards = self.config.guards(app, route)
         is_denied = any(
@@ -574,6 +575,8 @@ class GatewayMachine(RuleBasedStateMachine):
     def _check_guards(self, previous: Observation, may_admit: _MayAdmit) -> None:
         for (app, probe), (refusal, _, _) in previous.items():
             outcome = self.observed[app, probe]
+            if self.last_checked.meets_other_guards(app, probe):
+                continue  # The other app's own probes show whether it loses a guard.
             if probe.is_anonymous and refusal in REFUSED and outcome.verdict in ADMITTED:
                 message = f"a guard was lost without force: {app} {probe}: {refusal} -> {outcome}"
                 assert may_admit(app, probe, refusal), message
@@ -612,6 +615,8 @@ class GatewayMachine(RuleBasedStateMachine):
                 gets_in = outcome.app == app or (name == app and outcome.verdict in ADMITTED)
                 assert not gets_in, f"{message}, but {name} {probe} got {outcome}"
             elif access["level"] == "public" and name == app:
+                if self.config.meets_other_guards(app, probe):
+                    continue
                 # A guard in front of a fixed error protects nothing.
                 is_error = any(route.to == "broken" for route in self.config.candidates(app, probe))
                 assert is_error or outcome.verdict not in REFUSED, f"{message}, but {probe} fails"
@@ -635,9 +640,7 @@ def _was_widened(before: Config, after: Config, app: str, probe: Probe, refusal:
 
 
 def _is_private(config: Config, app: str) -> bool:
-    """Return whether every route needs a credential, and no other app sends requests."""
-    if any(route.to == "other" for route in config.routes(other_app(app))):
-        return False
+    """Return whether every route needs a credential."""
     return (config.app(app) or App()).needs_key or all(
         any(
             guard.refusal is Verdict.NEEDS_CREDENTIAL and not guard.has_exceptions

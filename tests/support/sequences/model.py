@@ -363,7 +363,37 @@ class Config:
             return {Outcome(Verdict.NO_APP)}
         routes = self.candidates(name, probe)
         outcomes = {self._outcome(name, app, route, probe) for route in routes}
+        if self.meets_other_guards(name, probe):
+            # Which of the two apps' guards answers first is left to the tests of the proxy.
+            other = other_app(name)
+            if not self._may_arrive(other, probe):
+                outcomes = {outcome for outcome in outcomes if outcome.app != other}
+            outcomes |= set(map(Outcome, (*REFUSED, Verdict.NO_ROUTE, Verdict.NO_HOST)))
         return outcomes or {Outcome(Verdict.NO_ROUTE)}
+
+    def meets_other_guards(self, name: str, probe: Probe) -> bool:
+        """Return whether a probe may be routed to the other app, which may then refuse it."""
+        if all(route.to != "other" for route in self.candidates(name, probe)):
+            return False
+        other = other_app(name)
+        guards = [guard for route in self.routes(other) for guard in self.guards(other, route)]
+        return (
+            ((self.app(other) or App()).needs_key and not probe.key)
+            or not all(guard.admits(probe._replace(user="")) for guard in guards)
+            or {route.to for route in self.candidates(other, probe)} != {"hosts"}
+        )
+
+    def _may_arrive(self, name: str, probe: Probe) -> bool:
+        """Return False if an app's guards must keep a probe from its hosts, wherever it began."""
+        if (self.app(name) or App()).needs_key and not probe.key:
+            return False
+        routes = self.candidates(name, probe)
+        if not routes:
+            return not any(any(self.guards(name, route)) for route in self.routes(name))
+        return any(
+            route.to != "broken" and all(guard.admits(probe) for guard in self.guards(name, route))
+            for route in routes
+        )
 
     def _outcome(self, name: str, app: App, route: Route, probe: Probe) -> Outcome:
         guards = list(self.guards(name, route))

@@ -202,6 +202,16 @@ async def test_a_key_must_be_valid_for_the_destination(
         assert exchange.vhost.app_id == "front"
 
 
+async def test_a_guard_that_both_apps_have_needs_a_key_for_both() -> None:
+    gateway = InProcessProxy()
+    any_key = [{"require_caller": {"any": True}}]
+    gateway.put_app("front", rules=rules(API, plugins=any_key))
+    gateway.put_app("orders", rules={"plugins": any_key})
+    for apps, expected in ((["front"], "not_allowed"), (["front", "orders"], ADMITTED)):
+        key = gateway.put_key("ci", *apps)
+        assert await gateway.send("front", bearer(key), request="GET /api") == expected
+
+
 async def test_a_keys_scopes_cover_a_method_field() -> None:
     gateway = InProcessProxy()
     gateway.put_app("shop", callers=["keys"])
@@ -344,6 +354,8 @@ async def test_a_compressed_form_counts_as_every_method() -> None:
     gateway = InProcessProxy()
     gateway.put_app("shop", rules=rules(DELETES, REST))
     assert await post(gateway, [b"x"], FORM, headers={"Content-Encoding": "gzip"}) == "ip_denied"
+    gzipped = await post(gateway, [b"x"], "application/json", headers={"Content-Encoding": "gzip"})
+    assert gzipped == ADMITTED
 
 
 @pytest.mark.parametrize("secret", ["headers", "cookies", "query"])
