@@ -98,7 +98,7 @@ class ContainerPool(AppPool):
                 await self._wake.wait()
                 interval = DOWN_PROBE_INTERVAL
             with contextlib.suppress(OSError):
-                await (self._probe_http2() if self._http2 else self._probe())
+                await (self._probe_http2() if self.http2 else self._probe())
             self.first_result.set()
             await asyncio.sleep(interval)
             interval = min(PROBE_BACKOFF * interval, MAX_PROBE_INTERVAL)
@@ -127,7 +127,7 @@ class ContainerPool(AppPool):
             )
         if self.reason == APP_UNHEALTHY:
             return "fails its health check; check the app's log and the label smartgw.health-path"
-        failure = "does not respond to HTTP/2" if self._http2 else "does not respond"
+        failure = "does not respond to HTTP/2" if self.http2 else "does not respond"
         return (
             f"{failure} on port {self.port}; check the label smartgw.port, that the app listens on "
             "0.0.0.0, and that the agent can reach the container's network"

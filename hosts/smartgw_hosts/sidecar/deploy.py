@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw_hosts.sidecar.app_check import CheckResult, check_app
+from smartgw_hosts.sidecar.comparison import compare
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.switch import BrokenVersion, SwitchablePool
 from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.sidecar.verdict import decide
 
 DEPLOY_TIMEOUT: Final = 60.0
 _CHECK_SECONDS: Final = 0.25
@@ -20,40 +22,60 @@ class Checks:
     """What a new version must pass.
 
     Attributes:
-        timeout: How many seconds it has for that.
+        timeout: How many seconds it has to pass its health check, and then to answer a read.
         skip: Whether it is accepted without any check.
+        skip_comparison: Whether its health check is enough.
+        url: The app's public URL, or "" if it has none.
     """
 
     timeout: float = DEPLOY_TIMEOUT
     skip: bool = False
+    skip_comparison: bool = False
+    url: str = ""
 
 
 async def verify(
     pool: SwitchablePool, new: AppPool, checks: Checks, say: Callable[[str], None]
 ) -> None:
     """Return once a version may get all requests. Raises BrokenVersion."""
-    assert new.provider is not None
-    assert pool.current.provider is not None
-    address, timeout = new.provider.address, checks.timeout
     if not checks.skip:
-        result = await wait_for_app(new.provider, timeout, say)
-        if result.fix:
-            raise BrokenVersion(check_failure(result, timeout))
+        await _require_health(new, checks.timeout, say)
+        if not checks.skip_comparison:
+            await _require_good_answers(pool.current, new, checks, say)
+            # A cold version may still be too busy with those reads to pass its health check.
+            await _require_health(new, checks.timeout, say)
     pool.start_checks(new)
     await new.first_result.wait()
-    if checks.skip:
-        return
-    if not new.ready:
+    if not (new.ready or checks.skip):
+        assert new.provider is not None
+        address = new.provider.address
         raise BrokenVersion(f"the new version at {address} passed its check only briefly")
-    if address == pool.current.provider.address:
-        return  # only the health check has changed
-    text = f"{address} has passed its check. Trying it with the next requests."
-    try:
-        tried = await pool.try_out(new, timeout, on_start=lambda: say(text))
-    except BrokenVersion as error:
-        raise BrokenVersion(f"the new version at {address} {error}") from None
-    if not tried:
-        say(f"No request has tested {address}, so check the app yourself.")
+
+
+async def _require_health(new: AppPool, timeout: float, say: Callable[[str], None]) -> None:
+    assert new.provider is not None
+    result = await wait_for_app(new.provider, timeout, say, http2=new.http2)
+    if result.fix:
+        raise BrokenVersion(check_failure(result, timeout))
+
+
+async def _require_good_answers(
+    old: AppPool, new: AppPool, checks: Checks, say: Callable[[str], None]
+) -> None:
+    provider = new.provider
+    assert provider is not None
+    has_health_check = provider.check is not None
+    seen = "has passed its health check" if has_health_check else "accepts connections"
+    say(f"{provider.address} {seen}. Trying it with reads, while the old version serves.")
+    timeout = max(checks.timeout, provider.check_timeout)
+    reads = await compare(old, new, url=checks.url, timeout=timeout)
+    verdict = decide(reads, has_health_check=has_health_check)
+    if not verdict.is_accepted:
+        raise BrokenVersion(
+            f"the new version at {provider.address} {verdict.text}; see the app's log, or add "
+            "--skip-comparison if this is intended"
+        )
+    say(f"{provider.address} {verdict.text}.")
 
 
 async def wait_for_app(

@@ -47,7 +47,7 @@ from smartgw_hosts.sidecar.upstream import (
     BUFFER_BYTES,
     SIDECAR_HEADERS,
     AppConnection,
-    AppPool,
+    Upstream,
     body_parser,
     forwardable_trailers,
 )
@@ -109,7 +109,7 @@ class Registry(Protocol):
     """The owner of the connections."""
 
     stopping: bool
-    pool: AppPool
+    pool: Upstream
     responder: ChallengeResponder
     guard: WriteGuard | None
 

@@ -125,7 +125,7 @@ class RawConnection(SidecarConnection):
             self._task = asyncio.create_task(self._connect())
 
     async def _connect(self) -> None:
-        pool = self._registry.pool
+        pool = self._registry.pool.current
         try:
             # In raw mode, pooled connections have never been used.
             app = pool.take() or await pool.connect()

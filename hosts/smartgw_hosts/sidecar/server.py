@@ -22,7 +22,7 @@ from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
-from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.sidecar.upstream import Upstream
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
@@ -157,7 +157,7 @@ class Sidecar:
         on_app: Callable[[bool], None] | None = None,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
-        pool: AppPool | None = None,
+        pool: Upstream | None = None,
         shutdown_timeout: float = SHUTDOWN_TIMEOUT,
     ) -> None:
         self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)

@@ -12,7 +12,6 @@ import re
 import socket
 import ssl
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
@@ -201,7 +200,6 @@ RESTART_SECONDS: Final = 30.0
 """For this long after the app closes its port, health checks are frequent and one pass suffices."""
 PROBE_INTERVAL: Final = 60.0
 """Minimum seconds between two tests of whether the app rejects a Host header."""
-RECENT_RESULTS: Final = 10
 MAX_HEADS_PER_ITERATION: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
 BUFFER_BYTES: Final = 65_536
@@ -295,6 +293,7 @@ class AppConnection(asyncio.Protocol):
         self._pool = pool
         self._client: Client | None = None
         self._request: RequestHead | None = None
+        self._head = b""
         self._input = b""
         self._offset = 0  # offset of the unprocessed input
         self._read_scheduled = False  # reading continues in the next loop iteration
@@ -333,6 +332,7 @@ class AppConnection(asyncio.Protocol):
         """Send a request head. The response goes to `client`."""
         self._client = client
         self._request = request
+        self._head = head
         self._body = None
         self._until_close = False
         self._received_data = False
@@ -482,8 +482,10 @@ class AppConnection(asyncio.Protocol):
         response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
         if response.repaired:
             raw = repair_headers(raw) or raw
-        if response.status == 101 or response.status >= 200:
-            self._pool.results.append(response.status < 500)
+        if 200 <= response.status < 300 or response.status == 304:
+            self._pool.served_host = self._request.authority
+            if self._pool.on_served is not None:
+                self._pool.on_served(self._request, self._head)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
                 raise MessageRefused(502, "the app switched protocols without an upgrade request")
@@ -531,12 +533,7 @@ class AppConnection(asyncio.Protocol):
         self.reusable = False
         self.transport.abort()
         if client is not None:
-            self._record_missing_head()
             client.on_error(error, detail)
-
-    def _record_missing_head(self) -> None:
-        if self._body is None:
-            self._pool.results.append(False)
 
     def eof_received(self) -> None:
         self._closed(None, at_eof=True)
@@ -563,7 +560,6 @@ class AppConnection(asyncio.Protocol):
         if self._until_close and at_eof:
             client.on_end([])
             return
-        self._record_missing_head()
         detail = "the app closed the connection before completing its response"
         client.on_error("app_closed", detail, sent=not self._left_unread(exc))
 
@@ -624,6 +620,26 @@ def _connect_failure(error: OSError) -> AppFailure:
     return AppFailure(reason, *_describe_connect_error(error))
 
 
+class Upstream(Protocol):
+    """Where a host sends its requests: an `AppPool`, or something that chooses between several.
+
+    The members are described at `AppPool`.
+    """
+
+    on_change: Callable[[bool], None]
+    first_result: asyncio.Event
+
+    @property
+    def ready(self) -> bool: ...
+    @property
+    def reason(self) -> str: ...
+    @property
+    def current(self) -> "AppPool": ...
+    def for_request(self, request: RequestHead) -> "AppPool": ...
+    async def watch(self) -> None: ...
+    def close(self) -> None: ...
+
+
 class AppPool:
     """A pool of connections to the app at `host` and `port`.
 
@@ -635,8 +651,10 @@ class AppPool:
         fails_fast: reject requests while connections to the app time out. Requires `watch`.
         logs_state: log when the app goes down or comes back.
         first_result: set after the first result of `watch`.
-        results: for each of the latest requests, whether it got a response other than 5xx.
+        served_host: the Host header of the latest request that got status 2xx or 304, or empty.
+        on_served: called with each such request, and with its head as given to `send_request`.
         provider: rewrites requests, or None.
+        http2: whether the app speaks HTTP/2.
         tls: the TLS context, or None for plaintext.
     """
 
@@ -648,7 +666,7 @@ class AppPool:
         self.provider = provider
         self.tls = None if provider is None else provider.tls
         self._server_name: str | None = None
-        self._http2 = http2
+        self.http2 = http2
         self._has_health_check = provider is not None and provider.check is not None
         if provider is not None and provider.address.socket and not system.HAS_UNIX_SOCKETS:
             raise ValueError("Unix sockets are not supported on Windows; use the app's port")
@@ -664,7 +682,8 @@ class AppPool:
         self.fails_fast = False
         self.logs_state = True
         self.first_result = asyncio.Event()
-        self.results: deque[bool] = deque(maxlen=RECENT_RESULTS)
+        self.served_host = b""
+        self.on_served: Callable[[RequestHead, bytes], None] | None = None
         self._connecting = 0
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
@@ -689,6 +708,11 @@ class AppPool:
     def ready(self) -> bool:
         """Whether gateways should send requests to this host."""
         return self.up
+
+    @property
+    def current(self) -> "AppPool":
+        """The pool for traffic that is not parsed as HTTP/1."""
+        return self
 
     def for_request(self, request: RequestHead) -> "AppPool":
         """Return the pool of the server for this request."""
@@ -731,7 +755,7 @@ class AppPool:
                 self._set_state(_connect_failure(error))
             raise
         self._connected_at = time.monotonic()
-        if not self._http2 and not self._has_health_check:
+        if not self.http2 and not self._has_health_check:
             self._set_state(None)
         return opened_connection
 
@@ -768,7 +792,7 @@ class AppPool:
                 or time.monotonic() - self._connected_at >= factor * CONNECT_PROBE_INTERVAL
             ):
                 with contextlib.suppress(OSError):
-                    await (self._probe_http2() if self._http2 else self._probe())
+                    await (self._probe_http2() if self.http2 else self._probe())
                 self.first_result.set()
             await self._probe_host_header()
             self._wake.clear()

@@ -29,7 +29,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.upstream import AppPool
+from smartgw_hosts.sidecar.upstream import Upstream
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory, use_bbr_if_distant
 from smartgw_hosts.tasks import (
@@ -153,7 +153,7 @@ class TunnelClient(ABC):
         self._shutdown_timeout = check_shutdown_timeout(
             options.get("shutdown_timeout", SHUTDOWN_TIMEOUT)
         )
-        self.pool: AppPool | Http2AppPool | None = None
+        self.pool: Upstream | Http2AppPool | None = None
         self.containers: Containers | None = None
         self.guard = options.get("guard")
         self._notified_guard = self.guard
@@ -741,7 +741,7 @@ class TunnelAgent(TunnelClient):
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
-        pool: AppPool | None = None,
+        pool: Upstream | None = None,
         handle_signals: bool = True,
         **options: Unpack[TunnelOptions],
     ) -> None:
@@ -776,7 +776,7 @@ class TunnelAgent(TunnelClient):
 
     async def _start(self) -> None:
         if self._description.http2:
-            self.pool = Http2AppPool(self._app, self._flush_queue, self.windows)
+            self.pool = Http2AppPool(self._app.current, self._flush_queue, self.windows)
         self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
         self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         # Wait so that the first handshake reports the app's actual state.

@@ -33,6 +33,7 @@ from smartgw_hosts.sidecar.upstream import (
     SIDECAR_HEADERS,
     AppConnection,
     AppPool,
+    Upstream,
     forwardable_trailers,
 )
 from smartgw_hosts.tunnel.headers import (
@@ -117,7 +118,7 @@ class Containers(Protocol):
 class TunnelOwner(Protocol):
     """The object that owns a host's tunnels. An agent has `containers` instead of a `pool`."""
 
-    pool: AppPool | Http2AppPool | None
+    pool: Upstream | Http2AppPool | None
     containers: Containers | None
     guard: WriteGuard | None
     windows: WindowBudget
@@ -473,15 +474,17 @@ class TunneledRequest:
                 self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
                 return
             self._owner_unknown = verdict is Accept.UNSURE
+        chosen: AppPool | Http2AppPool
         if isinstance(pool, Http2AppPool):
             self._app_head = headers
+            chosen = pool
         else:
             self._app_head = head
-            pool = pool.for_request(request)
+            chosen = pool.for_request(request)
         if done:
-            self._tunnel.ready.append((self, pool))
+            self._tunnel.ready.append((self, chosen))
         else:
-            self.forward(pool)  # the body may follow in the same read
+            self.forward(chosen)  # the body may follow in the same read
 
     def forward(self, pool: AppPool | Http2AppPool) -> None:
         """Send the request over an idle connection, or else over a new one."""

@@ -1,0 +1,298 @@
+"""A host compares a new version of its app with the one that it is serving."""
+
+import asyncio
+from contextlib import AsyncExitStack, closing
+
+import aiohttp
+import h2.events
+import pytest
+from aiohttp import web
+
+from smartgw_hosts.sidecar import comparison
+from smartgw_hosts.sidecar.deploy import Checks, verify
+from smartgw_hosts.sidecar.options import read_app_address
+from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.server import Sidecar
+from smartgw_hosts.sidecar.switch import BrokenVersion, SwitchablePool
+from tests.support.hosts.sidecars import responder
+from tests.support.http2_hosts import Http2HostConnection
+from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.upstreams import Upstream
+
+HOST = "shop.example.com"
+
+
+def answering(status):
+    async def page(request):
+        return web.Response(status=status, text=f"page {status}")
+
+    return page
+
+
+async def hang(request):
+    await asyncio.Event().wait()
+
+
+async def crash(request):
+    request.transport.abort()
+    return web.Response()
+
+
+async def truncate(request):
+    response = web.StreamResponse(headers={"Content-Length": "100"})
+    await response.prepare(request)
+    request.transport.close()
+    return response
+
+
+def allowing(*hosts, status=200):
+    """Return a page that behaves like Django with these ALLOWED_HOSTS and SECURE_SSL_REDIRECT."""
+
+    async def page(request):
+        if request.host.partition(":")[0] not in hosts:
+            return web.Response(status=400)
+        if request.headers.get("X-Forwarded-Proto") != "https":
+            return web.Response(status=301, headers={"Location": "https://elsewhere.example/"})
+        return web.Response(status=status)
+
+    return page
+
+
+class Host:
+    """A sidecar with an old version. `seen` lists the requests of the latest version."""
+
+    def __init__(self, stack, monkeypatch):
+        self._stack = stack
+        self._monkeypatch = monkeypatch
+        self.seen = []
+        self.said = []
+
+    async def version(self, page, check=None):
+        seen = self.seen = []
+
+        async def handle(request):
+            if request.path == "/healthz":
+                return web.Response()
+            seen.append(f"{request.method} {request.path}")
+            return await page(request)
+
+        port = free_port()
+        if page is not None:
+            runner = web.ServerRunner(web.Server(handle, handler_cancellation=True))
+            await runner.setup()
+            self._stack.push_async_callback(runner.cleanup)
+            await web.TCPSite(runner, "127.0.0.1", port).start()
+        return Provider(read_app_address(f"http://127.0.0.1:{port}"), check=check)
+
+    async def serve(self, page):
+        self.pool = SwitchablePool(await self.version(page))
+        sidecar = Sidecar(
+            responder(), ("127.0.0.1", 0), ("", 0), pool=self.pool, on_app=lambda _: None
+        )
+        await sidecar.start()
+        self._stack.push_async_callback(sidecar.stop, 0)
+        headers = {"Host": HOST, "X-Forwarded-Proto": "https"}
+        session = aiohttp.ClientSession(f"http://127.0.0.1:{sidecar.port}", headers=headers)
+        self.session = await self._stack.enter_async_context(session)
+
+    async def visit(self, path, method="GET", **options):
+        async with self.session.request(method, path, allow_redirects=False, **options) as response:
+            await response.read()
+            return response.status
+
+    async def deploy(self, page, visit=None, *, check=None, timeout=WAIT_TIMEOUT, **options):
+        """Return why the version is rejected, or "". `visit` runs while reads are copied."""
+
+        async def wait_for_visitors(event, seconds):
+            if visit is not None:
+                await visit()
+
+        self._monkeypatch.setattr(comparison, "wait_at_most", wait_for_visitors)
+        new = self.pool.new_version(await self.version(page, check))
+        checks = Checks(url=f"https://{HOST}", timeout=timeout, **options)
+        try:
+            await verify(self.pool, new, checks, self.said.append)
+        except BrokenVersion as error:
+            return str(error)
+        return ""
+
+
+@pytest.fixture
+async def host(monkeypatch):
+    async with AsyncExitStack() as stack:
+        yield Host(stack, monkeypatch)
+
+
+@pytest.mark.parametrize("check", [None, "/healthz"])
+@pytest.mark.parametrize("status", [200, 401, 404])
+async def test_an_idle_app_accepts_only_a_version_that_answers(host, status, check):
+    await host.serve(answering(status))
+    for page, seen in ((answering(500), "status 500"), (crash, "a closed"), (truncate, "a closed")):
+        assert f"/ got {seen}" in await host.deploy(page, check=check)
+    assert await host.deploy(answering(status), check=check) == ""
+    assert any("health check" in line for line in host.said) == (check is not None)
+
+
+async def test_a_version_that_hangs_is_rejected_and_delays_no_visitor(host):
+    async def visit():
+        assert await host.visit("/cart") == 200
+
+    await host.serve(answering(200))
+    assert "no response within 3 s" in await host.deploy(hang, visit, timeout=0)
+
+
+@pytest.mark.parametrize("status", [200, 404])
+async def test_the_hosts_own_request_looks_like_a_visitors(host, status):
+    await host.serve(allowing(HOST, "127.0.0.1", status=status))
+    assert "status 400" in await host.deploy(allowing("127.0.0.1", "localhost", status=status))
+    assert "status 500" in await host.deploy(allowing(HOST, status=500))
+    assert await host.deploy(allowing(HOST, status=status)) == ""
+
+
+async def test_the_hostname_that_visitors_use_is_preferred(host):
+    await host.serve(allowing("shop.example.org"))
+    assert await host.visit("/", headers={"Host": "shop.example.org"}) == 200
+    assert "status 400" in await host.deploy(allowing("localhost"))
+
+
+async def test_a_redirect_from_the_home_page_is_followed(host):
+    def with_login(status):
+        async def page(request):
+            location = {"Location": f"https://{HOST}/login?next=/"}
+            return web.Response(status=302 if request.path == "/" else status, headers=location)
+
+        return page
+
+    await host.serve(with_login(200))
+    assert "status 500" in await host.deploy(with_login(500))
+    assert await host.deploy(with_login(200)) == ""
+
+
+@pytest.mark.parametrize("status", [400, 500])
+async def test_visitors_see_nothing_of_a_rejected_version(host, status):
+    async def only_home_works(request):
+        return web.Response(status=200 if request.path == "/" else status)
+
+    async def visit():
+        assert {await host.visit("/cart?token=secret") for _ in range(15)} == {200}
+
+    await host.serve(answering(200))
+    failure = await host.deploy(only_home_works, visit)
+    assert f"/cart got status {status} from the new version, and status 200 from the old" in failure
+    assert host.seen.count("GET /cart") <= comparison.MAX_PAGES
+
+
+async def test_only_reads_that_the_old_version_has_served_are_copied(host):
+    async def page(request):
+        if request.path == "/socket":
+            socket = web.WebSocketResponse()
+            await socket.prepare(request)
+            await socket.close()
+            return socket
+        return web.Response(status={"/callback": 302, "/feed": 503}.get(request.path, 200))
+
+    async def visit():
+        assert await host.visit("/order", "POST") == 200
+        assert await host.visit("/search", data=b"query") == 200
+        assert await host.visit("/callback") == 302
+        assert await host.visit("/feed") == 503
+        assert await host.visit("/healthz") == 200
+        await (await host.session.ws_connect("/socket")).close()
+        assert await host.visit("/cart") == 200
+
+    await host.serve(page)
+    assert await host.deploy(page, visit, check="/healthz") == ""
+    assert sorted(host.seen) == ["GET /", "GET /cart"]
+
+
+async def test_renamed_assets_used_links_and_departed_visitors_are_no_failures(host):
+    unused_links = {"/confirm"}
+    has_begun = asyncio.Event()
+
+    def with_asset(asset):
+        async def page(request):
+            if request.path == "/report":
+                has_begun.set()
+                await hang(request)
+            exists = request.path in ("/", asset, *unused_links)
+            unused_links.discard(request.path)
+            return web.Response(status=200 if exists else 404)
+
+        return page
+
+    async def visit():
+        for path in ("/confirm", *["/app.3f9a1c.js"] * 8):
+            assert await host.visit(path) == 200
+        report = asyncio.create_task(host.visit("/report"))
+        await has_begun.wait()
+        report.cancel()
+
+    await host.serve(with_asset("/app.3f9a1c.js"))
+    assert await host.deploy(with_asset("/app.77b2e0.js"), visit) == ""
+
+
+async def test_a_cold_version_may_be_too_busy_for_its_health_check(host, monkeypatch):
+    """The health check shares the only worker with a first page that outlasts its timeout."""
+    worker = asyncio.Lock()
+
+    async def cold(request):
+        async with worker:
+            if request.path == "/":
+                await asyncio.sleep(1.5)
+        return web.Response()
+
+    monkeypatch.setattr(comparison, "COPY_SECONDS", 0)
+    await host.serve(answering(200))
+    provider = await host.version(cold, "/ready")
+    provider.check_timeout = 1
+    await verify(host.pool, host.pool.new_version(provider), Checks(), host.said.append)
+    assert any(line.endswith("answered / with status 200.") for line in host.said)
+
+
+@pytest.mark.parametrize("old", [None, answering(500), crash], ids=["down", "500", "crash"])
+async def test_a_broken_version_can_be_replaced_but_not_without_evidence(host, old):
+    await host.serve(old)
+    assert await host.deploy(answering(200)) == ""
+    assert await host.deploy(answering(404)) == ""
+    assert "answered no read well" in await host.deploy(answering(500))
+
+
+async def test_skipping_the_comparison_keeps_the_health_check(host):
+    await host.serve(answering(200))
+    assert await host.deploy(answering(500), check="/healthz", skip_comparison=True) == ""
+    assert host.seen == []
+    failure = await host.deploy(answering(500), check="/", timeout=0, skip_comparison=True)
+    assert "fails its health check" in failure
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_accepted"),
+    [("200", "200", True), ("200", "500", False), ("415", "415", True), ("", "", True)],
+)
+async def test_http2_apps_are_compared(old, new, is_accepted):
+    """An empty status stands for a gRPC server that resets the stream of a GET."""
+    authorities = []
+
+    def serving(status):
+        def script(connection):
+            app = Http2HostConnection(connection, {})
+            while True:
+                for event in app.events():
+                    if isinstance(event, h2.events.RequestReceived):
+                        authorities.append(dict(event.headers)[b":authority"])
+                        if status:
+                            app.respond(event.stream_id, status=status)
+                        else:
+                            app.h2.reset_stream(event.stream_id, 2)
+                            app.flush()
+
+        return closing(Upstream(script))
+
+    with serving(old) as first, serving(new) as second:
+        pool = SwitchablePool(Provider(read_app_address(first.address)), http2=True)
+        version = pool.new_version(Provider(read_app_address(second.address)), http2=True)
+        verifying = verify(pool, version, Checks(url=f"https://{HOST}"), lambda _: None)
+        (result,) = await asyncio.gather(verifying, return_exceptions=True)
+        pool.stop_checks(version)
+    assert result is None if is_accepted else isinstance(result, BrokenVersion)
+    assert set(authorities) == {HOST.encode()}
