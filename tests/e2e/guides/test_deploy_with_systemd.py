@@ -1,6 +1,5 @@
 """Runs the deploy guide's script under systemd, with Django on gunicorn and under the workload."""
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -26,7 +25,6 @@ pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 
 SHOP = "shop.apps.example.com"
 DEPLOYS = 20
-TRIAL_REQUESTS = 10
 WSGI_KINDS = [kind for kind in KINDS if kind != "websocket"]
 
 
@@ -98,11 +96,9 @@ def test_a_broken_release_does_not_replace_a_working_one(shop: Shop, fault: Faul
     command = shop.deploy_command(fault if passes_check else f"{fault} --deploy-timeout 5s")
     with shop.under_workload() as workload:
         output = run_failing(shop.operator, command)
-        ended_at = time.monotonic()
         shop.assert_only_release("v1")
-    assert ("with 5xx" if passes_check else "did not pass its check") in output
-    assert len(workload.failures()) <= (TRIAL_REQUESTS if passes_check else 0)
-    assert workload.failures(since=ended_at) == []
+    assert ("from the new version" if passes_check else "did not pass its check") in output
+    assert workload.failures() == []
 
 
 def test_the_live_release_returns_after_a_reboot(shop: Shop) -> None:
