@@ -189,7 +189,7 @@ class Core(Context):
     def _registered_gateways(self) -> dict[str, Collection[str]]:
         return {
             **dict.fromkeys(self.machines(), ()),
-            **self.extensions.remote_gateways.registered(),
+            **self.extensions.remote_gateways.with_bundles(),
         }
 
     def lost_quorum(self) -> LostQuorum | None:

@@ -59,6 +59,10 @@ class RemoteGateways:
         """Return the tenants of each remote gateway, by its name."""
         return {}
 
+    def with_bundles(self) -> Mapping[str, Collection[str]]:
+        """Return those of `registered` that have fetched a bundle, and so may be serving."""
+        return {}
+
     def authenticate(self, request: web.Request) -> Caller | None:
         """Return the remote gateway that made an API call, or None if it is not registered."""
         return None

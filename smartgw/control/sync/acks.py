@@ -224,7 +224,7 @@ class AckTracker:
     ) -> dict[str, Collection[str]]:
         """Return the other gateways that lack a change, with the tenants of the remote ones.
 
-        Unlike `results`, this includes the gateways that have stopped, or were never heard from.
+        Unlike `results`, this includes the gateways that have stopped, or have long been silent.
         """
         reports = {report.name: report for report, _ in self._heartbeat.state_peers()}
         lagging: dict[str, Collection[str]] = {

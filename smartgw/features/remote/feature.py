@@ -117,6 +117,10 @@ class RemoteFeature(Feature, RemoteGateways):
         tokens = tokens_in(self.context.state, TokenRole.GATEWAY)
         return {token.name: token.tenants for token in tokens}
 
+    def with_bundles(self) -> dict[str, Collection[str]]:
+        tokens = tokens_in(self.context.state, TokenRole.GATEWAY)
+        return {token.name: token.tenants for token in tokens if token.public_key}
+
     def tenants_of(self, caller: Caller) -> Collection[str]:
         durable = self.context.store
         registration = (
