@@ -3,10 +3,13 @@
 import json
 
 from smartgw.features.apps.combined_rules import Json, dump
+from smartgw.features.apps.exposure import DEFAULT_ROUTE
+from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.apps.references import plugin_owners
 from smartgw.features.apps.rule_parts import rules_records
+from smartgw.routing.rules.reader import MAX_PRIORITY
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.going_back import go_back
 from smartgw.state.kinds import Record
@@ -34,6 +37,10 @@ def _without_failing(document: bytes) -> bytes:
     rules = json.loads(document)
     for owner in plugin_owners(rules):
         owner["plugins"] = [entry for entry in owner["plugins"] if not _may_fail(entry)]
+    # A request without a route is an error too, so the lack of a route does not count as a guard.
+    routes = readable_rules(document).routes
+    if routes and all(DEFAULT_ROUTE.matches[0] not in route.matches for route in routes):
+        rules["routes"].append({"name": "unrouted-requests", "priority": -MAX_PRIORITY})
     return dump(rules)
 
 

@@ -291,6 +291,9 @@ def test_a_rollout_that_opens_an_app_is_refused():
 def test_a_failed_rollout_does_not_spread_its_errors():
     result, _ = fail_rollout([App("wiki")], [App("wiki"), rules(OFFICE, {"respond": {}}, MISSING)])
     assert json.loads(get_rules(result, "wiki")) == {"plugins": [OFFICE]}
+    beta = {"name": "beta", "match": [{"prefix": "/", "headers": {"X-Beta": "1"}}]}
+    result, _ = fail_rollout([App("wiki")], [App("wiki"), rules(routes=[beta])])
+    assert get_rules(result, "wiki") is None
 
 
 def test_a_guard_that_cannot_run_closes_its_app():
