@@ -298,7 +298,7 @@ def test_only_the_platform_can_lift_a_suspension(platform: Platform) -> None:
         assert platform.call(method, path, desired_body, ACME).outcome == refused
     platform.call_ok("GET", "apps/spam/rules")
     platform.call_ok("POST", "rollbacks", {"generation": generation})
-    assert platform.call_ok("PUT", "apps/spam", {}, ACME)["state"] == "active"
+    assert platform.call_ok("PUT", "apps/spam", {"state": "active"}, ACME)["state"] == "active"
 
 
 def test_a_suspended_app_keeps_its_domains(platform: Platform) -> None:
