@@ -7,6 +7,7 @@ copied, because that is how a GET that changes something, such as a login's call
 """
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import urlsplit
@@ -23,6 +24,14 @@ MAX_FILES: Final = 5
 COPY_SECONDS: Final = 3.0
 """How long the comparison waits for visitors."""
 OLD_VERSION_TIMEOUT: Final = 20.0
+_SOCKET_IO_POLL: Final = re.compile(rb"[?&]EIO=")
+
+
+def may_repeat(request: RequestHead) -> bool:
+    """Return whether a request is a read that can be sent again without harming its visitor."""
+    is_read = request.method in (b"GET", b"HEAD") and not (request.length or request.upgrade)
+    # A second poll would take the visitor's messages, or end the session.
+    return is_read and _SOCKET_IO_POLL.search(request.target) is None
 
 
 async def compare(old: AppPool, new: AppPool, *, url: str, timeout: float) -> list[ComparedRead]:
@@ -76,10 +85,9 @@ class _Comparison:
             await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
 
     def _copy(self, request: RequestHead, head: bytes) -> None:
-        is_read = request.method in (b"GET", b"HEAD") and not (request.length or request.upgrade)
         path = request.target.partition(b"?")[0].decode("latin-1")
         is_health_check = path != "/" and path == self._check_path
-        if not is_read or is_health_check:
+        if is_health_check or not may_repeat(request):
             return
         if is_file(path):
             if self._files == MAX_FILES:
