@@ -46,6 +46,8 @@ class HostEntry:
         networks: the networks that `url` may reach; see `AppConfig`.
         tenant: the tenant whose rules contain `url`.
         policy: the named policy that every request to the host must have passed, or empty.
+        boot: identifies the process of a direct host. A connection to an earlier process at the
+            same address may lead to an earlier version of the app.
     """
 
     host_id: str
@@ -62,6 +64,7 @@ class HostEntry:
     tenant: str = ""
     deployment: str = ""
     policy: str = ""
+    boot: int = 0
 
 
 @dataclass(frozen=True, eq=False)

@@ -53,6 +53,7 @@ class HostUpdate:
         unresponsive: the host reports that its app is frozen, so pending reads move elsewhere.
         deployment: the only model deployment whose calls the host gets, or empty.
         policy: the named policy that an app must have for the host to serve it, or empty.
+        boot: identifies the process of a direct host.
     """
 
     host_id: str
@@ -71,6 +72,7 @@ class HostUpdate:
     unresponsive: bool = False
     deployment: str = ""
     policy: str = ""
+    boot: int = 0
 
     def may_serve(self, app_id: str) -> bool:
         """Return whether the host may finish a request for this app."""
@@ -224,6 +226,7 @@ class RoutingTable:
                     region=host.region.encode(),
                     deployment=host.deployment,
                     policy=host.policy,
+                    boot=host.boot,
                 )
                 old = self.entry(host.host_id)
                 if old is not None and _entries_equal(old, entry):
@@ -604,4 +607,5 @@ def _entry_fields(host: HostEntry) -> tuple[object, ...]:
         host.region,
         host.deployment,
         host.policy,
+        host.boot,
     )

@@ -189,7 +189,7 @@ class KnownHosts:
         # A tunneled host reports the gateway's address instead of its own, so never dial that
         # address.
         routing_updates = [
-            replace(self._update(entry), address=TUNNEL, resolved=()) for entry in updates
+            replace(self._update(entry), address=TUNNEL, resolved=(), boot=0) for entry in updates
         ]
         self._publish([replace(entry, address="") for entry in updates], routing_updates, removed)
         # A removed host may have been hiding a host with the same ID that is announced on NATS.
@@ -240,6 +240,7 @@ def host_update(
         region=record.region,
         deployment=record.deployment,
         policy=record.policy,
+        boot=record.boot,
         unresponsive=record.reason == APP_UNRESPONSIVE,
     )
 

@@ -635,7 +635,7 @@ class ExchangePool(ConnectionPool):
 
 
 class HostPool(ExchangePool):
-    """The connections to one host, for one address and one key.
+    """The connections to one host, for one address, one key and one process.
 
     Subclasses serve hosts that use HTTP/2 or tunnels, and upstream URLs. They override the methods
     that do nothing or return a constant here.
@@ -652,6 +652,7 @@ class HostPool(ExchangePool):
     __slots__ = (
         "_endpoint",
         "address",
+        "boot",
         "entries",
         "host_header",
         "http2",
@@ -664,6 +665,7 @@ class HostPool(ExchangePool):
         super().__init__(pools, host_id=host.host_id)
         self.address = host.address
         self.key = host.key
+        self.boot = host.boot
         self.weight = host.weight
         self.http2 = host.http2
         self.url = host.url
@@ -829,8 +831,9 @@ class HostPool(ExchangePool):
         self.suspect = False
 
     def serves(self, host: HostEntry) -> bool:
-        """Return whether this pool's connections match the address, key and protocol of a host."""
-        return (self.address, self.key, self.http2) == (host.address, host.key, host.http2)
+        """Return whether this pool's connections lead to a host as it is now."""
+        own = (self.address, self.key, self.http2, self.boot)
+        return own == (host.address, host.key, host.http2, host.boot)
 
     def revive(self) -> None:
         """Put a retired pool back into service, without the failures from before."""

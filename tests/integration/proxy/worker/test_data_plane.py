@@ -161,6 +161,19 @@ async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
     assert rig.traffic.local.counters.upstream_connections <= 2
 
 
+async def test_a_new_process_at_the_same_address_gets_new_connections(rig: Rig) -> None:
+    """The earlier process finishes its request, and gets no more on that connection."""
+    rig.released.clear()
+    rig.traffic.apply([update("h", rig.address(0), boot=1)], ())
+    answer = asyncio.create_task(rig.request())
+    await until(lambda: rig.started_count)
+    rig.traffic.apply([update("h", rig.address(0), boot=2)], ())
+    rig.released.set()
+    assert await answer == 200
+    await until(rig._served[0].done)
+    assert await rig.request() == 200
+
+
 async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
     """A weight change neither closes nor opens a connection."""
     for weight in range(1, 50):
