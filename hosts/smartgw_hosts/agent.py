@@ -428,6 +428,12 @@ class HostAgent:
         if self.responder.signed_at is not None:  # otherwise, no gateway routes to this host
             await asyncio.sleep(LEAVE_PROPAGATION_SECONDS)
 
+    async def hand_over(self) -> None:
+        """Stop announcing without leaving the rotation, because a newer process is this host."""
+        self._is_leave_sent = True
+        await cancel_and_wait(self._heartbeat_task, self._watch_task)
+        self._heartbeat_task = self._watch_task = None
+
     async def _withdraw(self) -> None:
         tasks = self._heartbeat_task, self._watch_task
         self._heartbeat_task = self._watch_task = None

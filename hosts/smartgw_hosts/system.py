@@ -206,6 +206,16 @@ def file_lock(path: Path) -> Iterator[None]:
         yield
 
 
+def try_lock(descriptor: int, *, shared: bool = False) -> bool:
+    """Lock a file until it is closed, or return False. Only services use this, so not Windows."""
+    if sys.platform != "win32":
+        try:
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+    return True
+
+
 def open_file_limit() -> int:
     """Return how many files and sockets this process may open."""
     if sys.platform == "win32":
@@ -419,6 +429,34 @@ def on_shutdown_signal(callback: Callable[[int], object]) -> None:
     else:
         for number in signals:
             loop.add_signal_handler(number, handle_signal, number)
+
+
+def on_retire_signal(callback: Callable[[], object]) -> None:
+    """Call `callback` when another process calls `send_retire_signal`. Not on Windows."""
+    import asyncio
+
+    if sys.platform != "win32":
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, callback)
+
+
+def send_retire_signal(pid: int) -> None:
+    """Tell a process that it has been replaced. Raises OSError."""
+    if sys.platform != "win32":
+        os.kill(pid, signal.SIGUSR1)
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Delay Ctrl-C, SIGTERM and SIGHUP until the block ends, also for the programs that it runs."""
+    if sys.platform == "win32":
+        yield
+    else:
+        delayed = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, delayed)
+        try:
+            yield
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 class WakeupFilter:

@@ -9,12 +9,15 @@ from typing import Final
 from smartgw_hosts.sidecar.app_check import CheckResult, check_app
 from smartgw_hosts.sidecar.comparison import compare
 from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.switch import BrokenVersion, SwitchablePool
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.sidecar.verdict import decide
 
 DEPLOY_TIMEOUT: Final = 60.0
 _CHECK_SECONDS: Final = 0.25
+
+
+class BrokenVersion(Exception):
+    """The new version must not replace the old one. The message says why."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,18 +37,14 @@ class Checks:
     url: str = ""
 
 
-async def verify(
-    pool: SwitchablePool, new: AppPool, checks: Checks, say: Callable[[str], None]
-) -> None:
+async def verify(old: AppPool, new: AppPool, checks: Checks, say: Callable[[str], None]) -> None:
     """Return once a version may get all requests. Raises BrokenVersion."""
     if not checks.skip:
         await _require_health(new, checks.timeout, say)
         if not checks.skip_comparison:
-            await _require_good_answers(pool.current, new, checks, say)
+            await _require_good_answers(old, new, checks, say)
             # A cold version may still be too busy with those reads to pass its health check.
             await _require_health(new, checks.timeout, say)
-    pool.start_checks(new)
-    await new.first_result.wait()
     if not (new.ready or checks.skip):
         assert new.provider is not None
         address = new.provider.address

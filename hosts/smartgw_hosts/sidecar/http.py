@@ -36,6 +36,7 @@ from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
+from smartgw_hosts.sidecar.drain import request_seconds
 from smartgw_hosts.sidecar.replies import (
     answer_challenge,
     error_headers,
@@ -47,7 +48,7 @@ from smartgw_hosts.sidecar.upstream import (
     BUFFER_BYTES,
     SIDECAR_HEADERS,
     AppConnection,
-    Upstream,
+    AppPool,
     body_parser,
     forwardable_trailers,
 )
@@ -109,7 +110,7 @@ class Registry(Protocol):
     """The owner of the connections."""
 
     stopping: bool
-    pool: Upstream
+    pool: AppPool
     responder: ChallengeResponder
     guard: WriteGuard | None
 
@@ -138,6 +139,7 @@ class SidecarConnection(asyncio.Protocol):
         self.deadline = time.monotonic() + HEAD_TIMEOUT
         self.signer: PublicKey | None = None
         self._input = b""
+        self._response_head = b""  # empty until the app has answered the latest request
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -154,6 +156,10 @@ class SidecarConnection(asyncio.Protocol):
     def _may_reach_app(self) -> bool:
         """Whether a gateway has authenticated this connection, or the host does not require it."""
         return self.signer is not None or self._registry.responder.trusts(None)
+
+    def drain_seconds(self, shutdown_timeout: float) -> float:
+        """Return how long a replaced host waits for the connection, unless it is idle."""
+        return request_seconds(self._response_head, shutdown_timeout)
 
     def expire(self) -> None:
         """Handle the timeout."""
@@ -327,6 +333,7 @@ class HttpConnection(SidecarConnection):
             raw = _in_origin_form(raw, request)
             request = parse_request(raw, SIDECAR_HEADERS, BOUNDS)
         self._request = request
+        self._response_head = b""
         self._raw_head = raw
         self._body = body_parser(request.length)
         self._reading = Reading.CHALLENGE if is_challenge else Reading.BODY
@@ -456,6 +463,7 @@ class HttpConnection(SidecarConnection):
             # ambiguous.
             self._close_after = True
         self._close_after = self._close_after or self._registry.stopping
+        self._response_head = raw
         self._framing = response.length
         if response.length == UNTIL_CLOSE and self._request.version > HTTP_10:
             self._framing = CHUNKED  # so that this connection outlives the app's
@@ -485,6 +493,7 @@ class HttpConnection(SidecarConnection):
                 "app_malformed", "the app switched protocols before the request was complete"
             )
             return
+        self._response_head = raw
         app.become_relay()
         join(
             self.transport,

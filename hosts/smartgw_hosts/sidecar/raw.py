@@ -12,6 +12,7 @@ from smartgw_hosts.http.heads import HeadLimits, MessageRefused, RequestHead, pa
 from smartgw_hosts.http.relay import join, reset
 from smartgw_hosts.http.writer import half_close
 from smartgw_hosts.protocol import challenge
+from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS
 from smartgw_hosts.sidecar.http import (
     HEAD_TIMEOUT,
     IDLE_TIMEOUT,
@@ -77,6 +78,10 @@ class RawConnection(SidecarConnection):
     def idle(self) -> bool:
         return self._task is None and super().idle
 
+    def drain_seconds(self, shutdown_timeout: float) -> float:
+        # A relay cannot tell requests from streams. Its gateway closes it once it is unused.
+        return max(shutdown_timeout, UNKNOWN_LENGTH_SECONDS)
+
     def data_received(self, data: bytes) -> None:
         if self._refused:
             return
@@ -125,7 +130,7 @@ class RawConnection(SidecarConnection):
             self._task = asyncio.create_task(self._connect())
 
     async def _connect(self) -> None:
-        pool = self._registry.pool.current
+        pool = self._registry.pool
         try:
             # In raw mode, pooled connections have never been used.
             app = pool.take() or await pool.connect()

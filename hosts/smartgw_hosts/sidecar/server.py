@@ -19,10 +19,10 @@ from smartgw_hosts.http.relay import reset
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.sidecar.deployments import pool_for
+from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
-from smartgw_hosts.sidecar.upstream import Upstream
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
@@ -140,7 +140,7 @@ class Sidecar:
         http2: whether the app speaks HTTP/2, which is relayed as in raw mode.
         deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
-        pool: the connections to the app, if they are not to be made from the other arguments.
+        reuse_port: let another process of the same user listen on the port too.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
     """
 
@@ -157,17 +157,19 @@ class Sidecar:
         on_app: Callable[[bool], None] | None = None,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
-        pool: Upstream | None = None,
+        reuse_port: bool = False,
         shutdown_timeout: float = SHUTDOWN_TIMEOUT,
     ) -> None:
         self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
         self.responder = responder
         # Writes cannot be identified in unparsed traffic.
         self.guard = None if raw or http2 else guard
-        self.pool = pool or pool_for(to, deployments, provider, http2=http2)
+        self.pool = pool_for(to, deployments, provider, http2=http2)
         self._on_app = on_app
         self.stopping = False
         self._listen = listen
+        self._reuse_port = reuse_port
+        self._is_replaced = False
         self._raw = raw or http2
         if connections is None:
             files = system.open_file_limit()
@@ -198,7 +200,9 @@ class Sidecar:
         if isinstance(listen, socket.socket):
             starting = loop.create_server(lambda: kind(self), sock=listen, backlog=BACKLOG)
         else:
-            starting = loop.create_server(lambda: kind(self), *listen, backlog=BACKLOG)
+            starting = loop.create_server(
+                lambda: kind(self), *listen, backlog=BACKLOG, reuse_port=self._reuse_port
+            )
         self._listener = await starting
         for listening in self._listener.sockets:
             # Accepted sockets inherit both options: keepalive detects a vanished gateway, and
@@ -221,22 +225,29 @@ class Sidecar:
         """
         await run_cleanup(self._shut_down(self._shutdown_timeout if grace is None else grace))
 
-    async def _shut_down(self, grace: float) -> None:
-        self.stopping = True
-        if self._listener is not None:
+    async def hand_over(self) -> None:
+        """Stop accepting, because another process serves. `stop` then waits for all requests."""
+        self._is_replaced = True
+        await self._stop_accepting()
+
+    async def _stop_accepting(self) -> None:
+        was_accepting, self.stopping = not self.stopping, True
+        if was_accepting and self._listener is not None:
             await stop_listening(self._listener)
-        try:
-            async with asyncio.timeout(grace):
-                if self._slots:
-                    await asyncio.sleep(LEAVE_DELAY_SECONDS)
-                while self._slots:
-                    for connection in self._slots.all():
-                        if connection.idle:
-                            connection.transport.close()
-                    self._empty.clear()
-                    await wait_at_most(self._empty, 0.1)
-        except TimeoutError:
-            pass
+
+    async def _shut_down(self, grace: float) -> None:
+        await self._stop_accepting()
+        started_at = time.monotonic()
+        if self._slots:
+            delay = SWITCH_SECONDS if self._is_replaced else min(grace, LEAVE_DELAY_SECONDS)
+            self._empty.clear()
+            await wait_at_most(self._empty, delay)
+        while self._slots and time.monotonic() - started_at < self._drain_seconds(grace):
+            for connection in self._slots.all():
+                if connection.idle:
+                    connection.transport.close()
+            self._empty.clear()
+            await wait_at_most(self._empty, 0.1)
         if self._slots:
             _log.warning("%d connections were aborted after %g s", len(self._slots), grace)
         for connection in self._slots.all():
@@ -244,6 +255,13 @@ class Sidecar:
         self.pool.close()
         await cancel_and_wait(*self._loops)
         await asyncio.sleep(0)  # the transports' last callbacks
+
+    def _drain_seconds(self, grace: float) -> float:
+        if not self._is_replaced:
+            return grace
+        # Idle connections get a moment too, in which they are closed in an orderly way.
+        busy = [each.drain_seconds(grace) for each in self._slots.all() if not each.idle]
+        return max([2 * SWITCH_SECONDS, *busy])
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -323,11 +323,6 @@ class AppConnection(asyncio.Protocol):
             self._is_readable = system.readable_check(self._fd)
         return not self._is_readable()
 
-    @property
-    def is_serving(self) -> bool:
-        """Whether a request is in progress."""
-        return self._client is not None
-
     def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
         """Send a request head. The response goes to `client`."""
         self._client = client
@@ -620,26 +615,6 @@ def _connect_failure(error: OSError) -> AppFailure:
     return AppFailure(reason, *_describe_connect_error(error))
 
 
-class Upstream(Protocol):
-    """Where a host sends its requests: an `AppPool`, or something that chooses between several.
-
-    The members are described at `AppPool`.
-    """
-
-    on_change: Callable[[bool], None]
-    first_result: asyncio.Event
-
-    @property
-    def ready(self) -> bool: ...
-    @property
-    def reason(self) -> str: ...
-    @property
-    def current(self) -> "AppPool": ...
-    def for_request(self, request: RequestHead) -> "AppPool": ...
-    async def watch(self) -> None: ...
-    def close(self) -> None: ...
-
-
 class AppPool:
     """A pool of connections to the app at `host` and `port`.
 
@@ -684,7 +659,6 @@ class AppPool:
         self.first_result = asyncio.Event()
         self.served_host = b""
         self.on_served: Callable[[RequestHead, bytes], None] | None = None
-        self._connecting = 0
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
         self._prune_timer: asyncio.TimerHandle | None = None
@@ -700,19 +674,9 @@ class AppPool:
         return bool(self._open)
 
     @property
-    def active_requests(self) -> int:
-        """The number of requests in progress, without upgraded connections."""
-        return self._connecting + sum(connection.is_serving for connection in self._open)
-
-    @property
     def ready(self) -> bool:
         """Whether gateways should send requests to this host."""
         return self.up
-
-    @property
-    def current(self) -> "AppPool":
-        """The pool for traffic that is not parsed as HTTP/1."""
-        return self
 
     def for_request(self, request: RequestHead) -> "AppPool":
         """Return the pool of the server for this request."""
@@ -736,11 +700,7 @@ class AppPool:
             raise ConnectionRefusedError("the app fails its health check")
         if self.fails_fast and not self.up and self.reason == APP_UNRESPONSIVE:
             raise ConnectionRefusedError("connections to the app time out")
-        self._connecting += 1
-        try:
-            _, connection = await self.dial(lambda: AppConnection(self))
-        finally:
-            self._connecting -= 1
+        _, connection = await self.dial(lambda: AppConnection(self))
         return connection
 
     async def dial(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:

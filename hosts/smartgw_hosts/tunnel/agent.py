@@ -1,7 +1,6 @@
 """Opens tunnels to all gateways, and stores their URLs for a restart."""
 
 import asyncio
-import contextlib
 import logging
 import random
 import ssl
@@ -29,7 +28,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.upstream import Upstream
+from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory, use_bbr_if_distant
 from smartgw_hosts.tasks import (
@@ -70,6 +69,7 @@ PYTHON_CHECK_SECONDS: Final = 5.0
 MAX_TUNNELS_PER_REPLICA: Final = 4
 EXTRA_TUNNEL_SECONDS: Final = 60.0
 """How long idle extra tunnels stay open after a backlog, because a transfer cannot move to one."""
+_DRAIN_POLL_SECONDS: Final = 0.1
 _HOST_IN_USE: Final = (HandshakeReason.DUPLICATE_HOST, HandshakeReason.SUPERSEDED_BOOT)
 
 
@@ -153,7 +153,7 @@ class TunnelClient(ABC):
         self._shutdown_timeout = check_shutdown_timeout(
             options.get("shutdown_timeout", SHUTDOWN_TIMEOUT)
         )
-        self.pool: Upstream | Http2AppPool | None = None
+        self.pool: AppPool | Http2AppPool | None = None
         self.containers: Containers | None = None
         self.guard = options.get("guard")
         self._notified_guard = self.guard
@@ -171,6 +171,7 @@ class TunnelClient(ABC):
         self._machine = LocalMachine(self._boot_file)
         self._outlast = options.get("outlast", False)
         self._standby = False
+        self._is_replaced = False
         self._boot = self._sequence = self._version = self._dial_count = 0
         self._description = replace(description, release=own_release())
         pin = options.get("pin")
@@ -290,6 +291,10 @@ class TunnelClient(ABC):
         await cancel_and_wait(*self._tasks, *self._dials)
         await run_cleanup(self._drain_tunnels())
 
+    def hand_over(self) -> None:
+        """Let requests finish however long they take, because a newer process serves new ones."""
+        self._is_replaced = True
+
     async def _shut_down(self) -> None:
         await self.leave()
         for timer in self._extra_timers.values():
@@ -311,18 +316,23 @@ class TunnelClient(ABC):
         """Drain all tunnels and wait for requests in progress to finish."""
         for tunnel in self._open:
             tunnel.leave()
-        timeout = self._shutdown_timeout
-        if self._superseded.is_set() or self._standby:
-            timeout = max(timeout, SUPERSEDED_TIMEOUT)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                while self._open:
-                    self._wake.clear()
-                    await self._wake.wait()
+        started_at = time.monotonic()
+        while self._open and time.monotonic() - started_at < self._drain_seconds():
+            self._wake.clear()
+            await wait_at_most(self._wake, _DRAIN_POLL_SECONDS)
         if self._open:
-            _log.warning("%d tunnels were aborted after %g s", len(self._open), timeout)
+            seconds = self._drain_seconds()
+            _log.warning("%d tunnels were aborted after %g s", len(self._open), seconds)
         for tunnel in self._open:
             tunnel.abort()
+
+    def _drain_seconds(self) -> float:
+        timeout = self._shutdown_timeout
+        if self._is_replaced:
+            return max(tunnel.drain_seconds(timeout) for tunnel in self._open)
+        if self._superseded.is_set() or self._standby:
+            return max(timeout, SUPERSEDED_TIMEOUT)
+        return timeout
 
     # ---- standby ----
 
@@ -722,7 +732,6 @@ class TunnelAgent(TunnelClient):
         http2: whether the app speaks HTTP/2, which gRPC requires.
         deployments: the model deployment servers; see `DeploymentPool`.
         provider: the upstream options, such as TLS, the Host header and the health check.
-        pool: the connections to the app, if they are not to be made from the other arguments.
         handle_signals: on SIGTERM or Ctrl-C, call `leave` before the app receives the signal.
         options: see `TunnelOptions`.
 
@@ -741,7 +750,6 @@ class TunnelAgent(TunnelClient):
         http2: bool = False,
         deployments: Mapping[str, str] | None = None,
         provider: Provider | None = None,
-        pool: Upstream | None = None,
         handle_signals: bool = True,
         **options: Unpack[TunnelOptions],
     ) -> None:
@@ -750,7 +758,7 @@ class TunnelAgent(TunnelClient):
             "", check_app_ids(apps), key, weight, region, version, http2=http2
         )
         super().__init__(description, options)
-        self._app = pool or pool_for(to, deployments, provider, http2=http2)
+        self._app = pool_for(to, deployments, provider, http2=http2)
         self.pool = self._app
         self._handle_signals = handle_signals
         self._leave_on_signal = LeaveOnSignal(self.leave, self._shutdown_timeout)
@@ -776,7 +784,7 @@ class TunnelAgent(TunnelClient):
 
     async def _start(self) -> None:
         if self._description.http2:
-            self.pool = Http2AppPool(self._app.current, self._flush_queue, self.windows)
+            self.pool = Http2AppPool(self._app, self._flush_queue, self.windows)
         self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
         self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
         # Wait so that the first handshake reports the app's actual state.

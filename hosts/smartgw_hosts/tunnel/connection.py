@@ -27,13 +27,13 @@ from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
+from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS, request_seconds, stream_seconds
 from smartgw_hosts.sidecar.replies import error_headers
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
     SIDECAR_HEADERS,
     AppConnection,
     AppPool,
-    Upstream,
     forwardable_trailers,
 )
 from smartgw_hosts.tunnel.headers import (
@@ -118,7 +118,7 @@ class Containers(Protocol):
 class TunnelOwner(Protocol):
     """The object that owns a host's tunnels. An agent has `containers` instead of a `pool`."""
 
-    pool: Upstream | Http2AppPool | None
+    pool: AppPool | Http2AppPool | None
     containers: Containers | None
     guard: WriteGuard | None
     windows: WindowBudget
@@ -293,6 +293,11 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
 
     # ---- closing ----
 
+    def drain_seconds(self, shutdown_timeout: float) -> float:
+        """Return how long a replaced host waits for the requests that the tunnel now carries."""
+        limits = [stream.drain_seconds(shutdown_timeout) for stream in self._streams.values()]
+        return max([stream_seconds(shutdown_timeout), *limits])
+
     def leave(self) -> None:
         super().leave()
         self.answer_poll(b"")
@@ -379,6 +384,7 @@ class TunneledRequest:
         "_relay",
         "_request",
         "_responding",
+        "_response",
         "_trailers",
         "_tunnel",
         "_window",
@@ -403,6 +409,7 @@ class TunneledRequest:
         self._h2 = h2
         self._owner = owner
         self._responding = False
+        self._response: Pairs = ()
         self._app: AppConnection | AppStream | None = None
         self._control_body: bytearray | None = None  # the body of a request to the host itself
         self._blocked = False
@@ -422,6 +429,16 @@ class TunneledRequest:
     def upgraded(self) -> bool:
         """Whether the app has switched to another protocol."""
         return self._relay is not None
+
+    def drain_seconds(self, shutdown_timeout: float) -> float:
+        """Return how long a replaced host waits for this request."""
+        if self.upgraded or self._control_body is not None:
+            return stream_seconds(shutdown_timeout)
+        if isinstance(self._app, AppStream) and not (self._done or self._responding):
+            # A gRPC client may stream for good, without a deadline and without an answer.
+            return max(shutdown_timeout, UNKNOWN_LENGTH_SECONDS)
+        head = b"".join([b"\r\n%b:%b" % (field[0], field[1]) for field in self._response])
+        return request_seconds(head, shutdown_timeout)
 
     # ---- requests from the gateway ----
 
@@ -474,17 +491,15 @@ class TunneledRequest:
                 self._send_local_reply(421, verdict.body, b": ".join(verdict.header))
                 return
             self._owner_unknown = verdict is Accept.UNSURE
-        chosen: AppPool | Http2AppPool
         if isinstance(pool, Http2AppPool):
             self._app_head = headers
-            chosen = pool
         else:
             self._app_head = head
-            chosen = pool.for_request(request)
+            pool = pool.for_request(request)
         if done:
-            self._tunnel.ready.append((self, chosen))
+            self._tunnel.ready.append((self, pool))
         else:
-            self.forward(chosen)  # the body may follow in the same read
+            self.forward(pool)  # the body may follow in the same read
 
     def forward(self, pool: AppPool | Http2AppPool) -> None:
         """Send the request over an idle connection, or else over a new one."""
@@ -678,6 +693,7 @@ class TunneledRequest:
         if self._owner_unknown:
             headers = (*headers, OWNER_UNKNOWN_HEADER)
         self._responding = True
+        self._response = headers
         self._h2.send_response(self.number, headers, end_stream=done)
         if done:
             self._finish()

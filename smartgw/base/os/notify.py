@@ -18,8 +18,8 @@ def is_expected() -> bool:
     return bool(os.environ.get("NOTIFY_SOCKET"))
 
 
-def send(*assignments: str) -> None:
-    """Send assignments such as `READY=1`, unless that would block."""
+def send(*assignments: str, wait: bool = False) -> None:
+    """Send assignments such as `READY=1`, unless that would block and `wait` is false."""
     if not is_expected():
         return
     address = os.environ["NOTIFY_SOCKET"]
@@ -28,7 +28,7 @@ def send(*assignments: str) -> None:
     # A line break in a value would start another assignment.
     message = "\n".join(" ".join(text.split())[:500] for text in assignments)
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-        sender.sendto(message.encode(errors="replace"), socket.MSG_DONTWAIT, address)
+        sender.sendto(message.encode(errors="replace"), 0 if wait else socket.MSG_DONTWAIT, address)
 
 
 def report_ready() -> None:

@@ -303,8 +303,8 @@ _COMMON = (
         "shutdown-timeout",
         "DURATION",
         _shutdown_timeout,
-        "time allowed for in-flight requests and streams to finish after SIGTERM (default: "
-        f"{SHUTDOWN_TIMEOUT:g}s)",
+        "time allowed for streams to finish in a deploy, and for all requests after SIGTERM "
+        f"(default: {SHUTDOWN_TIMEOUT:g}s)",
     ),
     _switch("insecure", "allow tunnels to other machines without TLS (for development only)"),
 )
@@ -472,12 +472,17 @@ _DEPLOY = (
         "deploy-timeout",
         "DURATION",
         lambda text: parse_duration(text, low="0s"),
-        "with --install: how long to wait for a new version to pass its check (default: "
-        f"{DEPLOY_TIMEOUT:g}s)",
+        "with --install: how long a new version may take to pass its check, and then to answer a "
+        f"read (default: {DEPLOY_TIMEOUT:g}s)",
     ),
     _switch(
         "skip-checks",
         "with --install: switch to a new address without waiting for its check or trying it first",
+    ),
+    _switch(
+        "skip-comparison",
+        "with --install: require the new version's health check, but do not compare its answers "
+        "with the old version's",
     ),
 )
 

@@ -1,157 +1,104 @@
-"""The command's side of a deploy. See `smartgw_hosts.sidecar.control`."""
+"""Brings a host's service in line with a new unit, without failing a request."""
 
-import json
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import (
-    AsyncExitStack,
-    asynccontextmanager,
-    contextmanager,
-    suppress,
-)
-from dataclasses import asdict, replace
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from smartgw.cli.host import neighbors
+from smartgw.cli.host import judging, processes
 from smartgw.cli.host.options import Host
-from smartgw.cli.host.unit import TOKEN_FILE_NAME, read_options
+from smartgw.cli.host.service import Service
+from smartgw.cli.host.service_files import restoring_on_error, update_file, write_files
+from smartgw.cli.host.unit import read_options, split_options
+from smartgw.cli.host.upstream import upstream_options
+from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
-from smartgw_hosts.sidecar.control import Installation, Request, accepting_deploys, socket_path
-from smartgw_hosts.sidecar.deploy import Checks
-from smartgw_hosts.sidecar.options import read_app_address
-from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.switch import SwitchablePool
 
-LIVE_OPTIONS: Final = ("to", "upstream-check", "upstream-check-timeout")
-"""The options that a running service can change."""
-_SPARE_SECONDS: Final = 30.0
-"""How much longer than its own timeouts the service may stay silent."""
-_MAX_LINE_BYTES: Final = 16_384
+_POLL_SECONDS: Final = 0.05
 
 
-def say(text: str) -> None:
-    """Show progress, which belongs on stderr even with `--json`."""
-    print(text, file=sys.stderr, flush=True)
-
-
-def switch_running(host: Host, directory: Path, unit: Path, commit: Callable[[], None]) -> bool:
-    """Have a service switch to the app's new address. Return False if it is not listening.
-
-    Args:
-        directory: The service's directory.
-        commit: Rewrites the unit, once the new version has passed its checks.
+def deploy(service: Service, host: Host, unit: str, app_url: str) -> None:
+    """Create or update a service, and return once its earlier processes have finished.
 
     Raises:
-        CommandError: The new version is broken, or the service has stopped answering.
+        CommandError: The new version is broken, or the new process has not taken over.
+        OSError: A file cannot be written.
     """
-    provider = host.provider
-    assert provider is not None
-    request = Request(
-        host_id=host.id,
-        unit=str(unit),
-        address=str(provider.address),
-        check=provider.check,
-        check_timeout=provider.check_timeout,
-        shutdown_timeout=host.options.shutdown_timeout,
-        checks=Checks(timeout=host.options.deploy_timeout, skip=host.options.skip_checks),
-    )
-    longest_step = max(
-        host.options.deploy_timeout + 3 * provider.check_timeout, host.options.shutdown_timeout
-    )
-    with system.unix_socket() as connection:
-        connection.settimeout(longest_step + _SPARE_SECONDS)
-        try:
-            with socket_path(directory) as path:
-                connection.connect(path)
-        except (FileNotFoundError, ConnectionRefusedError):
-            return False
-        with connection.makefile("rb") as lines:
+    with _only_deploy(service):
+        previous = service.unit.read_text() if service.unit.exists() else ""
+        old_pid = service.main_pid() if previous else 0
+        # The process can differ from its unit, if a command was killed after writing the unit.
+        process = processes.running(service.directory).get(old_pid)
+        serving = split_options(process.options) if process else read_options(previous)
+        changes_app = upstream_options(serving) != upstream_options(read_options(unit))
+        if previous and changes_app and not host.options.skip_checks:
+            judging.require_good_version(service, host, unit, app_url, is_running=bool(old_pid))
 
-            def follow(last_event: str) -> None:
-                """Show the service's events up to a given one."""
-                while True:
-                    message = json.loads(lines.readline(_MAX_LINE_BYTES))
-                    text = "".join(filter(str.isprintable, message["text"]))
-                    if message["event"] == "failed":
-                        raise CommandError(text)
-                    if text:
-                        say(text)
-                    if message["event"] == last_event:
-                        return
+        # The unit says which version is live, so the process must not be left behind it.
+        with system.uninterrupted(), restoring_on_error(service):
+            has_changed = write_files(service, host) or previous != unit
+            has_changed |= serving != read_options(unit)
+            update_file(service.unit, unit, mode=0o644)
+            systemd.run("systemctl", "daemon-reload")
+            systemd.run("systemctl", "enable", service.name)
+            if old_pid and has_changed:
+                _replace_process(service)
+        if not old_pid:
+            systemd.run("systemctl", "restart" if has_changed else "start", service.name)
 
-            with _service_errors(unit.name):
-                connection.sendall(json.dumps(asdict(request)).encode() + b"\n")
-                follow("switched")
-            commit()
-            with _service_errors(unit.name):
-                connection.sendall(b"\n")
-                follow("finished")
-    return True
+    moves = dict(serving).get("to") != dict(read_options(unit)).get("to")
+    if old_pid and has_changed:
+        judging.say(f"Switched to {host.address}." if moves else "The new options are in effect.")
+    elif old_pid and host.provider is not None:
+        judging.say(
+            f"Nothing has changed: {host.address} was already being served, so keep it running."
+        )
+    replaced_pid = old_pid if has_changed else 0
+    name = "old version" if moves else "old process"
+    _wait_for_retired(service, replaced_pid, name, is_listed=process is not None)
 
 
 @contextmanager
-def _service_errors(name: str) -> Iterator[None]:
-    try:
+def _only_deploy(service: Service) -> Iterator[None]:
+    """Keep other commands from changing an installed service. Raises CommandError."""
+    if not service.directory.is_dir():
         yield
-    except (OSError, ValueError, LookupError, TypeError):
+        return
+    descriptor = os.open(service.directory, os.O_RDONLY)
+    try:
+        if not system.try_lock(descriptor):
+            raise CommandError("another deploy of this host is in progress; try again afterward")
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _replace_process(service: Service) -> None:
+    """Have a process with the current unit take over. Raises CommandError."""
+    try:
+        systemd.run("systemctl", "reload", service.name)
+    except CommandError:
         raise CommandError(
-            f"{name} stopped answering during the deploy; keep both versions running, and "
-            f"run this command again. For the cause, see: journalctl -u {name}"
+            "a process with the new options could not take over, so nothing has changed; for the "
+            f"cause, see: journalctl -u {service.name}"
         ) from None
 
 
-def switchable_pool(host: Host) -> SwitchablePool | None:
-    """Return the pool for a host that runs as a service, if it can switch between two requests."""
-    is_service = (
-        host.options.join_file is not None and host.options.join_file.name == TOKEN_FILE_NAME
-    )
-    if (
-        not (is_service and system.IS_LINUX)
-        or host.options.install
-        or host.options.check
-        or not can_switch(host)
-    ):
-        return None
-    assert host.provider is not None
-    return SwitchablePool(host.provider)
+def _wait_for_retired(service: Service, replaced_pid: int, name: str, *, is_listed: bool) -> None:
+    """Wait for the processes that finish their requests, also those of an interrupted command."""
+    running = processes.running(service.directory)
+    awaited = {replaced_pid, *(pid for pid, each in running.items() if each.is_retired)}
 
+    def is_finishing() -> bool:
+        if not is_listed and Path(f"/proc/{replaced_pid}").exists():
+            return True
+        return not awaited.isdisjoint(processes.running(service.directory))
 
-def can_switch(host: Host) -> bool:
-    """Return whether a host parses HTTP/1 requests for a single server."""
-    return host.provider is not None and not (
-        host.options.raw or host.options.http2 or host.options.deployment
-    )
-
-
-@asynccontextmanager
-async def locally_reachable(host: Host, pool: object) -> AsyncIterator[None]:
-    """Answer this machine's other hosts, and a service's deploys, for the duration of the block."""
-    async with AsyncExitStack() as discoverable, AsyncExitStack() as stack:
-        await discoverable.enter_async_context(neighbors.discoverable(host))
-
-        async def follow(provider: Provider) -> None:
-            await discoverable.aclose()
-            await discoverable.enter_async_context(
-                neighbors.discoverable(replace(host, provider=provider))
-            )
-
-        if isinstance(pool, SwitchablePool) and host.options.join_file:
-            installation = Installation(
-                host_id=host.id,
-                directory=host.options.join_file.parent,
-                is_in_unit=_names,
-                on_switched=follow,
-            )
-            await stack.enter_async_context(accepting_deploys(installation, pool))
-        yield
-
-
-def _names(unit: Path, provider: Provider) -> bool:
-    """Return whether a unit has been rewritten for a version."""
-    with suppress(OSError, ValueError, KeyError):
-        options = dict(read_options(unit.read_text()))
-        is_same_check = options.get("upstream-check") == provider.check
-        return is_same_check and read_app_address(options["to"]) == provider.address
-    return False
+    if replaced_pid or is_finishing():
+        judging.say(f"Waiting for the {name}'s requests to finish.")
+        while is_finishing():
+            time.sleep(_POLL_SECONDS)
+        judging.say(f"The {name} has finished its requests.")

@@ -4,16 +4,19 @@ import asyncio
 import logging
 import socket
 import ssl
-from contextlib import suppress
+import time
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from smartgw.cli.host import deploy, service, token, tunnel
+from smartgw.cli.host import service, token, tunnel
 from smartgw.cli.host.access import report_started
+from smartgw.cli.host.arguments import DEFAULT_LISTEN, listener
 from smartgw.cli.host.check import check
 from smartgw.cli.host.install import install
 from smartgw.cli.host.options import Direct, Host
+from smartgw.cli.host.takeover import Takeover, service_directory
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
 from smartgw_hosts import keyfile, system
@@ -23,10 +26,12 @@ from smartgw_hosts.joining.identity import pin_file_for
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
 _POLL_INTERVAL = 0.2
+_PORT_POLL_INTERVAL = 0.01
+_PORT_SECONDS = 10.0
 
 _log = logging.getLogger("smartgw.host")
 
@@ -38,7 +43,7 @@ def run(host: Host, direct: Direct) -> int:
         agent, sidecar = _create_host(host, direct)
     try:
         if host.options.install:
-            if not service.Service(host.id).unit.exists():
+            if direct.listen.port != _installed_port(service.Service(host.id)):
                 _require_free_port(direct.listen)
             return install(host)
         with asyncio.Runner(loop_factory=system.new_event_loop) as runner:
@@ -50,6 +55,21 @@ def run(host: Host, direct: Direct) -> int:
         return 0
     direct = replace(direct, announce=new_address)
     return run(replace(host, connection=direct), direct)
+
+
+def _installed_port(installed: service.Service) -> int | None:
+    """Return the port that a service listens on, if there is one."""
+    options = dict(installed.options()) if installed.unit.exists() else {}
+    is_direct = "listen" in options or "announce" in options
+    return listener(options.get("listen", DEFAULT_LISTEN)).port if is_direct else None
+
+
+def _is_free(listen: Address) -> bool:
+    try:
+        _require_free_port(listen)
+    except OSError:
+        return False
+    return True
 
 
 def _require_free_port(listen: Address) -> None:
@@ -69,29 +89,76 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, host: Host, direct: Direct)
     """
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with sidecar, deploy.locally_reachable(host, sidecar.pool):
-            if agent.renewal is not None:
-                await _first_check_in(agent.renewal)
-            async with agent:
-                apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
-                text = "host for %s: listening on %s, forwarding to %s, announced as %s"
-                _log.info(
-                    text, apps, direct.listen.authority, host.options.to, agent.description.address
-                )
-                reports: set[asyncio.Task[None]] = set()
-                spawn(reports, _report_when_verified(sidecar, agent, host))
-                try:
-                    if direct.detects_address and host.join:
-                        return await token.next_address(host.join, direct)
-                    await asyncio.Event().wait()
-                finally:
-                    await cancel_and_wait(*reports)
-                    _log.info("shutting down: waiting for in-flight requests to finish")
+        async with Takeover(host, sidecar.pool) as takeover, AsyncExitStack() as stack:
+            await _start(stack, sidecar, agent, direct, takeover)
+            apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
+            text = "host for %s: listening on %s, forwarding to %s, announced as %s"
+            _log.info(text, apps, direct.listen.authority, host.address, direct.announce)
+            reporting = asyncio.create_task(_report_when_verified(sidecar, agent, host))
+            try:
+                async with takeover.in_charge():
+                    if new_address := await _wait(host, direct, takeover):
+                        return new_address
+                await _hand_over(sidecar, agent, takeover)
+            finally:
+                await cancel_and_wait(reporting)
+                _log.info("shutting down: waiting for in-flight requests to finish")
     return None
 
 
-async def _first_check_in(renewal: Renewal) -> None:
+async def _start(
+    stack: AsyncExitStack, sidecar: Sidecar, agent: HostAgent, direct: Direct, takeover: Takeover
+) -> None:
+    """Listen and announce the host, in the order that lets it take over from a running process."""
+    if not takeover.has_predecessor:
+        await stack.enter_async_context(sidecar)
+        await _first_check_in(agent.renewal)
+        await stack.enter_async_context(agent)
+        return
+    await _first_check_in(agent.renewal)
+    if not (takeover.shares_port or _is_free(direct.listen)):
+        # The old process leaves first. Gateways hold new requests for this moment.
+        await takeover.complete(is_serving=False)
+        deadline = time.monotonic() + _PORT_SECONDS
+        while not _is_free(direct.listen) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_PORT_POLL_INTERVAL)
+    await stack.enter_async_context(sidecar)
+    if takeover.shares_port:
+        # Gateways reconnect when they hear of a new process, and must then reach only this one.
+        await takeover.complete(is_serving=False)
+    await stack.enter_async_context(agent)
+    # At another port, the old process serves until a gateway has verified this one.
+    while not takeover.is_complete and sidecar.pool.ready and agent.responder.signed_at is None:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_INTERVAL)
+    await takeover.complete(is_serving=False)
+
+
+async def _wait(host: Host, direct: Direct, takeover: Takeover) -> str | None:
+    """Return the machine's new URL if it changes, or None once this process has been replaced."""
+    tasks: list[asyncio.Task[str | None]] = [asyncio.create_task(takeover.wait_until_replaced())]
+    if direct.detects_address and host.join:
+        tasks.append(asyncio.create_task(token.next_address(host.join, direct)))
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return done.pop().result()
+    finally:
+        await cancel_and_wait(*tasks)
+
+
+async def _hand_over(sidecar: Sidecar, agent: HostAgent, takeover: Takeover) -> None:
+    """Leave new connections to the process that has replaced this one."""
+    if takeover.must_free_port:
+        await agent.leave()
+    else:
+        await agent.hand_over()
+    await sidecar.hand_over()
+    takeover.retire()
+
+
+async def _first_check_in(renewal: Renewal | None) -> None:
     """Raise CommandError if a gateway rejects the host for a reason that needs the operator."""
+    if renewal is None:
+        return
     try:
         await renewal.check_in()
     except (OSError, TunnelRefused) as error:
@@ -141,7 +208,7 @@ def _create_host(host: Host, direct: Direct) -> tuple[HostAgent, Sidecar]:
         on_app=report,
         deployments=dict(host.options.deployment),
         provider=host.provider,
-        pool=deploy.switchable_pool(host),
+        reuse_port=service_directory(host) is not None,
         shutdown_timeout=host.options.shutdown_timeout,
     )
     return agent, sidecar

@@ -6,12 +6,13 @@ import os
 import ssl
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from smartgw.cli.host import access, deploy, token
+from smartgw.cli.host import access, judging, token
+from smartgw.cli.host.deploy import deploy
 from smartgw.cli.host.options import Host
 from smartgw.cli.host.service import (
     Role,
@@ -26,31 +27,17 @@ from smartgw.cli.host.service_files import (
     check_socket_directories,
     engine_settings,
     unit_text,
-    update_file,
-    write_files,
 )
-from smartgw.cli.host.unit import read_options, read_setting
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.messages import CheckInResponse
-from smartgw_hosts.sidecar.deploy import check_failure, wait_for_app
+from smartgw_hosts.sidecar.deploy import wait_for_app
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.pins import KeyNotPinned
 
-_CONNECTION_OPTIONS: Final = (
-    "host-header",
-    "upstream-key",
-    "upstream-ca",
-    "header-file",
-    "cache-salt",
-    "deployment",
-    "raw",
-    "http2",
-)
-"""The options for reaching the app that only a restart can change."""
 _CONNECT_SECONDS: Final = 15.0
 _POLL_SECONDS: Final = 0.2
 
@@ -94,8 +81,7 @@ def _install(host: Host, docker_host: str | None) -> int:
         engine_access = [] if docker_host is None else engine_settings(docker_host)
         enrolled = asyncio.run(_enroll(host))
         is_first = _is_first_host(service, host, enrolled, earlier)
-        update = _Update(service, host, unit_text(service, host.options, engine_access))
-        update.apply(earlier.get(host.id))
+        deploy(service, host, unit_text(service, host.options, engine_access), enrolled.app_url)
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     except (ValueError, keyfile.KeyFileError) as error:
@@ -114,7 +100,7 @@ def _install(host: Host, docker_host: str | None) -> int:
     _report_earlier_hosts(host, earlier, is_ready=is_ready)
     # The other hosts that are installed here have just been named.
     if enrolled.has_other_hosts and host.id not in earlier and not _has_neighbors(host, earlier):
-        deploy.say(f"Added the host {host.id}. It replaces none of the app's other hosts.")
+        judging.say(f"Added the host {host.id}. It replaces none of the app's other hosts.")
     is_app_excused = is_first or host.options.skip_checks
     if app_problem and is_app_excused:
         print_error("smartgw host", f"warning: {app_problem}")
@@ -147,89 +133,12 @@ def _has_neighbors(host: Host, earlier: Mapping[str, Role]) -> bool:
 def _check_app(host: Host, timeout: float) -> str | None:
     """Return why the app fails its check after `timeout` seconds, or None if it passes."""
     assert host.provider is not None
-    result = asyncio.run(wait_for_app(host.provider, timeout, deploy.say, http2=host.options.http2))
+    result = asyncio.run(
+        wait_for_app(host.provider, timeout, judging.say, http2=host.options.http2)
+    )
     if result.warning:
         print_error("smartgw host", f"warning: {result.warning}")
     return f"{result.text}; {result.fix}" if result.fix else None
-
-
-class _Update:
-    """Brings a service in line with the text of a new unit."""
-
-    def __init__(self, service: Service, host: Host, unit: str) -> None:
-        self._service = service
-        self._host = host
-        self._unit = unit
-        self._previous = service.unit.read_text() if service.unit.exists() else ""
-        self._have_files_changed = False
-
-    def apply(self, earlier: Role | None) -> None:
-        """Switch the running service if possible, and restart it if anything else has changed.
-
-        Raises:
-            CommandError: The app's new address fails its checks.
-            OSError: A file cannot be written.
-        """
-        service, host = self._service, self._host
-        changes_app = earlier is not None and self._changes(
-            deploy.LIVE_OPTIONS + _CONNECTION_OPTIONS
-        )
-        # Even with the same unit, because the service may still have an address from before.
-        if self._can_switch(earlier) and deploy.switch_running(
-            host, service.directory, service.unit, self._write
-        ):
-            has_unit_changed = _fixed_part(self._previous) != _fixed_part(self._unit)
-        else:
-            if changes_app and not host.options.skip_checks:
-                self._require_working_app()
-            self._write()
-            has_unit_changed = self._previous != self._unit
-        must_restart = has_unit_changed or self._have_files_changed
-        if must_restart and earlier is not None:
-            deploy.say(f"Restarting {service.name} with the new options.")
-        systemd.run("systemctl", "enable", service.name)
-        systemd.run("systemctl", "restart" if must_restart else "start", service.name)
-
-    def _changes(self, names: Collection[str]) -> bool:
-        before, after = (
-            [option for option in sorted(read_options(unit)) if option[0] in names]
-            for unit in (self._previous, self._unit)
-        )
-        return before != after
-
-    def _can_switch(self, earlier: Role | None) -> bool:
-        # Otherwise the new address would be published under the earlier apps for a moment.
-        has_same_apps = earlier is not None and earlier.apps == Role.of(self._host.options).apps
-        mounts = [line for line in self._unit.splitlines() if line.startswith("BindReadOnlyPaths=")]
-        sees_same_files = set(mounts) <= set(self._previous.splitlines())
-        connects_alike = deploy.can_switch(self._host) and not self._changes(_CONNECTION_OPTIONS)
-        return has_same_apps and sees_same_files and connects_alike
-
-    def _require_working_app(self) -> None:
-        host = self._host
-        assert host.provider is not None
-        timeout = host.options.deploy_timeout
-
-        result = asyncio.run(
-            wait_for_app(host.provider, timeout, deploy.say, http2=host.options.http2)
-        )
-        if result.fix:
-            raise CommandError(f"{check_failure(result, timeout)}. Nothing has changed")
-
-    def _write(self) -> None:
-        self._have_files_changed = write_files(self._service, self._host)
-        update_file(self._service.unit, self._unit, mode=0o644)
-        systemd.run("systemctl", "daemon-reload")
-
-
-def _fixed_part(unit: str) -> list[object]:
-    """Return what a running service cannot change of its unit."""
-    lines = [line for line in unit.splitlines() if not line.startswith(("ExecStart=", "X-Role="))]
-    # The apps are compared in the role, because the token may name them instead of an option.
-    ignored = (*deploy.LIVE_OPTIONS, "app")
-    options = [option for option in read_options(unit) if option[0] not in ignored]
-    program = read_setting(unit, "ExecStart").partition(" --")[0]
-    return [lines, program, sorted(options)]
 
 
 def _report_installed(

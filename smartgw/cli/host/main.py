@@ -34,8 +34,9 @@ def _start(options: Options) -> int:
         service.require_systemd(options)
     if options.uninstall:
         return uninstall(options.uninstall)
-    if not options.install and (options.skip_checks or "deploy-timeout" in dict(options.given)):
-        options.usage_error("--skip-checks and --deploy-timeout need --install")
+    changes_checks = options.skip_checks or options.skip_comparison
+    if not options.install and (changes_checks or "deploy-timeout" in dict(options.given)):
+        options.usage_error("--skip-checks, --skip-comparison and --deploy-timeout need --install")
     # A service or a supervisor names both files. Its host was checked when it was set up.
     is_managed = bool(options.join_file and options.key and not options.install)
     host = resolve(options)

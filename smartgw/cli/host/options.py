@@ -34,6 +34,7 @@ class Options:
     uninstall: str | None = None
     deploy_timeout: float = DEPLOY_TIMEOUT
     skip_checks: bool = False
+    skip_comparison: bool = False
     force: bool = False
     is_exposure_confirmed: bool = False
     json: bool = False

@@ -67,6 +67,11 @@ class Service:
         """The proxy settings, which may contain a password. Only root can change this file."""
         return UNITS / f"{self.name}.d" / "proxy.env"
 
+    def main_pid(self) -> int:
+        """Return the pid of the process that is serving, or 0. Raises CommandError."""
+        text = systemd.run("systemctl", "show", "--property=MainPID", self.name)
+        return int(read_setting(f"\n{text}", "MainPID") or 0)
+
     def setting(self, name: str) -> str:
         """Return a setting of the unit, or "" if it is missing. Raises OSError."""
         return read_setting(self.unit.read_text(), name)

@@ -5,8 +5,10 @@ import os
 import stat
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +26,8 @@ from smartgw_hosts.joining.identity import beside
 _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy", "deploy-timeout")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
 _SETTINGS: Final = """\
-NotifyAccess=main
+ExecReload={reload}
+NotifyAccess=all
 RestartSec=2
 TimeoutStartSec=300
 TimeoutStopSec={stop_timeout}
@@ -61,7 +64,7 @@ def engine_settings(url: str) -> list[str]:
 
 
 def write_files(service: Service, host: Host) -> bool:
-    """Write the state directory and the proxy settings. Return whether that needs a restart."""
+    """Write the state directory and the proxy settings. Return whether they have changed."""
     assert host.join is not None
     make_directory(service.directory.parent, mode=0o755)
     service.directory.parent.chmod(0o755)
@@ -80,6 +83,25 @@ def write_files(service: Service, host: Host) -> bool:
         make_directory(service.environment.parent, mode=0o755)
         changed |= update_file(service.environment, proxy)
     return changed
+
+
+@contextmanager
+def restoring_on_error(service: Service) -> Iterator[None]:
+    """Put an installed service's unit, token and proxy settings back if the block fails."""
+    opener = partial(system.open_nonblocking, follow_symlinks=False)  # the service owns its token
+    saved = []
+    for path in (service.unit, service.token, service.environment):
+        with suppress(OSError, ValueError), open(path, opener=opener) as file:
+            saved.append((path, file.read(), os.fstat(file.fileno())))
+    try:
+        yield
+    except (OSError, CommandError):
+        with suppress(OSError, CommandError):
+            for path, text, status in saved:
+                if update_file(path, text, mode=status.st_mode & 0o644):
+                    system.copy_owner(status, path)
+            systemd.run("systemctl", "daemon-reload")
+        raise
 
 
 def _proxy_settings() -> str:
@@ -107,11 +129,15 @@ def unit_text(service: Service, options: Options, engine_access: list[str]) -> s
         f"--id={service.host_id}",
         f"--key={service.key}",
         f"--join-file={service.token}",
-        *(f"--{name}={text}" for name, text in _absolute(options.given)),
+        # Sorted by name, so that the same options always give the same unit.
+        *(f"--{name}={text}" for name, text in sorted(_absolute(options.given), key=itemgetter(0))),
         *(f"--{name}" for name in ("raw", "http2", "insecure") if getattr(options, name)),
     ]
     settings = _SETTINGS.format(
         host_id=service.host_id,
+        reload=systemd.command_line(
+            [sys.executable, "-P", "-m", "smartgw.cli.host.reload", str(service.unit)]
+        ),
         role=json.dumps(asdict(Role.of(options))),
         stop_timeout=int(options.shutdown_timeout) + 10,
         mounts="".join(f"{line}\n" for line in (*engine_access, *mounts)),

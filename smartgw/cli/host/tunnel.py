@@ -9,17 +9,18 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
-from smartgw.cli.host import deploy
 from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import check_key, print_steps, upstream_servers
 from smartgw.cli.host.install import install
 from smartgw.cli.host.options import Host, Tunnel
+from smartgw.cli.host.takeover import Takeover
 from smartgw.cli.host.token import watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.sidecar.app_check import CheckResult, check_app
+from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from smartgw_hosts.tunnel.agent import TunnelAgent, TunnelClient, TunnelOptions
 
 _log = logging.getLogger("smartgw.host")
+_POLL_SECONDS = 0.02
 _reports: set[asyncio.Task[None]] = set()
 
 
@@ -113,7 +115,6 @@ def _create_agent(host: Host) -> "TunnelAgent":
         http2=host.options.http2,
         deployments=dict(host.options.deployment),
         provider=host.provider,
-        pool=deploy.switchable_pool(host),
         **tunnel_options(host),
     )
 
@@ -142,11 +143,18 @@ async def _serve(host: Host, agent: "TunnelClient", name: str) -> None:
     if host.options.insecure:
         _log.warning("--insecure: tunnel traffic without TLS can be read and modified in transit")
     cancel_on_signal()
+    pool = agent.pool if isinstance(agent.pool, AppPool) else None
     with suppress(asyncio.CancelledError):
-        async with agent, deploy.locally_reachable(host, agent.pool):
+        async with Takeover(host, pool) as takeover, agent:
             _log.info("%s: dialing %s", name, ", ".join(_connection(host).urls))
+            while takeover.has_predecessor and not agent.tunnels:  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_SECONDS)
+            await takeover.complete(is_serving=pool is None or pool.ready)
             try:
-                await _wait(host, agent)
+                async with takeover.in_charge():
+                    await _wait(host, agent, takeover)
+                agent.hand_over()
+                takeover.retire()
             except Superseded as superseded:
                 # Exit with status 0. Otherwise a supervisor would restart this process, which would
                 # take the tunnels back from its replacement.
@@ -155,9 +163,9 @@ async def _serve(host: Host, agent: "TunnelClient", name: str) -> None:
                 _log.info("shutting down: waiting for in-flight requests to finish")
 
 
-async def _wait(host: Host, agent: "TunnelClient") -> None:
-    """Wait for the agent to end. Raises Superseded, Replaced or CommandError."""
-    tasks = [asyncio.create_task(agent.wait())]
+async def _wait(host: Host, agent: "TunnelClient", takeover: Takeover) -> None:
+    """Return once this process has been replaced. Raises Superseded, Replaced or CommandError."""
+    tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(takeover.wait_until_replaced())]
     if host.options.source and host.options.join_file and host.join:
         tasks.append(asyncio.create_task(watch_file(host.options.join_file, host.join)))
     elif host.join and not (host.options.source or host.options.join_file):

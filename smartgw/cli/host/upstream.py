@@ -1,15 +1,63 @@
 """Turns the options for reaching the app into a `Provider`."""
 
 import ssl
+from collections.abc import Iterable, Sequence
+from typing import Final, NoReturn
 
+from smartgw.cli.host.arguments import with_defaults
 from smartgw.cli.host.options import Options
 from smartgw.client.errors import CommandError
-from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
+from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, pool_for
 from smartgw_hosts.sidecar.options import (
     AppAddress,
     read_app_address,
 )
 from smartgw_hosts.sidecar.provider import CHECK_TIMEOUT, HeaderFile, Provider
+from smartgw_hosts.sidecar.upstream import AppPool
+
+_UPSTREAM_OPTIONS: Final = (
+    "to",
+    "host-header",
+    "upstream-key",
+    "upstream-ca",
+    "upstream-check",
+    "upstream-check-timeout",
+    "header-file",
+    "cache-salt",
+    "deployment",
+    "raw",
+    "http2",
+)
+
+
+def upstream_options(options: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Return those of a unit's options that say how to reach the app, in a fixed order."""
+    chosen = [option for option in options if option[0] in _UPSTREAM_OPTIONS]
+    return sorted(chosen, key=lambda option: option[0])
+
+
+def pool_from(texts: Sequence[tuple[str, str]], serving: Provider | None = None) -> AppPool:
+    """Create the pool for the result of `upstream_options`. Raises ValueError.
+
+    Args:
+        serving: The version that this process serves, whose loopback addresses apply.
+    """
+
+    def reject(message: str) -> NoReturn:
+        raise ValueError(message)
+
+    options = with_defaults(Options(usage_error=reject), texts)
+    try:
+        provider = provider_for(options) or reject("the app's address is missing")
+    except CommandError as error:
+        reject(str(error))
+    address = provider.address
+    if serving is not None:
+        provider.loopbacks = serving.loopbacks
+        if address.port != serving.address.port:
+            provider.loopbacks.unsettle(address.port)
+    servers = dict(options.deployment)
+    return pool_for((address.host, address.port), servers, provider, http2=options.http2)
 
 
 def provider_for(options: Options) -> Provider | None:

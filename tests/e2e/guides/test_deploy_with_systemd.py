@@ -86,7 +86,7 @@ def test_twenty_deploys_fail_no_request(shop: Shop) -> None:
             shop.assert_only_release(release)
     assert workload.failures() == []
     assert {result.response for result in workload.results} == {"v1", "v2"}
-    assert shop.operator.run(shop.commands.show_log).count("Switched to") >= DEPLOYS
+    assert shop.operator.run(shop.commands.show_log).count("took over from process") >= DEPLOYS
 
 
 @pytest.mark.parametrize("fault", get_args(Fault))

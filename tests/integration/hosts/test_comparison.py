@@ -9,11 +9,11 @@ import pytest
 from aiohttp import web
 
 from smartgw_hosts.sidecar import comparison
-from smartgw_hosts.sidecar.deploy import Checks, verify
+from smartgw_hosts.sidecar.deploy import BrokenVersion, Checks, verify
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.sidecar.switch import BrokenVersion, SwitchablePool
+from smartgw_hosts.sidecar.upstream import AppPool
 from tests.support.hosts.sidecars import responder
 from tests.support.http2_hosts import Http2HostConnection
 from tests.support.servers import WAIT_TIMEOUT, free_port
@@ -58,6 +58,10 @@ def allowing(*hosts, status=200):
     return page
 
 
+def pool_of(provider, http2=False):
+    return AppPool(provider.address.host, provider.address.port, provider=provider, http2=http2)
+
+
 class Host:
     """A sidecar with an old version. `seen` lists the requests of the latest version."""
 
@@ -85,10 +89,12 @@ class Host:
         return Provider(read_app_address(f"http://127.0.0.1:{port}"), check=check)
 
     async def serve(self, page):
-        self.pool = SwitchablePool(await self.version(page))
+        provider = await self.version(page)
+        to = (provider.address.host, provider.address.port)
         sidecar = Sidecar(
-            responder(), ("127.0.0.1", 0), ("", 0), pool=self.pool, on_app=lambda _: None
+            responder(), ("127.0.0.1", 0), to, provider=provider, on_app=lambda _: None
         )
+        self.pool = sidecar.pool
         await sidecar.start()
         self._stack.push_async_callback(sidecar.stop, 0)
         headers = {"Host": HOST, "X-Forwarded-Proto": "https"}
@@ -108,7 +114,7 @@ class Host:
                 await visit()
 
         self._monkeypatch.setattr(comparison, "wait_at_most", wait_for_visitors)
-        new = self.pool.new_version(await self.version(page, check))
+        new = pool_of(await self.version(page, check))
         checks = Checks(url=f"https://{HOST}", timeout=timeout, **options)
         try:
             await verify(self.pool, new, checks, self.said.append)
@@ -245,7 +251,7 @@ async def test_a_cold_version_may_be_too_busy_for_its_health_check(host, monkeyp
     await host.serve(answering(200))
     provider = await host.version(cold, "/ready")
     provider.check_timeout = 1
-    await verify(host.pool, host.pool.new_version(provider), Checks(), host.said.append)
+    await verify(host.pool, pool_of(provider), Checks(), host.said.append)
     assert any(line.endswith("answered / with status 200.") for line in host.said)
 
 
@@ -289,10 +295,9 @@ async def test_http2_apps_are_compared(old, new, is_accepted):
         return closing(Upstream(script))
 
     with serving(old) as first, serving(new) as second:
-        pool = SwitchablePool(Provider(read_app_address(first.address)), http2=True)
-        version = pool.new_version(Provider(read_app_address(second.address)), http2=True)
+        pool = pool_of(Provider(read_app_address(first.address)), http2=True)
+        version = pool_of(Provider(read_app_address(second.address)), http2=True)
         verifying = verify(pool, version, Checks(url=f"https://{HOST}"), lambda _: None)
         (result,) = await asyncio.gather(verifying, return_exceptions=True)
-        pool.stop_checks(version)
     assert result is None if is_accepted else isinstance(result, BrokenVersion)
     assert set(authorities) == {HOST.encode()}

@@ -2,6 +2,8 @@
 
 import json
 import os
+import shlex
+import signal
 import socket
 import subprocess
 import threading
@@ -13,10 +15,13 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.cli.host import deploy, neighbors, service
+from smartgw.cli.host import judging, neighbors, processes, service
+from smartgw.cli.host.unit import read_setting
 from smartgw.cli.main import main
 from smartgw.client import systemd
+from smartgw.client.errors import CommandError
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
 from smartgw_hosts.sidecar.options import read_app_address
 from tests.e2e.cli.host.test_host_service import calls, command_of, listen_for_notifications
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, tunnel_setup
@@ -30,34 +35,58 @@ Behavior = Callable[[Connection, Request], object]
 
 
 class Manager:
-    """Runs one unit's command for `systemctl start` and `restart`, and reports its status."""
+    """Runs one unit's commands for `systemctl start`, `restart` and `reload`, as systemd does."""
 
     def __init__(self, notifications: socket.socket) -> None:
-        self.process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._notifications = notifications
-        self._address = listen_for_notifications(notifications)
-        self._status = ""
+        self._environment = os.environ | {"NOTIFY_SOCKET": listen_for_notifications(notifications)}
+        self._state = {"MAINPID": "0", "STATUS": ""}
         notifications.setblocking(False)
+
+    @property
+    def pid(self) -> int:
+        with suppress(BlockingIOError):
+            while message := self._notifications.recv(4096).decode():
+                self._state.update(line.partition("=")[::2] for line in message.splitlines())
+        return int(self._state["MAINPID"])
 
     def run(self, _program: str, verb: str, *words: str) -> str:
         if verb == "restart":
             self.stop()
-        if verb in ("start", "restart") and self.process is None:
-            installed = service.Service(words[-1].partition("@")[2].removesuffix(".service"))
-            environment = os.environ | {"NOTIFY_SOCKET": self._address}
-            self._status = ""
-            self.process = subprocess.Popen(
-                command_of(installed), cwd="/", stdout=subprocess.DEVNULL, env=environment
+        if verb in ("start", "restart", "reload"):
+            host_id = words[-1].partition("@")[2].removesuffix(".service")
+            # A real service does not inherit the signals that the command has blocked.
+            blocked = signal.pthread_sigmask(signal.SIG_SETMASK, ())
+            try:
+                self._start(service.Service(host_id), verb)
+            finally:
+                signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        return f"MainPID={self.pid}\nActiveState=active\nStatusText={self._state['STATUS']}"
+
+    def _start(self, installed: service.Service, verb: str) -> None:
+        if verb == "reload":
+            command = shlex.split(read_setting(installed.unit.read_text(), "ExecReload"))
+            environment = self._environment | {"MAINPID": str(self.pid)}
+            if subprocess.call(command, cwd="/", stdout=subprocess.DEVNULL, env=environment):
+                raise CommandError("the reload failed")
+        elif not self.pid:
+            self._process = subprocess.Popen(
+                command_of(installed), cwd="/", stdout=subprocess.DEVNULL, env=self._environment
             )
-        with suppress(BlockingIOError):
-            self._status = self._notifications.recv(4096).decode().removeprefix("STATUS=")
-        return f"ActiveState=active\nStatusText={self._status}"
+            self._state = {"MAINPID": str(self._process.pid), "STATUS": ""}
 
     def stop(self) -> None:
-        if self.process is not None:
-            self.process.terminate()
-            self.process.wait(WAIT_TIMEOUT)
-        self.process = None
+        for directory in service.STATE.glob("*"):
+            for pid in processes.running(directory):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+            wait_until(lambda directory=directory: not processes.running(directory))
+        if self._process is not None:
+            self._process.terminate()
+            self._process.wait(WAIT_TIMEOUT)
+        if self.pid:
+            self._state["MAINPID"] = "0"
 
 
 class Site:
@@ -72,7 +101,7 @@ class Site:
         self._stack = stack
         self.first = self.version("v1")
         argv = [self.first.address, "--join", token, "--upstream-check", "/healthz"]
-        assert main(["host", *argv, "--shutdown-timeout", "1m", "--install"]) == 0
+        assert main(["host", *argv, "--shutdown-timeout", "0s", "--install"]) == 0
         (unit,) = service.UNITS.glob("*.service")
         self.service = service.Service(unit.stem.partition("@")[2])
         wait_until(lambda: self.visit() == "v1")
@@ -150,7 +179,6 @@ def errors(capsys: pytest.CaptureFixture[str]) -> str:
 def test_a_deploy_and_a_rollback_need_no_token_and_fail_no_request(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    process = site.manager.process
     second = site.version("v2")
     with site.traffic() as results:
         for _ in range(2):
@@ -162,37 +190,37 @@ def test_a_deploy_and_a_rollback_need_no_token_and_fail_no_request(
         assert site.visit() == "v1"
     assert results.keys() == {"v1", "v2"}
     assert json.loads(capsys.readouterr().out)["ready"] is True
-    assert site.manager.process is process
     assert ("upstream-check", "/healthz") in site.service.options()
 
 
 def test_a_broken_version_changes_nothing(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    unit = site.service.unit.read_text()
+    unit, pid = site.service.unit.read_text(), site.manager.pid
     cases = {
-        f"http://127.0.0.1:{free_port()}": ("cannot connect", 0),
-        site.version("all", page=fail, check=fail).address: ("fails its health check", 0),
-        site.version("pages", page=fail).address: ("with 5xx", 10),
-        site.version("drops", page=drop).address: ("or a closed connection", 10),
+        (f"http://127.0.0.1:{free_port()}",): "cannot connect",
+        (site.version("all", page=fail, check=fail).address,): "fails its health check",
+        (site.version("pages", page=fail).address, "--weight", "7"): "got status 500",
+        (site.version("drops", page=drop).address, "--host-header", "a"): "a closed connection",
     }
-    for address, (reason, max_failures) in cases.items():
+    for arguments, reason in cases.items():
         with site.traffic() as results:
-            assert site.deploy(address, "--deploy-timeout", "1s") == 1
+            assert site.deploy(*arguments, "--deploy-timeout", "1s") == 1
         message = errors(capsys)
         assert reason in message
         assert f"Requests still go to {site.first.address}" in message
-        assert results["failed"] <= max_failures
+        assert results.keys() <= {"v1"}
         assert site.visit() == "v1"
-        assert site.service.unit.read_text() == unit
+        assert (site.service.unit.read_text(), site.manager.pid) == (unit, pid)
 
 
-def test_a_deploy_says_when_no_request_has_tested_the_new_version(
-    site: Site, capsys: pytest.CaptureFixture[str]
+def test_a_quiet_apps_broken_version_is_rejected_unless_the_comparison_is_skipped(
+    site: Site,
 ) -> None:
-    assert site.deploy(site.version("v2").address) == 0
-    assert "No request has tested" in errors(capsys)
-    with site.traffic():
-        assert site.deploy(site.first.address) == 0
-    assert "No request has tested" not in errors(capsys)
+    broken = site.version("v2", page=fail)
+    assert site.deploy(broken.address) == 1
+    assert site.visit() == "v1"
+    assert site.deploy(broken.address, "--skip-comparison") == 0
+    assert site.visit() == "failed"
+    assert "skip-comparison" not in site.service.unit.read_text()
 
 
 def test_a_version_whose_pages_hang_is_rejected(
@@ -207,37 +235,102 @@ def test_a_version_whose_pages_hang_is_rejected(
     with site.traffic():
         assert site.deploy(site.version("hangs", page=hang).address, "--deploy-timeout", "1s") == 1
         released.set()
-    assert "did not answer its first" in errors(capsys)
+    assert "got no response within" in errors(capsys)
     assert site.visit() == "v1"
 
 
-def test_the_command_returns_once_the_old_versions_requests_have_finished(
+def test_a_version_that_fails_like_the_old_one_is_accepted(site: Site) -> None:
+    assert site.deploy(site.version("v2", page=fail).address, "--skip-checks") == 0
+    assert {site.visit() for _ in range(10)} == {"failed"}
+    third = site.version("v3", page=fail)
+    with site.traffic():
+        assert site.deploy(third.address) == 0
+    assert dict(site.service.options())["to"] == third.address
+
+
+def test_a_version_is_judged_even_if_the_service_cannot_be_asked(site: Site) -> None:
+    (site.service.directory / "control.sock").unlink()
+    assert site.deploy(site.version("v2", page=fail).address) == 1
+    assert site.deploy(site.version("v3").address, "--skip-checks") == 0
+    assert site.visit() == "v3"
+
+
+def test_deploying_the_live_address_does_not_call_it_finished(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pid = site.manager.pid
+    assert site.deploy(site.first.address) == 0
+    message = errors(capsys)
+    assert "keep it running" in message
+    assert "finished" not in message
+    assert site.manager.pid == pid
+
+
+def test_a_deploy_with_other_options_waits_for_requests_but_not_for_streams(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    has_begun, released = threading.Event(), threading.Event()
+    begun, released, is_over = threading.Semaphore(0), threading.Event(), threading.Event()
 
     def hold(connection: Connection, request: Request) -> None:
+        if request.raw_target == b"/events":
+            connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n:\n\n")
+            begun.release()
+            is_over.wait(2 * WAIT_TIMEOUT)
+            return
         if request.raw_target == b"/long":
-            has_begun.set()
+            begun.release()
             released.wait(WAIT_TIMEOUT)
         connection.reply(b"v2")
 
-    def release_when_awaited(text: str) -> None:
+    def release_after_the_streams_time(text: str) -> None:
         if "for the old version's requests" in text:
-            released.set()
+            timer.start()
 
+    timer = threading.Timer(SWITCH_SECONDS + 0.5, released.set)
     second = site.version("v2", page=hold)
     assert site.deploy(second.address, "--skip-checks") == 0
-    monkeypatch.setattr(deploy, "say", release_when_awaited)
-    with ThreadPoolExecutor(1) as pool:
+    monkeypatch.setattr(judging, "say", release_after_the_streams_time)
+    with ThreadPoolExecutor(2) as pool, site.traffic() as results:
+        stream = pool.submit(site.visit, "/events")
         long_request = pool.submit(site.visit, "/long")
-        assert has_begun.wait(WAIT_TIMEOUT)
-        assert site.deploy(site.first.address) == 0
+        assert all(begun.acquire(timeout=WAIT_TIMEOUT) for _ in range(2))
+        options = ("--app-version", "1.1", "--weight", "7", "--skip-comparison")
+        assert site.deploy(site.first.address, "--id", site.service.host_id, *options) == 0
+        assert released.is_set()
+        wait_until(stream.done)
+        is_over.set()
         second.kill()
         assert long_request.result() == "v2"
+    assert results.keys() == {"v1", "v2"}
 
 
-@pytest.mark.parametrize("step", ["Trying it", "Switched to", "The old version has"])
+def test_a_process_that_cannot_start_leaves_the_old_one_and_its_unit(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    unit, pid = site.service.unit.read_text(), site.manager.pid
+    monkeypatch.setattr(
+        "smartgw.cli.host.install.unit_text",
+        lambda *_: unit.replace(" --id=", " --weight=0 --id="),
+    )
+    with site.traffic() as results:
+        assert site.deploy(site.first.address) == 1
+    assert "could not take over" in errors(capsys)
+    assert results.keys() == {"v1"}
+    assert (site.service.unit.read_text(), site.manager.pid) == (unit, pid)
+
+
+def test_a_process_that_is_not_listed_is_replaced_too(site: Site) -> None:
+    """Version 0.1.0 does not list its process."""
+    pid = site.manager.pid
+    (site.service.directory / f"process-{pid}").unlink()
+    with site.traffic() as results:
+        site.manager.run("systemctl", "reload", site.service.name)
+        assert os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT).si_status == 0
+    assert results.keys() == {"v1"}
+    assert site.manager.pid != pid
+
+
+@pytest.mark.parametrize("step", ["Trying it", "Switched to"])
 def test_an_interrupted_deploy_leaves_the_version_that_the_unit_names(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], step: str
 ) -> None:
@@ -247,10 +340,10 @@ def test_an_interrupted_deploy_leaves_the_version_that_the_unit_names(
 
     second = site.version("v2")
     with monkeypatch.context() as patch, site.traffic() as results:
-        patch.setattr(deploy, "say", interrupt)
+        patch.setattr(judging, "say", interrupt)
         assert site.deploy(second.address) != 0
     assert "failed" not in results
-    is_committed = step == "The old version has"
+    is_committed = step == "Switched to"
     assert dict(site.service.options())["to"] == (second if is_committed else site.first).address
     address = dict(site.service.options())["to"]
     message = f"interrupted; the installed host is {site.service.host_id} ({site.app} at {address})"
@@ -277,28 +370,6 @@ def test_a_second_host_gets_one_note_about_the_first(
     notes = capsys.readouterr().err
     assert ("still serves" in notes) == is_installed_here
     assert ("It replaces none of the app's other hosts." in notes) != is_installed_here
-
-
-def test_a_version_that_fails_like_the_old_one_is_accepted(site: Site) -> None:
-    assert site.deploy(site.version("v2", page=fail).address, "--skip-checks") == 0
-    assert {site.visit() for _ in range(10)} == {"failed"}
-    third = site.version("v3", page=fail)
-    with site.traffic():
-        assert site.deploy(third.address) == 0
-    assert dict(site.service.options())["to"] == third.address
-
-
-def test_another_option_restarts_the_service_only_after_the_checks(site: Site) -> None:
-    process = site.manager.process
-    with site.traffic():
-        assert site.deploy(site.version("v2", page=fail).address, "--weight", "7") == 1
-    down = f"http://127.0.0.1:{free_port()}"
-    assert site.deploy(down, "--host-header", "localhost", "--deploy-timeout", "0s") == 1
-    assert site.manager.process is process
-    with site.traffic():
-        assert site.deploy(site.version("v3").address, "--weight", "7") == 0
-    assert site.manager.process is not process
-    wait_until(lambda: site.visit() == "v3")
 
 
 def test_other_hosts_on_the_machine_see_the_new_address(site: Site) -> None:
@@ -338,12 +409,12 @@ def test_one_failed_check_after_the_switch_does_not_fail_the_deploy(
         connection.reply(b"", "503 Busy" if is_overloaded.is_set() else "200 OK")
 
     def follow(text: str) -> None:
-        if "The old version has finished" in text:
+        if "Switched to" in text:
             is_overloaded.set()
         elif "to pass its check" in text:
             is_overloaded.clear()
 
-    monkeypatch.setattr(deploy, "say", follow)
+    monkeypatch.setattr(judging, "say", follow)
     assert site.deploy(site.version("v2", check=check).address) == 0
     wait_until(lambda: site.visit() == "v2")
 
@@ -361,7 +432,7 @@ def test_an_interrupted_wait_can_be_resumed_and_does_not_block_a_rollback(
         connection.reply(b"v2")
 
     def interrupt(text: str) -> None:
-        if "for the old version's requests" in text:
+        if "requests to finish" in text:
             waits.append(text)
             raise KeyboardInterrupt
 
@@ -371,13 +442,14 @@ def test_an_interrupted_wait_can_be_resumed_and_does_not_block_a_rollback(
 
     second = site.version("v2", page=hold)
     assert site.deploy(second.address, "--skip-checks") == 0
-    monkeypatch.setattr(deploy, "say", interrupt)
+    monkeypatch.setattr(judging, "say", interrupt)
     with ThreadPoolExecutor(1) as pool:
         long_request = pool.submit(site.visit, "/long")
         assert has_begun.wait(WAIT_TIMEOUT)
         assert is_interrupted(1)
         wait_until(lambda: is_interrupted(2))
-        wait_until(lambda: site.deploy(second.address, "--skip-checks") == 0)
+        assert site.deploy(second.address, "--skip-checks") != 0
+        assert site.visit() == "v2"
         assert not long_request.done()
         released.set()
         assert long_request.result() == "v2"

@@ -106,7 +106,7 @@ def test_the_installed_command_serves_the_app(
     shutil.rmtree(tmp_path / "home")
     command = command_of(first)
     assert '--region=100% "$HOME"' in command
-    assert "\nNotifyAccess=main\n" in unit
+    assert "\nNotifyAccess=all\n" in unit
     with (
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager,
         subprocess.Popen(

@@ -1,0 +1,92 @@
+"""Has a new version of an app judged before a deploy. See `smartgw_hosts.sidecar.control`."""
+
+import asyncio
+import json
+import sys
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import asdict, replace
+from typing import Final
+
+from smartgw.cli.host.options import Host
+from smartgw.cli.host.service import Role, Service, installed_roles
+from smartgw.cli.host.unit import read_options
+from smartgw.cli.host.upstream import pool_from, upstream_options
+from smartgw.client.errors import CommandError
+from smartgw_hosts import system
+from smartgw_hosts.sidecar.control import Request, socket_path
+from smartgw_hosts.sidecar.deploy import BrokenVersion, Checks, verify
+
+_SPARE_SECONDS: Final = 60.0
+"""How much longer than its own timeouts the service may stay silent."""
+_MAX_LINE_BYTES: Final = 16_384
+
+
+def say(text: str) -> None:
+    """Show progress, which belongs on stderr even with `--json`."""
+    print(text, file=sys.stderr, flush=True)
+
+
+def require_good_version(
+    service: Service, host: Host, unit: str, app_url: str, *, is_running: bool
+) -> None:
+    """Raise CommandError unless the version in a new unit may replace the installed one."""
+    previous = service.unit.read_text()
+    earlier = installed_roles().get(service.host_id)
+    old_apps = set(earlier.apps if earlier else ())
+    new_apps = set(Role.of(host.options).apps)
+    has_old_version = is_running and bool(old_apps & new_apps)
+    checks = Checks(
+        timeout=host.options.deploy_timeout,
+        skip_comparison=host.options.skip_comparison or not has_old_version,
+        url=app_url,
+    )
+    request = Request(host_id=host.id, options=upstream_options(read_options(unit)), checks=checks)
+    mounts = {line for line in unit.splitlines() if line.startswith("BindReadOnlyPaths=")}
+    sees_new_files = mounts <= set(previous.splitlines())
+    # The reads of an app's visitors must not reach a server that is only for other apps.
+    may_copy_reads = old_apps <= new_apps
+    try:
+        can_ask = is_running and sees_new_files and may_copy_reads
+        if not (can_ask and _ask_service(service, host, request)):
+            old_options = upstream_options(read_options(previous))
+            asyncio.run(_judge_here(old_options if has_old_version else request.options, request))
+    except BrokenVersion as error:
+        address = dict(read_options(previous)).get("to")
+        outcome = f"Requests still go to {address}" if is_running else "Nothing has changed"
+        raise CommandError(f"{error}. {outcome}") from None
+
+
+async def _judge_here(old_options: Sequence[tuple[str, str]], request: Request) -> None:
+    """Judge a version without any visitor's read. Raises BrokenVersion."""
+    with closing(pool_from(request.options)) as new:
+        try:
+            old = pool_from(old_options)
+        except ValueError:  # a file that only the old version needs has been removed
+            await verify(new, new, replace(request.checks, skip_comparison=True), say)
+        else:
+            with closing(old):
+                await verify(old, new, request.checks, say)
+
+
+def _ask_service(service: Service, host: Host, request: Request) -> bool:
+    """Have the service judge a version. Return False if it cannot. Raises BrokenVersion."""
+    assert host.provider is not None
+    with system.unix_socket() as connection:
+        longest_step = request.checks.timeout + 3 * host.provider.check_timeout
+        connection.settimeout(2 * longest_step + _SPARE_SECONDS)
+        try:
+            with socket_path(service.directory) as path:
+                connection.connect(path)
+            connection.sendall(json.dumps(asdict(request)).encode() + b"\n")
+            with connection.makefile("rb") as lines:
+                while True:
+                    message = json.loads(lines.readline(_MAX_LINE_BYTES))
+                    text = "".join(filter(str.isprintable, message["text"]))
+                    if message["event"] == "failed":
+                        raise BrokenVersion(text)
+                    if message["event"] == "passed":
+                        return True
+                    say(text)
+        except (OSError, ValueError, LookupError, TypeError):
+            return False
