@@ -53,6 +53,8 @@ _SETUP_SECONDS = 120.0
 """A command that fails later than this was serving, so its installation is kept."""
 _TRIAL_SECONDS = 3.0
 """How long an upgraded host must keep running."""
+_RELOAD_MODULE = "smartgw.cli.host.reload"
+"""The `ExecReload=` command of a host's unit, which replaces its process without a gap."""
 _PRESTART_SCRIPT = """\
 #!/bin/sh
 test -x {python} && exit
@@ -662,9 +664,11 @@ def _upgrade(
                 _say(f"{unit.name} keeps its newer version.")
             elif old != environment and os.access(UNITS, os.W_OK):
                 _upgrade_host(unit, old, environment)
+    # A service's old process exits by itself, once it has finished its requests.
+    services = {f"--id={unit.stem.partition('@')[2]}" for unit in installation.hosts()}
     for pid, words in _processes().items():
         old = _environment_of(words)
-        if (
+        if services.isdisjoint(words) and (
             installation.manages(old)
             and old.name != environment.name
             and "host" in words
@@ -692,34 +696,56 @@ def _require_root_for_services(installation: _Installation, environment: Path, r
 
 
 def _upgrade_host(unit: Path, old: Path, new: Path) -> None:
-    """Restart a host service in a new environment, and go back if it does not keep running."""
+    """Move a host service to a new environment, and go back if it does not keep running."""
     _say(f"Moving {unit.name} to version {_version_of(new)} ...")
     text = unit.read_text("utf-8")
-    main_pid = ("systemctl", "show", "--property=MainPID", "--value", unit.name)
-    # A service that waits for a repair has only a control process.
-    control_pid = ("systemctl", "show", "--property=ControlPID", "--value", unit.name)
-    was_running = _run(*main_pid) != "0" or _run(*control_pid) != "0"
 
-    def switch(content: str) -> None:
+    def show(name: str) -> str:
+        return _run("systemctl", "show", f"--property={name}", "--value", unit.name)
+
+    old_pid = show("MainPID")
+    # A service that waits for a repair has only a control process.
+    was_running = old_pid != "0" or show("ControlPID") != "0"
+    # An agent reports no status. Any other host without one has never had a request.
+    may_have_requests = bool(show("StatusText")) or "docker" in _unit_command(unit)
+
+    def switch(content: str, *, replace_process: bool) -> None:
         _write(unit, content, mode=0o644)
         _run("systemctl", "daemon-reload")
-        if was_running:
-            _run("systemctl", "restart", unit.name)
+        if replace_process:
+            can_reload = _RELOAD_MODULE in content and may_have_requests and show("MainPID") != "0"
+            _run("systemctl", "reload" if can_reload else "restart", unit.name)
 
     try:
-        switch(text.replace(str(old), str(new)))
+        switch(_moved_unit(unit, text, old, new), replace_process=was_running)
         if was_running:
-            pid = _run(*main_pid)
+            pid = show("MainPID")
             time.sleep(_TRIAL_SECONDS)
-            if pid == "0" or _run(*main_pid) != pid:
+            if pid == "0" or show("MainPID") != pid:
                 raise InstallError("the new version did not keep running")
     except InstallError as error:
         if _has_lost_python(old):
             raise InstallError(f"{error}\nSee: journalctl -u {unit.name}") from None
-        switch(text)
-        raise InstallError(
-            f"{error}\n{unit.name} is back on its previous version; see: journalctl -u {unit.name}"
-        ) from None
+        is_untouched = old_pid != "0" and show("MainPID") == old_pid
+        may_have_requests = False  # the new version has failed, so there is nothing to take over
+        switch(text, replace_process=was_running and not is_untouched)
+        message = f"{unit.name} is back on its previous version; see: journalctl -u {unit.name}"
+        if is_untouched:
+            message += "\nTo upgrade a host that cannot reach its gateways, stop its service first."
+        raise InstallError(f"{error}\n{message}") from None
+
+
+def _moved_unit(unit: Path, text: str, old: Path, new: Path) -> str:
+    """Return a host's unit for another environment. It can be reloaded if that version can."""
+    text = re.sub(rf"(?m)^ExecReload=.* {re.escape(_RELOAD_MODULE)} .*\n", "", text)
+    text = text.replace(str(old), str(new))
+    # Units that `smartgw host --install` has not written keep their settings.
+    python = re.search(r"(?m)^ExecStart=(.* -P -m) smartgw host .*--join-file=", text)
+    module = f"lib/python*/site-packages/{_RELOAD_MODULE.replace('.', '/')}.py"
+    if python is None or not any(new.glob(module)):
+        return text
+    settings = f"ExecReload={python[1]} {_RELOAD_MODULE} {unit}\nNotifyAccess=all"
+    return re.sub(r"(?m)^NotifyAccess=.*", lambda _: settings, text)
 
 
 def _default_role(command: Sequence[str], history: Sequence[Path]) -> str:

@@ -404,6 +404,44 @@ def test_a_host_service_is_never_skipped_silently(
     assert f"{environment}/bin/python" in unit.read_text()
 
 
+@pytest.mark.parametrize("takes_over", [True, False])
+def test_an_upgrade_starts_a_hosts_new_process_before_it_stops_the_old_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, takes_over: bool
+) -> None:
+    old, new = tmp_path / "1-0123456789-host", tmp_path / "2-0123456789-host"
+    for path in ("bin/python", "lib/python3.11/site-packages/smartgw/cli/host/reload.py"):
+        (new / path).parent.mkdir(parents=True)
+        (new / path).touch()
+    (old / "bin").mkdir(parents=True)
+    (old / "bin/python").touch()
+    unit = tmp_path / "smartgw-host@a.service"
+    text = f"[Service]\nExecStart={old}/bin/python -P -m smartgw host --join-file=a\n"
+    text += "NotifyAccess=main\n"
+    unit.write_text(text)
+    verbs = []
+
+    def systemctl(_program: str, verb: str, *words: str) -> str:
+        if verb in ("reload", "restart"):
+            verbs.append(verb)
+            if not takes_over:
+                raise installer.InstallError("the reload failed")
+        return "7"
+
+    monkeypatch.setattr(installer, "_run", systemctl)
+    monkeypatch.setattr(installer, "_TRIAL_SECONDS", 0)
+    if not takes_over:
+        with pytest.raises(installer.InstallError, match="back on its previous version"):
+            installer._upgrade_host(unit, old, new)
+        assert (verbs, unit.read_text()) == (["reload"], text)
+        return
+    installer._upgrade_host(unit, old, new)
+    reload = f"ExecReload={new}/bin/python -P -m smartgw.cli.host.reload {unit}\nNotifyAccess=all\n"
+    assert unit.read_text().endswith(reload)
+    installer._upgrade_host(unit, new, old)  # this version cannot take over
+    assert verbs == ["reload", "restart"]
+    assert "ExecReload" not in unit.read_text()
+
+
 def test_a_launcher_refuses_other_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, it would uninstall that user's own installation."""
     owner = os.geteuid() + 1
