@@ -191,7 +191,7 @@ def test_suspended_or_missing_upstream_app_is_reported(two_clusters: RulesFedera
     wait_until(
         lambda: b"app_suspended" in send(two_clusters.hostname(app)).body, description="suspended"
     )
-    two_clusters.put(other, {"tenant": "another"})
+    two_clusters.put(other, {"tenant": "another", "state": "active"})
     wait_until(
         lambda: b"unresolved_upstream" in send(two_clusters.hostname(app)).body, description="gone"
     )
