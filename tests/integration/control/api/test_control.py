@@ -134,7 +134,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
     replaced = await call("PUT", "/api/v3/apps/shop", {})
     assert (replaced.status, replaced.body["state"], replaced.body["hostnames"]) == (
         200,
-        "active",
+        "suspended",
         [],
     )
     assert (await call("DELETE", "/api/v3/apps/shop")).status == 204
