@@ -6,6 +6,7 @@ import time
 import warnings
 from contextlib import suppress
 from hashlib import sha256
+from pathlib import Path
 from typing import Final
 
 from cryptography import x509
@@ -19,6 +20,8 @@ _REASSESS_SECONDS: Final = 3_600
 """How long a result is used. It changes when an intermediate certificate expires."""
 _MAX_BYTES: Final = 4 << 20
 _ISSUER_BYTES: Final = 400
+_HASHED_NAME: Final = "????????.[0-9]"
+"""The names under which OpenSSL looks for a root in a directory."""
 
 
 class _TrustStore:
@@ -43,8 +46,12 @@ class _TrustStore:
         return trust
 
 
-def _version_of_roots() -> tuple[str | None, int]:
-    path = ssl.get_default_verify_paths().cafile
+def _version_of_roots() -> list[tuple[str | None, int]]:
+    paths = ssl.get_default_verify_paths()
+    return [_version_of(paths.cafile), _version_of(paths.capath)]
+
+
+def _version_of(path: str | None) -> tuple[str | None, int]:
     try:
         return path, os.stat(path or "").st_mtime_ns
     except OSError:
@@ -52,10 +59,16 @@ def _version_of_roots() -> tuple[str | None, int]:
 
 
 def _load_roots() -> Store | None:
+    context = ssl.create_default_context()
+    # OpenSSL reads its directory of roots only on demand, and Ubuntu 22.04 has no default file.
+    if directory := ssl.get_default_verify_paths().capath:
+        for path in Path(directory).glob(_HASHED_NAME):
+            with suppress(OSError):
+                context.load_verify_locations(path)
     roots = []
     # Some old roots have a serial number that the library objects to.
     with warnings.catch_warnings(action="ignore"):
-        for der in ssl.create_default_context().get_ca_certs(binary_form=True):
+        for der in context.get_ca_certs(binary_form=True):
             with suppress(*PARSE_ERRORS):
                 roots.append(x509.load_der_x509_certificate(der))
     return Store(roots) if roots else None
