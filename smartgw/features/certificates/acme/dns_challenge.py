@@ -140,10 +140,14 @@ class DnsChallengePublisher:
         # Both wildcards give the same answer for a CNAME target. A name below `*.verify.BASE` tells
         # them apart, because it has records only while `*.BASE` matches it (RFC 4592 2.2.1).
         wildcard = cname_target("*", base)
-        result = await self._resolver.query(f"probe.{wildcard}", "A", registered_domain(base))
+        probe = f"probe.{wildcard}"
+        result = await self._resolver.query(probe, "A", registered_domain(base))
         rcodes = {answer.rcode for answer in result.servers.values() if answer.is_definitive}
         if not rcodes:
-            return f"{ProofFailure.NO_ANSWER}: cannot look up {wildcard}"
+            # A firewall may let the gateway reach only its resolver. Some resolvers invent records,
+            # so only a negative answer counts.
+            is_safe = (await self._resolver.resolve(probe, "A")).rcode == "NXDOMAIN"
+            return "" if is_safe else f"{ProofFailure.NO_ANSWER}: cannot look up {wildcard}"
         if "NOERROR" in rcodes:
             return f"{HIDES_CNAME_TARGETS}: create {wildcard} with the same records as *.{base}"
         return ""

@@ -179,7 +179,9 @@ class CertificateRecord:
     def overrides_checks(self, now: float, account_orders: int) -> bool:
         """Return whether to ask the CA although a preflight check fails."""
         last_order = max(self.recent_failures, default=0)
-        is_overdue = now >= next_override(self.since, last_order, account_orders)
+        # A renewal is exempt from the account's limit, so it need not leave room for other names.
+        competing_orders = 0 if self.issued_at and now < self.not_after else account_orders
+        is_overdue = now >= next_override(self.since, last_order, competing_orders)
         return self.skip_preflight or (self.preflight_failures > 0 and is_overdue)
 
     def is_stalled(self, now: float) -> bool:

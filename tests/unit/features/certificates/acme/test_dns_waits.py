@@ -112,3 +112,18 @@ async def test_a_provider_that_rejects_every_value_is_reported(zone):
     zone.keep = lambda values: reject_a_second_value(BOTH)
     with pytest.raises(PreflightFailed, match=r"^dns_provider: "):
         await zone.publish(NAME, BOTH)
+
+
+@pytest.mark.parametrize(
+    ("rcode", "code"), [("NXDOMAIN", ""), ("NOERROR", "no_answer"), ("timeout", "no_answer")]
+)
+async def test_the_resolver_can_clear_a_challenge_if_port_53_is_blocked(rcode, code):
+    async def query(*_):
+        return ZoneAnswers("example.com", {"ns1": DnsAnswer("timeout")})
+
+    async def resolve(*_):
+        return DnsAnswer(rcode)
+
+    publisher = DnsChallengePublisher(None, SimpleNamespace(query=query, resolve=resolve))
+    error = await publisher.shadowing_error("token.acme.verify.example.com", ["example.com"])
+    assert error.partition(":")[0] == code

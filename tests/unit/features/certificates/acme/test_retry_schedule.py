@@ -116,6 +116,13 @@ def test_a_check_that_keeps_failing_lets_an_order_through_now_and_then() -> None
     assert record.overrides_checks(last + 7 * DAY, 10_000)
 
 
+def test_orders_for_new_names_do_not_delay_a_renewal_whose_check_fails() -> None:
+    record = replace(VALID, issued_at=(NOW,)).preflight_failed("no_address", NOW)
+    assert record.overrides_checks(NOW + 15 * MINUTE, 300)
+    expired = replace(record, not_after=NOW)
+    assert not expired.overrides_checks(NOW + 15 * MINUTE, 300)
+
+
 def test_a_registration_backs_off_and_follows_retry_after() -> None:
     def delay(action: NextAction, failures: int, wait: int = 0) -> float:
         return retry_delay(OrderFailed("", RetryDecision(action, wait)), failures)
