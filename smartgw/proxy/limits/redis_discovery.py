@@ -11,7 +11,6 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from smartgw.base.os.exhaustion import exhausted
@@ -99,22 +98,46 @@ async def connect(target: RedisTarget, tag: str, seconds: float) -> RedisConnect
     raise min(errors, key=lambda error: error.fault is StoreFault.TIMEOUT)
 
 
+class _Dialer:
+    """Opens connections to one server, and remembers the IP address of the last one."""
+
+    def __init__(self, target: RedisTarget, address: RedisAddress) -> None:
+        self._target = target
+        self._address = address
+        self.ip = ""
+
+    async def dial(self, protocol: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+        transport, connection = await _dial(self._target, self._address, protocol)
+        peer = transport.get_extra_info("peername")
+        self.ip = peer[0] if isinstance(peer, tuple) else ""
+        return transport, connection
+
+
 @asynccontextmanager
-async def _time_limit(address: RedisAddress, seconds: float) -> AsyncIterator[None]:
+async def _attempt(
+    target: RedisTarget, address: RedisAddress, seconds: float
+) -> AsyncIterator[_Dialer]:
+    """Limit the time spent on a server. If it hangs, its name's other addresses go first."""
+    dialer = _Dialer(target, address)
     try:
         async with asyncio.timeout(seconds):
-            yield
+            yield dialer
     except TimeoutError:
+        if dialer.ip:
+            target.resolver.reject(address.host, dialer.ip)
         raise StoreError(StoreFault.TIMEOUT, f"{address}: timed out") from None
 
 
 async def _connect_to_owner(
     target: RedisTarget, address: RedisAddress, seconds: float
 ) -> RedisConnection:
-    async with _time_limit(address, seconds):
-        _, connection = await _dial(target, address, RedisConnection)
+    async with _attempt(target, address, seconds) as dialer:
+        _, connection = await dialer.dial(RedisConnection)
         try:
-            if target.password is not None:
+            if target.password is None:
+                # A server that requires a password rejects a long command without saying so.
+                await connection.call("PING")
+            else:
                 user = () if target.username is None else (target.username,)
                 await connection.call("AUTH", *user, target.password)
             if target.database and target.kind != "cluster":
@@ -136,26 +159,25 @@ async def _require_primary(connection: RedisConnection) -> None:
         )
 
 
-def _client(target: RedisTarget, address: RedisAddress, *, authenticate: bool) -> "RedisClient":
+def _client(target: RedisTarget, dialer: _Dialer, *, authenticate: bool) -> "RedisClient":
     # Imported lazily, so that workers with a standalone server never load the redis package.
     from smartgw.proxy.limits.redis_client import RedisClient
 
-    dial = partial(_dial, target, address)
     if authenticate and target.password is not None:
-        return RedisClient(dial, username=target.username, password=target.password)
-    return RedisClient(dial)
+        return RedisClient(dialer.dial, username=target.username, password=target.password)
+    return RedisClient(dialer.dial)
 
 
 async def _find_owner(
     target: RedisTarget, address: RedisAddress, tag: str, seconds: float
 ) -> RedisAddress:
     """Ask one Sentinel or Redis Cluster node which server holds the keys."""
-    async with _time_limit(address, seconds):
+    async with _attempt(target, address, seconds) as dialer:
         if target.kind == "sentinel":
-            owner = await _query_sentinel(target, address)
+            owner = await _query_sentinel(target, dialer)
             unknown = StoreError(StoreFault.REFUSED, "no Sentinel knows the primary")
         else:
-            async with _client(target, address, authenticate=True) as node:
+            async with _client(target, dialer, authenticate=True) as node:
                 owner = await node.slot_owner(tag)
             text = f"no Redis Cluster node serves the slot of {{{tag}}}"
             unknown = StoreError(StoreFault.MOVED, text)
@@ -164,16 +186,16 @@ async def _find_owner(
     return _parse_address(owner, address)
 
 
-async def _query_sentinel(target: RedisTarget, address: RedisAddress) -> object:
+async def _query_sentinel(target: RedisTarget, dialer: _Dialer) -> object:
     """Ask a Sentinel for the primary, authenticating only if the Sentinel requires it."""
     command = ("SENTINEL GET-MASTER-ADDR-BY-NAME", target.primary)
     try:
-        async with _client(target, address, authenticate=False) as sentinel:
+        async with _client(target, dialer, authenticate=False) as sentinel:
             return await sentinel.execute_command(*command)
     except StoreError as error:
         if error.fault is not StoreFault.AUTH or target.password is None:
             raise
-    async with _client(target, address, authenticate=True) as sentinel:
+    async with _client(target, dialer, authenticate=True) as sentinel:
         return await sentinel.execute_command(*command)
 
 

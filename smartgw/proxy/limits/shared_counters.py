@@ -356,9 +356,6 @@ class SharedCounters:
     async def _probe(self, connection: RedisConnection) -> None:
         """Send a probe charge, which must succeed in time for the breaker to close."""
         async with asyncio.timeout(self._connect_timeout):
-            if self._target.password is None:
-                # A server that requires a password rejects a long command without saying so.
-                await connection.call("PING")
             await connection.call("SCRIPT", "LOAD", SCRIPT)
         probe = (f"{self.prefix}trial", 1 << 30, SECOND, 1, 0)
         async with asyncio.timeout(self._timeout + GRACE):

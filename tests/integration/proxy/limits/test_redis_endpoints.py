@@ -26,6 +26,7 @@ from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
 from smartgw.proxy.limits.redis_connection import StoreError, pack
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.telemetry.counters import StoreFault
+from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait
 from tests.support.paths import REPO
@@ -120,6 +121,21 @@ async def test_a_sentinel_that_names_a_lost_primary_does_not_hide_the_others() -
         async with listening(name_silent_server) as outdated:
             addresses = tuple(RedisAddress("127.0.0.1", port) for port in (outdated, sentinel.port))
             async with counters_client(RedisTarget("sentinel", addresses, "counters")) as client:
+                await until(lambda: client.up)
+
+
+@pytest.mark.parametrize("kind", ["standalone", "sentinel"])
+async def test_an_address_that_hangs_does_not_hide_the_names_other_addresses(
+    kind: Literal["standalone", "sentinel"],
+) -> None:
+    """The kernel accepts connections for a process that is frozen."""
+    with Valkey() as server, Sentinel(server) as sentinel:
+        port = sentinel.port if kind == "sentinel" else server.port
+        resolver = CachingResolver(lookup=lambda _: ("127.0.0.2", "127.0.0.1"))
+        address = RedisAddress("redis.example", port)
+        target = RedisTarget(kind, (address,), primary="counters", resolver=resolver)
+        with socket.create_server(("127.0.0.2", port)):
+            async with counters_client(target) as client:
                 await until(lambda: client.up)
 
 
