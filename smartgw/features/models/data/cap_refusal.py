@@ -43,6 +43,7 @@ _OTHER_FIELD: Final = re.compile(
 )
 """Matches only at the start of a message. Errors may quote the call, and a caller must not be able
 to move the cap to a field that the server ignores."""
+_OPENAI_DOMAINS: Final = (".api.openai.com", ".openai.azure.com", ".cognitiveservices.azure.com")
 MAX_ENTRIES: Final = 16_384
 LIFETIME_SECONDS: Final = 3_600.0
 """How long learned limits are cached. They expire because a server may restart with a larger
@@ -94,6 +95,15 @@ def with_newer_field(plan: CallPlan) -> CallPlan:
         return replace(plan, changes=changes, cap_field="", moved_from="")
     changes["max_completion_tokens"] = plan.cap
     return replace(plan, changes=changes, cap_field="max_completion_tokens")
+
+
+def plan_for_provider(plan: CallPlan, hostname: str) -> CallPlan:
+    """Return a plan that leaves the client's cap in its field if the provider is OpenAI or Azure.
+
+    Their reasoning models refuse `max_tokens`, and a call that stores a response is sent only once.
+    """
+    is_openai = f".{hostname}".endswith(_OPENAI_DOMAINS)
+    return with_newer_field(plan) if is_openai and plan.moved_from else plan
 
 
 def corrected_plan(plan: CallPlan, error: bytes, corrections: int) -> CallPlan | None:

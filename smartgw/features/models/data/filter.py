@@ -33,6 +33,7 @@ from smartgw.features.models.data.cap_refusal import (
     HeldRefusal,
     corrected_plan,
     fit_limits,
+    plan_for_provider,
     reported_limits,
 )
 from smartgw.features.models.data.decompression import CODINGS, MAX_RATIO, max_content_bytes
@@ -56,6 +57,7 @@ from smartgw.features.models.data.operations import (
 from smartgw.features.models.data.plan import CallPlan, fit_remaining, plan
 from smartgw.features.models.data.providers import (
     mask_key,
+    provider_hostname,
     provider_request,
     remove_caller_account,
     remove_provider_account,
@@ -611,7 +613,10 @@ class CallMeter(CallHandler):
             # smuggle in any field.
             lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
             lines.append(b"Content-Type: " + call.body.effective_content_type)
-            pending = _body_for_host(call, call.body, request.target)
+            planned = call.plan
+            if planned is not None and to_provider:
+                planned = plan_for_provider(planned, provider_hostname(exchange))
+            pending = _body_for_host(call, planned, call.body, request.target)
             if call.cache_salt and not to_provider:  # providers reject unknown fields
                 pending, salt_line = with_salt(pending, call.cache_salt)
                 lines.append(salt_line)
@@ -830,15 +835,17 @@ def _isolate_caches(exchange: Exchange, call: MeteredCall, body: HeldBody) -> No
     body.replace_media_ids(partial(salted_media_id, deployed.media_salt, owner_of(exchange)))
 
 
-def _body_for_host(call: MeteredCall, body: HeldBody, target: bytes) -> list[bytes]:
+def _body_for_host(
+    call: MeteredCall, planned: CallPlan | None, body: HeldBody, target: bytes
+) -> list[bytes]:
     changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
     without = ""
-    if call.plan is not None:
-        changes.update(call.plan.changes)
-        without = call.plan.moved_from
+    if planned is not None:
+        changes.update(planned.changes)
+        without = planned.moved_from
         if call.format is not None and call.format.name == "api/chat":
             # Some versions of llama.cpp serve this path as an OpenAI call, and ignore `options`.
-            changes["max_tokens"] = call.plan.cap
+            changes["max_tokens"] = planned.cap
     elif call.renamed is not None:
         if not changes:
             return with_model(body, call.renamed, add=takes_model(target))

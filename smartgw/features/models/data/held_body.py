@@ -4,6 +4,7 @@ import json
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, MutableSequence
+from operator import itemgetter
 from typing import Final
 
 from smartgw.features.models.data.body_reader import BadCall, BodyReader, MediaId
@@ -13,6 +14,8 @@ from smartgw.routing.access_config import LlmConfig
 
 MISSING: Final = object()
 """Sentinel for a field that is absent from the body."""
+AS_LIST: Final = object()
+"""A new value for a field that puts its string into a list, and leaves any other value alone."""
 PARSE_STEP_BYTES: Final = 16_384
 """Bytes parsed per step, which takes about as long as handling a few requests."""
 _MIN_CHUNK_BYTES: Final = 4_096
@@ -210,7 +213,10 @@ class HeldBody:
         added: list[str] = []
         for name, value in fields.items():
             span = known.get(name.encode())
-            if span is None:
+            if value is AS_LIST:
+                if span is not None and b"".join(self._slice(span[0], span[0] + 1)) == b'"':
+                    edits += [(span[0], span[0], b"["), (span[1], span[1], b"]")]
+            elif span is None:
                 added.append(f"{json.dumps(name)}: {_to_json(value)}")
             else:
                 edits.append((span[0], span[1], _to_json(value).encode()))
@@ -221,7 +227,7 @@ class HeldBody:
             is_field_kept = found.field in known and found.field.decode() not in fields
             if is_field_kept:
                 edits.append((found.start, found.end, new_id))
-        return self.spliced(sorted(edits)) if edits else self.parts
+        return self.spliced(sorted(edits, key=itemgetter(0, 1))) if edits else self.parts
 
     def _extent(self, name: bytes) -> tuple[int, int]:
         """Return the byte range of a top-level field with its name and one adjacent comma."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from smartgw.features.models.data.body_reader import TEMPLATE_TOKENS, BadCall
-from smartgw.features.models.data.held_body import MISSING, HeldBody
+from smartgw.features.models.data.held_body import AS_LIST, MISSING, HeldBody
 from smartgw.features.models.data.layouts import (
     ANSWER_COUNTS,
     OPTION_GROUPS,
@@ -116,11 +116,19 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
             other_limit = max(other_limit, number)
     # The format's own cap is replaced below, and stays in the body for the next deployment's plan.
     _remove_fields(body, changes, [path for path in unlimited if path != call.cap])
+    if call.name == "completions" and caps == {call.cap: 0}:
+        # Ollama treats a cap of 0 as unlimited.
+        if body.value("echo") is True:
+            # One more token would distort the prompt's scores. A list with one prompt means the
+            # same to the servers that implement `echo`, and Ollama, which does not, rejects it.
+            changes["prompt"] = AS_LIST
+        else:
+            changes[call.cap] = caps[call.cap] = 1
     answers = inputs * per_input
     if any(caps.values()):
         cap = max(*caps.values(), other_limit)
     else:
-        # Ollama treats a cap of 0 as unlimited, so reserve the app's default output in that case.
+        # A server may ignore a cap of 0, so reserve the app's default output in that case too.
         cap = terms.output
         if call.name == "completions" and not caps and call.cap not in unlimited:
             cap = _DEFAULT_COMPLETION_TOKENS

@@ -75,6 +75,13 @@ def key_line(encryptor: Encryptor | None, secret: Secret, header: str | None) ->
     return b"%b: %b" % (header.encode(), key)
 
 
+def provider_hostname(exchange: Exchange) -> str:
+    """Return the hostname of the provider that a call is being sent to."""
+    url = cast("HostPool", exchange.pool).url
+    assert url is not None
+    return url.host
+
+
 def provider_request(exchange: Exchange, request: RequestHead, size: int) -> RequestHead:
     """Return the head of a call to its deployment's provider, for a body of `size` bytes."""
     pool = cast("HostPool", exchange.pool)

@@ -10,7 +10,11 @@ from typing import Any
 import pytest
 
 from smartgw.features.models.data.body_reader import FILE_TOKENS, BadCall
-from smartgw.features.models.data.cap_refusal import MAX_CORRECTIONS, corrected_plan
+from smartgw.features.models.data.cap_refusal import (
+    MAX_CORRECTIONS,
+    corrected_plan,
+    plan_for_provider,
+)
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.plan import fit_remaining
 from smartgw.features.models.data.plan import plan as make_plan
@@ -100,6 +104,24 @@ def test_a_clients_cap_is_sent_only_in_the_field_that_the_server_reads(
     assert (planned.cap, planned.adds_cap) == (50, False)
 
 
+@pytest.mark.parametrize(
+    ("hostname", "is_moved"),
+    [
+        ("api.openai.com", False),
+        ("eu.api.openai.com", False),
+        ("team.openai.azure.com", False),
+        ("ollama.example", True),
+        ("api.openai.com.example", True),
+    ],
+)
+def test_openai_gets_a_clients_cap_in_its_own_field(hostname: str, *, is_moved: bool) -> None:
+    stored = plan_call(CHAT, {"max_completion_tokens": 50, "store": True})
+    sent = plan_for_provider(stored, hostname)
+    expected = ({"max_tokens": 50}, "max_completion_tokens") if is_moved else ({}, "")
+    assert (sent.changes, sent.moved_from) == expected
+    assert plan_for_provider(plan_call(CHAT, {}), hostname).changes == {"max_tokens": 4096}
+
+
 def test_a_clients_cap_is_never_lowered() -> None:
     moved = plan_call(CHAT, {"max_completion_tokens": 4_096})
     assert corrected_plan(moved, b"context_length_exceeded", 0) is None
@@ -145,9 +167,38 @@ def test_the_cap_fits_the_remaining_budget(
 
 @pytest.mark.parametrize("operation", ["messages", "completions"])
 def test_a_cap_of_zero_passes_but_reserves_the_default_output(operation: str) -> None:
-    found = plan_call(operation, {"max_tokens": 0})
-    assert (found.reserved, found.changes) == (found.prompt + 4096, {})
-    assert plan_call(operation, {"max_tokens": 0}, 500).reserved == 500
+    call = {"max_tokens": 0, "echo": True}
+    found = plan_call(operation, call)
+    assert found.reserved == found.prompt + 4096
+    assert "max_tokens" not in found.changes
+    assert plan_call(operation, call, 500).reserved == 500
+
+
+@pytest.mark.parametrize(
+    ("call", "changed"),
+    [
+        ({"prompt": "hi"}, {"max_tokens": 1}),
+        ({"prompt": "hi", "echo": "yes"}, {"max_tokens": 1}),
+        ({"prompt": "hi", "echo": True}, {"prompt": ["hi"]}),
+        ({"echo": True, "prompt": "x" * 70_000}, {"prompt": ["x" * 70_000]}),
+        (
+            {"echo": True, "stream": True, "prompt": "hi"},
+            {"prompt": ["hi"], "stream_options": {"include_usage": True}},
+        ),
+        ({"echo": True, "prompt": [1, 2]}, {}),
+        ({"echo": True}, {}),
+    ],
+)
+def test_a_completion_with_a_cap_of_zero_is_not_unlimited_on_ollama(
+    call: dict[str, Any], changed: dict[str, Any]
+) -> None:
+    """Ollama generates without a limit if `max_tokens` is 0 and the prompt is a string."""
+    call = {"max_tokens": 0, **call}
+    body = HeldBody(layout=format_of("completions").layout)
+    body.feed(json.dumps(call).encode())
+    body.finish()
+    planned = make_plan(format_of("completions"), body, LlmConfig(), None)
+    assert json.loads(b"".join(body.with_fields(planned.changes))) == call | changed
 
 
 @pytest.mark.parametrize(
