@@ -13,7 +13,7 @@ from smartgw.cli.host.access import report_started
 from smartgw.cli.host.check import check_key, print_steps, upstream_servers
 from smartgw.cli.host.install import install
 from smartgw.cli.host.options import Host, Tunnel
-from smartgw.cli.host.takeover import Takeover
+from smartgw.cli.host.takeover import Takeover, service_directory
 from smartgw.cli.host.token import watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
@@ -166,7 +166,9 @@ async def _serve(host: Host, agent: "TunnelClient", name: str) -> None:
 async def _wait(host: Host, agent: "TunnelClient", takeover: Takeover) -> None:
     """Return once this process has been replaced. Raises Superseded, Replaced or CommandError."""
     tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(takeover.wait_until_replaced())]
-    if host.options.source and host.options.join_file and host.join:
+    # A service gets a new token together with a new process, which this one must not compete with.
+    follows_token = host.options.source and service_directory(host) is None
+    if follows_token and host.options.join_file and host.join:
         tasks.append(asyncio.create_task(watch_file(host.options.join_file, host.join)))
     elif host.join and not (host.options.source or host.options.join_file):
         # Services and agents keep trying, because their supervisor would only restart them.

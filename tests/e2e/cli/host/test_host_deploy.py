@@ -12,7 +12,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
+import h2.events
 import pytest
 
 from smartgw.cli.host import judging, neighbors, processes, service
@@ -25,7 +27,9 @@ from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
 from smartgw_hosts.sidecar.options import read_app_address
 from tests.e2e.cli.host.test_host_service import calls, command_of, listen_for_notifications
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, tunnel_setup
+from tests.support.container_agent import listing_engine
 from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.http2_hosts import Http2HostConnection
 from tests.support.servers import WAIT_TIMEOUT, free_port
 from tests.support.upstreams import Connection, Request, Upstream, per_request
 
@@ -40,7 +44,7 @@ class Manager:
     def __init__(self, notifications: socket.socket) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._notifications = notifications
-        self._environment = os.environ | {"NOTIFY_SOCKET": listen_for_notifications(notifications)}
+        self._address = listen_for_notifications(notifications)
         self._state = {"MAINPID": "0", "STATUS": ""}
         notifications.setblocking(False)
 
@@ -65,14 +69,15 @@ class Manager:
         return f"MainPID={self.pid}\nActiveState=active\nStatusText={self._state['STATUS']}"
 
     def _start(self, installed: service.Service, verb: str) -> None:
+        environment = os.environ | {"NOTIFY_SOCKET": self._address}
         if verb == "reload":
             command = shlex.split(read_setting(installed.unit.read_text(), "ExecReload"))
-            environment = self._environment | {"MAINPID": str(self.pid)}
+            environment["MAINPID"] = str(self.pid)
             if subprocess.call(command, cwd="/", stdout=subprocess.DEVNULL, env=environment):
                 raise CommandError("the reload failed")
         elif not self.pid:
             self._process = subprocess.Popen(
-                command_of(installed), cwd="/", stdout=subprocess.DEVNULL, env=self._environment
+                command_of(installed), cwd="/", stdout=subprocess.DEVNULL, env=environment
             )
             self._state = {"MAINPID": str(self._process.pid), "STATUS": ""}
 
@@ -150,13 +155,19 @@ class Site:
 
 
 @pytest.fixture
+def manager(monkeypatch: pytest.MonkeyPatch, calls: Path) -> Iterator[Manager]:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
+        manager = Manager(notifications)
+        monkeypatch.setattr(systemd, "run", manager.run)
+        yield manager
+        manager.stop()
+
+
+@pytest.fixture
 def site(
-    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tunnel_setup: TunnelSetup, capsys: pytest.CaptureFixture[str], manager: Manager
 ) -> Iterator[Site]:
     with ExitStack() as stack:
-        manager = Manager(stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)))
-        stack.callback(manager.stop)
-        monkeypatch.setattr(systemd, "run", manager.run)
         app = tunnel_setup.cluster.new_app()
         yield Site(
             tunnel_setup, manager, stack, app, join_string(tunnel_setup, capsys, "--app", app)
@@ -302,6 +313,43 @@ def test_a_deploy_with_other_options_waits_for_requests_but_not_for_streams(
         second.kill()
         assert long_request.result() == "v2"
     assert results.keys() == {"v1", "v2"}
+
+
+def test_a_deploy_can_change_the_protocol(site: Site) -> None:
+    def answer_over_http2(connection: Connection) -> None:
+        app = Http2HostConnection(connection, {})
+        while True:
+            for event in app.events():
+                if isinstance(event, h2.events.RequestReceived):
+                    app.respond(event.stream_id, status="200")
+
+    # The service's health check is one that only HTTP/1 supports.
+    unit = site.service.unit
+    unit.write_text(unit.read_text().replace(" --upstream-check=/healthz", ""))
+    with closing(Upstream(answer_over_http2)) as second, site.traffic() as results:
+        assert site.deploy(second.address, "--http2") == 0
+        site.first.kill()
+        assert site.deploy(second.address, "--weight", "7") == 0
+        assert site.visit() not in ("v1", "failed")
+    assert "failed" not in results
+
+
+def test_an_agent_is_replaced_together_with_its_token(
+    tunnel_setup: TunnelSetup,
+    manager: Manager,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    labels = {"smartgw.app": "crated", "smartgw.port": str(tunnel_setup.app.port)}
+    with closing(Upstream(listing_engine(shop=labels))) as engine:
+        monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{engine.port}")
+        for _ in range(2):
+            token = join_string(tunnel_setup, capsys, "--docker", "--app", "crated")
+            assert main(["host", "docker", "--join", token, "--install"]) == 0
+            wait_until(lambda: tunnel_setup.serves(f"crated.{BASE_DOMAIN}"))
+        assert "The old process has finished" in errors(capsys)
+        (directory,) = service.STATE.iterdir()
+        assert list(processes.running(directory)) == [manager.pid]
 
 
 def test_a_process_that_cannot_start_leaves_the_old_one_and_its_unit(
