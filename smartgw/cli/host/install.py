@@ -6,9 +6,9 @@ import os
 import ssl
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.cli.host import access, judging, token
@@ -42,6 +42,31 @@ _CONNECT_SECONDS: Final = 15.0
 _POLL_SECONDS: Final = 0.2
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Result:
+    """What has become of an installed host.
+
+    Attributes:
+        is_app_excused: Whether `app_problem` deserves only a warning.
+    """
+
+    enrolled: CheckInResponse
+    app_problem: str | None = None
+    service_problem: str | None = None
+    is_app_excused: bool = False
+
+    @property
+    def is_ready(self) -> bool:
+        return not (self.app_problem or self.service_problem)
+
+    @property
+    def errors(self) -> list[str]:
+        app_error = None if self.is_app_excused else self.app_problem
+        return [
+            text for text in (self.enrolled.app_refusal, app_error, self.service_problem) if text
+        ]
+
+
 def install(host: Host, docker_host: str | None = None) -> int:
     """Enroll the host, then create or update its service.
 
@@ -54,7 +79,10 @@ def install(host: Host, docker_host: str | None = None) -> int:
         The exit status, which is 0 if the host serves. An app's first host need not do so yet.
     """
     try:
-        return _install(host, docker_host)
+        earlier = installed_roles()
+        host = _with_service_key(host)
+        result = _install(host, docker_host, earlier)
+        _report(host, result, earlier)
     except KeyboardInterrupt:
         if host.id not in installed_ids():
             raise CommandError("interrupted before the host was installed") from None
@@ -62,54 +90,66 @@ def install(host: Host, docker_host: str | None = None) -> int:
             f"interrupted; the installed host is {describe(host.id)}. Run this command again "
             "to finish, and stop no version of the app until then"
         ) from None
+    return 1 if result.errors else 0
 
 
-def _install(host: Host, docker_host: str | None) -> int:
-    service = Service(host.id)
-    systemd.check_code_readable(service.user)
-    check_socket_directories(host.options)
-    earlier = installed_roles()
+def _with_service_key(host: Host) -> Host:
+    """Use an installed host's own key file, next to which are the current pins and gateways."""
+    key = Service(host.id).key
+    with _file_errors():
+        if not key.exists():
+            return host
+        if key.read_bytes() != host.key.read_bytes():
+            raise CommandError(
+                f"a host named {host.id} is already installed with another key; choose another "
+                f"--id, or remove it first: smartgw host --uninstall {host.id}"
+            )
+    return replace(host, key=key)
+
+
+@contextmanager
+def _file_errors() -> Iterator[None]:
     try:
-        if service.key.exists():
-            if service.key.read_bytes() != host.key.read_bytes():
-                raise CommandError(
-                    f"a host named {host.id} is already installed with another key; choose another "
-                    f"--id, or remove it first: smartgw host --uninstall {host.id}"
-                )
-            # The service knows the cluster's current keys and gateways.
-            host = replace(host, key=service.key)
-        engine_access = [] if docker_host is None else engine_settings(docker_host)
-        enrolled = asyncio.run(_enroll(host))
-        is_first = _is_first_host(service, host, enrolled, earlier)
-        deploy(service, host, unit_text(service, host.options, engine_access), enrolled.app_url)
+        yield
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
-    app_problem = service_problem = None
-    if host.provider is not None:
-        may_wait = not (is_first or host.options.skip_checks)
-        app_problem = _check_app(host, host.options.deploy_timeout if may_wait else 0)
-        if app_problem is None and not _wait_until_serving(service):
-            service_problem = (
-                f"the service has not connected yet; see: journalctl -u {service.name}"
-            )
-    is_ready = not (app_problem or service_problem)
-    if is_ready and enrolled.app_url and host.provider is not None:
+
+
+def _install(host: Host, docker_host: str | None, earlier: Mapping[str, Role]) -> _Result:
+    service, options = Service(host.id), host.options
+    systemd.check_code_readable(service.user)
+    check_socket_directories(options)
+    with _file_errors():
+        engine_access = [] if docker_host is None else engine_settings(docker_host)
+        enrolled = asyncio.run(_enroll(host))
+        is_first = _is_first_host(service, host, enrolled, earlier)
+        deploy(service, host, unit_text(service, options, engine_access), enrolled.app_url)
+    if host.provider is None:
+        return _Result(enrolled=enrolled)
+    is_app_excused = is_first or options.skip_checks
+    if problem := _check_app(host, 0 if is_app_excused else options.deploy_timeout):
+        return _Result(enrolled=enrolled, app_problem=problem, is_app_excused=is_app_excused)
+    if not _wait_until_serving(service):
+        problem = f"the service has not connected yet; see: journalctl -u {service.name}"
+        return _Result(enrolled=enrolled, service_problem=problem)
+    if enrolled.app_url:
         asyncio.run(access.wait_for_url(host))
-    _report_earlier_hosts(host, earlier, is_ready=is_ready)
+    return _Result(enrolled=enrolled)
+
+
+def _report(host: Host, result: _Result, earlier: Mapping[str, Role]) -> None:
+    enrolled, is_new = result.enrolled, host.id not in earlier
+    _report_earlier_hosts(host, earlier, is_ready=result.is_ready)
     # The other hosts that are installed here have just been named.
-    if enrolled.has_other_hosts and host.id not in earlier and not _has_neighbors(host, earlier):
+    if enrolled.has_other_hosts and is_new and not _has_neighbors(host, earlier):
         judging.say(f"Added the host {host.id}. It replaces none of the app's other hosts.")
-    is_app_excused = is_first or host.options.skip_checks
-    if app_problem and is_app_excused:
-        print_error("smartgw host", f"warning: {app_problem}")
-    problems = (enrolled.app_refusal, None if is_app_excused else app_problem, service_problem)
-    errors = [problem for problem in problems if problem]
-    _report_installed(service, host, enrolled, is_ready=is_ready, is_new=host.id not in earlier)
-    for problem in errors:
+    if result.app_problem and result.is_app_excused:
+        print_error("smartgw host", f"warning: {result.app_problem}")
+    _report_installed(Service(host.id), host, enrolled, is_ready=result.is_ready, is_new=is_new)
+    for problem in result.errors:
         print_error("smartgw host", problem)
-    return 1 if errors else 0
 
 
 def _is_first_host(
