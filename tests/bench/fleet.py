@@ -15,7 +15,7 @@ from smartgw_hosts.machine import LocalMachine
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description
-from smartgw_hosts.sidecar.deployments import pool_for
+from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
 
 _FIRST_ADDRESS = ipaddress.IPv4Address("127.1.0.1")

@@ -18,9 +18,9 @@ from smartgw_hosts import system
 from smartgw_hosts.http.relay import reset
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.servers import stop_listening
-from smartgw_hosts.sidecar.deployments import pool_for
 from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
+from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.tasks import (

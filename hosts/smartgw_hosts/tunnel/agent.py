@@ -26,7 +26,7 @@ from smartgw_hosts.protocol.messages import (
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import is_address
-from smartgw_hosts.sidecar.deployments import pool_for
+from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.signals import LeaveOnSignal

@@ -17,7 +17,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_cluster_id
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.deploy import DEPLOY_TIMEOUT
-from smartgw_hosts.sidecar.deployments import read_server
+from smartgw_hosts.sidecar.model_servers import read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,
     expand_port,

@@ -29,7 +29,7 @@ from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.refusals import ChallengeRefusal
 from smartgw_hosts.sidecar.app_check import CheckResult, check_app
-from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT
+from smartgw_hosts.sidecar.model_servers import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar

@@ -7,7 +7,7 @@ from typing import Final, NoReturn
 from smartgw.cli.host.arguments import with_defaults
 from smartgw.cli.host.options import Options
 from smartgw.client.errors import CommandError
-from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, pool_for
+from smartgw_hosts.sidecar.model_servers import ANY_DEPLOYMENT, pool_for
 from smartgw_hosts.sidecar.options import (
     AppAddress,
     read_app_address,

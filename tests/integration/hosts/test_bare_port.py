@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.machine.init.apps import AppOption
 from smartgw_hosts.resolver import app_lookup
-from smartgw_hosts.sidecar.deployments import read_server
+from smartgw_hosts.sidecar.model_servers import read_server
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from smartgw_hosts.sidecar.deployments import ANY_DEPLOYMENT, read_server
+from smartgw_hosts.sidecar.model_servers import ANY_DEPLOYMENT, read_server
 from tests.support.hosts.sidecars import sidecar
 from tests.support.upstreams import Connection, Script, Upstream
 
