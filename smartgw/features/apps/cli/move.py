@@ -4,7 +4,9 @@ import argparse
 import shlex
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from smartgw.client.client import TIMEOUT, ApiClient, Unreachable, action, connect, segment
@@ -16,6 +18,8 @@ _STEP_SECONDS: Final = 20
 """The longest time that the gateway may wait for other gateways during one request."""
 _QUIET_SECONDS: Final = 2.0
 """How long the command waits for a response before it prints a progress message."""
+_RETRY_SECONDS: Final = 10.0
+"""How long a step is retried while NATS elects its leaders, as it does after a partition."""
 _REASONS: Final = {
     "pending": "has not applied the change yet",
     "draining": "is giving running writes a few seconds to finish",
@@ -37,13 +41,29 @@ def run(args: argparse.Namespace) -> int:
         args.usage_error("pass --to CLUSTER or --unpin to move the app, or --abort to cancel")
     api = connect(args).with_timeout(TIMEOUT + _STEP_SECONDS)
     path = f"/api/v3/apps/{segment(args.app)}/move"
-    move = api.delete(path, name=args.app) if args.abort else _move(api, path, args)
+    if args.abort:
+        move = _with_retries(lambda: api.delete(path, name=args.app))
+    else:
+        move = _move(api, path, args)
     return print_result(args, move, _summary(args, move))
+
+
+def _with_retries(step: Callable[[], Any]) -> Any:
+    """Repeat a step while the shared state is unavailable. No step can take effect twice."""
+    deadline = time.monotonic() + _RETRY_SECONDS
+    while True:
+        try:
+            return step()
+        except CommandError as error:
+            if error.reason != "state_unavailable" or time.monotonic() >= deadline:
+                raise
+        time.sleep(1)
 
 
 def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
     """Repeat the request until the move is held or complete, and show what it is waiting for."""
     body = {"to": args.to, "hold": args.hold, "force": args.force}
+    send = partial(api.post, path, body, name=args.app)
     unfinished = (
         f"Writes may still be paused. Run the command again to continue, or cancel the move with: "
         f"smartgw apps move {shlex.quote(args.app)} --abort"
@@ -57,7 +77,7 @@ def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
     waiting.start()
     shown = None
     try:
-        while (move := api.post(path, body, name=args.app))["phase"] == "pausing":
+        while (move := _with_retries(send))["phase"] == "pausing":
             waiting.cancel()
             body["owner_epoch"] = move["owner_epoch"]
             if move["unconfirmed"] != shown:
