@@ -516,7 +516,7 @@ class Explanation:
         owned = upstreams.is_owned(exchange)
         pinned = vhost.config.owner if owned else None
         refusal = write_refusal(view, vhost.app_id, vhost.config, None, only_here=False)
-        if refusal is not None and owned and exchange.request.method not in SAFE_METHODS:
+        if refusal is not None and is_owned_write(exchange):
             self._recorder.refuse("plan", *refusal)
             return
         owned = owned and pinned != ANY_CLUSTER

@@ -225,7 +225,7 @@ class Targets(TargetSource):
         # A lone cluster owns every app that was not placed elsewhere. External URLs and catalog
         # calls have no owner.
         if (is_pinned_or_moved or view.peers) and upstreams.is_owned(exchange):
-            if is_pinned_or_moved and exchange.request.method not in SAFE_METHODS:
+            if is_pinned_or_moved and is_owned_write(exchange):
                 refusal = write_refusal(
                     view, target.app_id, target.config, token, only_here=only_here
                 )
@@ -429,21 +429,24 @@ def new_plan(
 ) -> RetryPlan:
     """Create the plan for a request's attempts at several clusters.
 
-    The writes of an `owned` app go only to its owner. A plan that `seeks_hosts` tries the peers
-    even if failover is off. The `skipped` peers are not tried, because a catalog call has several
-    candidate destinations, and another one covers those peers.
+    The writes of an `owned` app go only to its owner. So do its upgrades, because a WebSocket would
+    keep writing to another cluster long after the owner is back. A plan that `seeks_hosts` tries
+    the peers even if failover is off. The `skipped` peers are not tried, because a catalog call has
+    several candidate destinations, and another one covers those peers.
     """
     deployed = exchange.deployed
     # An app opts out of having an owner with `ANY_CLUSTER`. A catalog call ignores that setting,
     # because the catalog decides where it may go.
     any_cluster_may_serve = deployed is None and target.config.owner == ANY_CLUSTER
     can_have_owner = upstreams.is_owned(exchange)  # false for external URLs and catalog calls
+    owned = can_have_owner and not any_cluster_may_serve
+    needs_owner = owned and is_owned_write(exchange)
     return RetryPlan(
         failover,
         view,
         target.app_id,
-        read=exchange.request.method in SAFE_METHODS,
-        owned=can_have_owner and not any_cluster_may_serve,
+        read=exchange.request.method in SAFE_METHODS and not needs_owner,
+        owned=owned,
         skipped=() if deployed is None else deployed.skipped,
         seeks_hosts=any_cluster_may_serve and not target.hosts,
     )

@@ -95,12 +95,12 @@ READ: dict[AttemptTarget, dict[AttemptOutcome, NextAction]] = {
     | {AttemptOutcome.FAILED: NextAction.NEXT, AttemptOutcome.MISPLACED: NextAction.NEXT}
     | _TRY_NEXT,
 }
-"""The next action for GET, HEAD and OPTIONS."""
+"""The next action for GET, HEAD and OPTIONS, except for upgrades to an app with an owner."""
 WRITE: dict[AttemptTarget, dict[AttemptOutcome, NextAction]] = {
     AttemptTarget.LOCAL: _RETURN_RESPONSE | _NO_RETRY | _FOLLOW_OWNER,
     AttemptTarget.OWNER: _RETURN_RESPONSE | _NO_RETRY | _ONE_HOP,
 }
-"""The next action for all other methods. The owner is the only peer that receives writes."""
+"""The next action for all other requests. The owner is the only peer that receives writes."""
 _RETRY_UNSENT = {AttemptOutcome.NOTHING: NextAction.NEXT, AttemptOutcome.REFUSED: NextAction.NEXT}
 _OWNERLESS = _RETURN_RESPONSE | _NO_RETRY | _ONE_HOP | _RETRY_UNSENT
 OWNERLESS_WRITE: dict[AttemptTarget, dict[AttemptOutcome, NextAction]] = {
@@ -413,7 +413,7 @@ class RetryPlan:
         """Start a plan without any attempt.
 
         Args:
-            read: the method is GET, HEAD or OPTIONS.
+            read: the request may fail over, even after a cluster has received it.
             owned: one cluster owns the app.
             skipped: peers that are not tried.
         """

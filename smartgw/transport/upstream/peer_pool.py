@@ -167,10 +167,13 @@ class PeerHandshake(ForwardSigner):
         )
 
 
+def _is_plain_read(exchange: Exchange) -> bool:
+    return exchange.request.method in SAFE_METHODS and exchange.upgrade is None
+
+
 def _owner_epoch(exchange: Exchange, target: VirtualHost) -> int | None:
     """Return the ownership epoch for a write or an upgrade, which a move pauses."""
-    is_plain_read = exchange.request.method in SAFE_METHODS and exchange.upgrade is None
-    if is_plain_read or exchange.deployed is not None:
+    if _is_plain_read(exchange) or exchange.deployed is not None:
         return None
     return target.config.owner_epoch
 
@@ -491,7 +494,7 @@ class PeerPool(ExchangePool):
             self.fail_waiting(REASON_FOR_PROOF[verdict.reason])
 
     def _fail_waiting_reads(self, reason: Reason) -> None:
-        reads = [exchange for exchange in self.waiting if exchange.request.method in SAFE_METHODS]
+        reads = [exchange for exchange in self.waiting if _is_plain_read(exchange)]
         for exchange in reads:
             self.waiting.discard(exchange)
         for exchange in reads:

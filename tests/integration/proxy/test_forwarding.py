@@ -16,6 +16,12 @@ from tests.support.wired_gateways import WiredGateway, wired_gateways
 
 FAR = str(owner("shop", ("c1", "c2")))
 NEAR = "c1" if FAR == "c2" else "c2"
+WEBSOCKET = {
+    "Connection": "Upgrade",
+    "Upgrade": "websocket",
+    "Sec-WebSocket-Version": "13",
+    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
+}
 Place = tuple[str | None, int] | tuple[str | None, int, str]
 
 
@@ -134,6 +140,29 @@ async def test_failover_from_a_cluster_without_hosts(
     assert (answer.source, (await near.send("POST")).source) == (read, write)
     assert ("X-Failover-Cluster" in answer.headers) == (read == FAR and pinned == NEAR)
     assert not any(far.counters.peer_requests_sent.values()), "a request took a second hop"
+
+
+@pytest.mark.parametrize(
+    ("pinned", "has_host", "expected"),
+    [
+        (None, FAR, FAR),
+        (None, NEAR, "no_upstream"),
+        (FAR, NEAR, "no_upstream"),
+        (NEAR, FAR, "no_upstream"),
+        ("c9", NEAR, "owner_unlisted"),
+        ("any", FAR, FAR),
+    ],
+)
+async def test_a_websocket_reaches_only_the_owner(
+    pair: list[WiredGateway], pinned: str | None, has_host: str, expected: str
+) -> None:
+    near, far = pair
+    host = await (near if has_host == NEAR else far).add_host()
+    for gateway in pair:
+        await gateway.place(pinned)
+    assert (await near.send(headers=WEBSOCKET)).source == expected
+    assert len(host.requests) == (expected == has_host)
+    assert (await near.send()).source == has_host
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])

@@ -630,8 +630,8 @@ def test_no_retry_after_response_has_started(mesh: FaultyFederation) -> None:
     assert [request_count(other, "/r") for other in others.values()] == [0, 0]
 
 
-def test_websocket_fails_over_only_before_upgrade(mesh: FaultyFederation) -> None:
-    """An upgrade is retried like any other GET before the 101, but never after it."""
+def test_websocket_does_not_fail_over(mesh: FaultyFederation) -> None:
+    """An upgrade can carry writes, so only the owner may get it."""
     app = mesh.app("c2")
 
     def upgraded(connection: Connection) -> None:
@@ -644,10 +644,8 @@ def test_websocket_fails_over_only_before_upgrade(mesh: FaultyFederation) -> Non
     with mesh.gateways["c1"].downstream() as client:
         client.send(HANDSHAKE.format(hostname=mesh.hostname(app)).encode())
         answer = client.read_response()
-        assert (answer.status, answer.header("x-failover-cluster")) == (101, "c1")
-        assert client.read_exactly(4) == b"\x81\x02hi"
-        assert client.closed()
-    assert [request_count(local_host, "/ws"), request_count(remote_host, "/ws")] == [1, 0]
+        assert (answer.status, answer.header("x-failover-cluster")) == (502, "")
+    assert [request_count(local_host, "/ws"), request_count(remote_host, "/ws")] == [0, 0]
 
 
 # ---- R23, R60: timing as seen by the client ----
