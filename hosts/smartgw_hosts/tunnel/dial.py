@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import re
 import ssl
 from collections.abc import Sequence
@@ -37,6 +38,7 @@ from smartgw_hosts.tunnel.handshake import (
     read_greeting,
 )
 from smartgw_hosts.tunnel.headers import header_pairs
+from smartgw_hosts.tunnel.key_chain import CHAIN_HEADER, KeyLink, read_chain
 from smartgw_hosts.tunnel.pins import PinnedKeys
 
 _BOUNDS: Final = HeadLimits(head=16_384)
@@ -44,6 +46,8 @@ _MAX_BODY_BYTES: Final = 1 << 20
 _NAMES: Final = HeaderClassifier(lambda _: PASS)
 _APP_URL: Final = re.compile(rb"https?://[\w.:-]{1,260}/")
 _MAX_RETRY_AFTER_SECONDS: Final = 60
+_CHAIN_TIMEOUT: Final = 2.0
+"""Shorter than the timeout of a dial, so that a silent server is reported for its wrong key."""
 _LOOPBACK: Final = ("127.", "::1")
 
 
@@ -106,6 +110,12 @@ class GatewayConnection(asyncio.Protocol):
             return read_greeting(body)
         except ValueError as error:
             raise OSError(f"the server is not a gateway that accepts tunnels: {error}") from None
+
+    async def key_chain(self, url: Address) -> list[KeyLink]:
+        """Ask for the cluster's key chain, which is not verified. Raises OSError or ValueError."""
+        head = b"GET %b HTTP/1.1\r\nHost: %b\r\n%b: 1\r\n\r\n"
+        _, body = await self.send_request(head % (PATH, url.authority.encode(), CHAIN_HEADER))
+        return read_chain(body)
 
     async def upgrade(self, url: Address, message: bytes) -> tuple[asyncio.Transport, bytes]:
         """Send the signed message. Return the transport and any bytes after the response.
@@ -236,6 +246,8 @@ class GatewayDialer:
                 if url.scheme == "https":
                     async with turns.turn():
                         await self._secure(connection, url)
+                    if self._pins.keys:
+                        await self._check_key(connection, url)
             except BaseException:
                 connection.transport.abort()
                 raise
@@ -255,7 +267,16 @@ class GatewayDialer:
             raise ConnectionResetError("the server closed the connection")
         if self._pins.keys:
             connection.key = pinned_tls.peer_public_key(secured.get_extra_info("ssl_object"))
-            self._pins.verify(connection.key)
+
+    async def _check_key(self, connection: GatewayConnection, url: Address) -> None:
+        """Check that the server's key is pinned, or succeeds a pinned key. Raises KeyNotPinned."""
+        key = connection.key
+        if key is not None and self._pins.is_unknown(key):
+            # The server is not trusted yet, and this request tells it nothing about the host.
+            with contextlib.suppress(OSError, ValueError):
+                async with asyncio.timeout(_CHAIN_TIMEOUT):
+                    self._pins.follow(await connection.key_chain(url), key)
+        self._pins.verify(key)
 
 
 class _ForwardProxy(NamedTuple):

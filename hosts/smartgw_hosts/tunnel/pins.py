@@ -1,7 +1,8 @@
 """Tracks the cluster keys that a tunnel host accepts across key rotations.
 
 After authenticating with a pinned key, a gateway sends the cluster's current keys. The host stores
-them and prefers them to its configured pins, which may since have been retired.
+them and prefers them to its configured pins, which may since have been retired. A host that was
+offline catches up with the key chain instead.
 """
 
 import json
@@ -14,6 +15,7 @@ from smartgw_hosts.files import make_directory, open_atomic
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.tunnel.handshake import MAX_PINS, parse_keys
+from smartgw_hosts.tunnel.key_chain import KeyLink, leads_to
 
 _MAX_RETIRED: Final = 64
 
@@ -86,14 +88,23 @@ class PinnedKeys:
             self._save()
         except OSError as error:
             _log.error(
-                "cannot store the cluster's keys in %s (%s), so this host will be locked out if it "
-                "restarts after the key rotation; make the directory writable and restart the host",
+                "cannot store the cluster's keys in %s (%s), so this host will trust the previous "
+                "keys again if it restarts; make the directory writable and restart the host",
                 self._path,
                 error.strerror,
             )
             return False
         self.stored = keys
         return True
+
+    def is_unknown(self, key: PublicKey) -> bool:
+        """Return whether a key is neither accepted nor retired, so that it may be a newer one."""
+        return key not in self.keys and key not in self._retired
+
+    def follow(self, chain: Iterable[KeyLink], key: PublicKey) -> None:
+        """Accept only `key` from now on, if the chain proves that it succeeds an accepted key."""
+        if self.is_unknown(key) and leads_to(chain, self.keys, key):
+            self.replace(frozenset((key,)))
 
     def _save(self) -> None:
         # Always record the configured pins, or the next start would mistake them for new pins.
@@ -124,8 +135,8 @@ class PinnedKeys:
             )
         else:
             cause = (
-                f"its key is {key.text}. Either it is another server, or the cluster's key was "
-                "rotated while this host was offline or after its join token was created. If "
+                f"its key is {key.text}. Either it is another server, or the cluster has a new key "
+                "that the pinned key did not sign, as after a rebuild or a manual rotation. If "
                 "`smartgw gateways cluster-keys` on a gateway shows that key, restart this host "
                 "with a new join token from `smartgw invite host`, or, if it is already enrolled, "
                 "with that key as --pin"

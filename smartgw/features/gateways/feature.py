@@ -41,10 +41,11 @@ from smartgw.features.gateways.problems import (
     MACHINE_OUTDATED,
     REMOVAL_UNFINISHED,
 )
-from smartgw.features.gateways.records import KINDS
+from smartgw.features.gateways.records import KINDS, key_chain_of
 from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
 from smartgw.features.gateways.service import check_installation_names, membership_of
+from smartgw.features.hosts.data.extension import KEY_CHAIN
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.worker import topics
@@ -54,6 +55,7 @@ from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, Subject
+from smartgw_hosts.tunnel.key_chain import KeyLink
 
 _TRANSITION_PROBLEMS = frozenset((NATS_DOWN.id, DIRECTORY_ERROR.id))
 """While a machine joins or leaves, its NATS server is locked, and its cluster may be unlisted."""
@@ -93,6 +95,7 @@ class GatewaysFeature(Feature):
         self._membership_of = lru_cache(maxsize=1)(membership_of)
         self._lifecycle = MachineLifecycle(context, tunnels.service.keys)
         self._rotations = RotationService(context, tunnels.service.keys, certificates)
+        self._key_links: tuple[KeyLink, ...] = ()
         if context.store is not None:
             context.store.checks.append(check_installation_names)
 
@@ -119,6 +122,10 @@ class GatewaysFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self._rotations.wake()
+        links = key_chain_of(state, self.context.settings.cluster).links
+        if links != self._key_links:
+            self._key_links = links
+            self.context.data_plane.publish(KEY_CHAIN, links)
         if self._directory is not None and changed.changed:
             self._wake_supervisor(self._directory)
         # The first decision must precede the first request, whose count would stay in Valkey.

@@ -1,7 +1,8 @@
 """Tracks the invited hosts that lack their cluster's key, and therefore need a new invitation.
 
 Such a host ends each connection before it has identified itself, so a gateway cannot tell it from a
-host that is switched off. The hosts are therefore recorded when their cluster gets a new key.
+host that is switched off. The hosts are therefore recorded when their cluster gets a new key
+that the previous key has not signed.
 """
 
 import shlex

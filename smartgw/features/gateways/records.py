@@ -16,6 +16,7 @@ from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
 from smartgw.state.kinds import Kind, SecretMapper
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.tunnel.key_chain import KeyLink
 
 NO_DOMAIN: Final = "smartgw.localhost"
 """The Helm chart's placeholder for a domain, which needs neither DNS records nor a public CA."""
@@ -229,7 +230,7 @@ class Rotation:
         sealed: The new shared key's file, encrypted to the `MachineKeys.box` of each holder.
         forced: Whether to continue although some hosts have not stored the new cluster key.
         repeat: Whether to start over afterward, because a removed machine has the new key.
-        urgent: Whether a removed machine has the old key, so that hosts get only a short time.
+        urgent: Whether a removed machine has the old key, so that less may delay the switch.
     """
 
     key: RotatedKey
@@ -260,6 +261,14 @@ class Rotation:
     def switching(self) -> bool:
         """Whether machines may already use the new key, so that the rotation can only go on."""
         return self.phase in ("switch", "drop")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyChain:
+    """The signatures of a cluster's earlier keys on their successors, oldest first."""
+
+    cluster: Id
+    links: tuple[Annotated[KeyLink, Codec(KeyLink)], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -352,6 +361,14 @@ ROTATIONS: Final = Kind(
     history="none",
     versioned=False,
 )
+KEY_CHAINS: Final = Kind(
+    prefix="key-chains",
+    model=KeyChain,
+    key=lambda chain: f"key-chains.{chain.cluster}",
+    is_restored=lambda _: False,
+    history="none",
+    versioned=False,
+)
 NATS_USERS: Final = Kind(
     prefix="nats-users",
     model=NatsUser,
@@ -361,4 +378,11 @@ NATS_USERS: Final = Kind(
     history="none",
     versioned=False,
 )
-KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES, ROTATIONS, NATS_USERS)
+KINDS: Final = (INSTALLATIONS, CLUSTERS, MACHINES, ROTATIONS, KEY_CHAINS, NATS_USERS)
+
+
+def key_chain_of(state: ConfigState, cluster: str) -> KeyChain:
+    """Return a cluster's key chain, which is empty until its first rotation."""
+    empty = KeyChain(cluster=cluster)
+    stored = state.record(KEY_CHAINS.key(empty))
+    return stored if isinstance(stored, KeyChain) else empty

@@ -21,8 +21,8 @@ from smartgw_hosts.protocol.ids import check_id
 
 EXAMPLES: Final = """\
 The other machines stop trusting the machine's keys, stop waiting for it, and rotate the secrets
-that it held. All gateway tokens are revoked. Hosts of its cluster that are offline miss the new
-key, and need a new invitation. For a machine that still runs, use `smartgw gateways leave`.
+that it held. All gateway tokens are revoked. For a machine that still runs, use
+`smartgw gateways leave`.
 
 If you remove the last machines of a cluster, another cluster takes over its apps, whether they are
 pinned or not. The command lists those apps and asks first. All other apps keep their owners. If the

@@ -27,7 +27,6 @@ rotation and waits for it, so you can interrupt it and run it again.
 examples:
   smartgw gateways rotate
   smartgw gateways rotate cluster-key
-  smartgw gateways rotate --force
   smartgw gateways rotate backup-key --key-file new-backup.key
 """
 
@@ -169,7 +168,7 @@ COMMAND = Command(
         argument(
             "--force",
             action="store_true",
-            help="do not wait for offline hosts, which then need a new join token",
+            help="switch the cluster key without waiting for hosts to store it",
         ),
         argument("--key-file", metavar="FILE", type=Path, help="where to write a new backup key"),
         duration_option(

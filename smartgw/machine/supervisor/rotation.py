@@ -14,7 +14,6 @@ from smartgw.features.gateways.records import MACHINE_KEYS_CODEC, Rotation
 from smartgw.features.gateways.rotation.plan import (
     HOST_WAIT_SECONDS,
     STEP,
-    URGENT_HOST_WAIT_SECONDS,
     progress_line,
     waits_for_hosts,
 )
@@ -71,15 +70,13 @@ class RotationStep(Step):
         now = time.monotonic()
         offered_for = now - self._offered_since.setdefault(rotation.new_key, now)
         hosts = in_use["hosts_behind"]
-        if not hosts or not waits_for_hosts(rotation, offered_for=offered_for, now=time.time()):
+        has_chain = in_use.get("has_chain", False)
+        if not hosts or not waits_for_hosts(rotation, offered_for=offered_for, has_chain=has_chain):
             return None
-        deadline = time.strftime("at %F %R UTC", time.gmtime(rotation.since + HOST_WAIT_SECONDS))
-        if rotation.urgent:
-            deadline = f"within {URGENT_HOST_WAIT_SECONDS:.0f} s"
-        return (
-            f"hosts lack the new key: {name_some(hosts)} (start them, or they are locked out "
-            f"{deadline}; to stop waiting, run: smartgw gateways rotate --force)"
-        )
+        advice = f"waiting for at most {HOST_WAIT_SECONDS:.0f} s"
+        if not has_chain and not rotation.urgent:
+            advice = "start them, or finish upgrading the gateways so that they can catch up later"
+        return f"hosts lack the new key: {name_some(hosts)} ({advice})"
 
     def _drain_obstacle(
         self, machine: LocalMachine, rotation: Rotation, in_use: KeysInUse | None

@@ -1,5 +1,6 @@
 """`smartgw gateways rotate` with real servers."""
 
+import asyncio
 import contextlib
 import json
 import signal
@@ -16,6 +17,9 @@ from smartgw.features.changes.backup.archive import read_backup
 from smartgw.features.gateways.local.backup_key import BackupKey
 from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
+from smartgw_hosts.joining.client import CheckInClient
+from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.tunnel.dial import TunnelRefused
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
@@ -207,6 +211,30 @@ def test_offline_host_is_named_and_the_rotation_survives_a_power_loss(tmp_path: 
         assert [(entry["id"], entry["phase"]) for entry in rotations] == [
             ("cluster-key-east", "done")
         ]
+
+
+def test_a_host_that_missed_two_rotations_returns_unless_it_was_revoked(tmp_path: Path) -> None:
+    with InstalledMachine(tmp_path) as machine:
+        machine.init("--cluster", "east")
+        invited = machine.run("invite", "host", "--app", "shop", "--uses", "2", "--json")
+        token = JoinToken.parse(json.loads(_succeeds(invited))["join"])
+
+        async def check_in(host_id: str) -> None:
+            client = CheckInClient(token, host_id=host_id, key_file=tmp_path / f"{host_id}.seed")
+            with contextlib.closing(client):
+                await client.check_in(("shop",), None)
+
+        for host_id in ("shop-laptop", "shop-stolen"):
+            keyfile.generate(tmp_path / f"{host_id}.seed")
+            asyncio.run(check_in(host_id))
+        _succeeds(machine.run("hosts", "revoke", "shop-stolen"))
+        for _ in range(2):
+            _succeeds(machine.run("gateways", "rotate", "cluster-key", "--force"))
+
+        assert "new invitation" not in machine.run("status")[1]
+        asyncio.run(check_in("shop-laptop"))
+        with pytest.raises(TunnelRefused):
+            asyncio.run(check_in("shop-stolen"))
 
 
 def _shared_keys(machine: InstalledMachine) -> tuple[str, str]:

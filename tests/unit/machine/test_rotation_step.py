@@ -64,13 +64,18 @@ def test_the_retired_key_is_kept_until_the_saved_state_no_longer_needs_it(
 
 
 @pytest.mark.parametrize(
-    ("urgent", "start", "end"), [(True, 0, 30), (False, 0, 86_400), (False, 90_000, 90_030)]
+    ("urgent", "has_chain", "switches"),
+    [(False, True, True), (True, True, True), (True, False, True), (False, False, False)],
 )
-def test_an_offline_host_delays_the_switch_only_until_the_deadline(
-    monkeypatch: pytest.MonkeyPatch, urgent: bool, start: int, end: int
+def test_an_offline_host_delays_the_switch_only_briefly_if_it_can_catch_up(
+    monkeypatch: pytest.MonkeyPatch, urgent: bool, has_chain: bool, switches: bool
 ) -> None:
     rotation = Rotation(key="cluster-key", cluster="east", phase="add", urgent=urgent)
-    in_use = {"listed_keys": {"east": ["old", "new"]}, "hosts_behind": ["laptop"]}
+    in_use = {
+        "listed_keys": {"east": ["old", "new"]},
+        "hosts_behind": ["laptop"],
+        "has_chain": has_chain,
+    }
     machine = Mock(record=Mock(state="active", cluster="east"))
     machine.membership.rotating = [rotation]
     machine.membership.cluster.return_value = Cluster(id="east", keys=("old", "new"))
@@ -79,7 +84,7 @@ def test_an_offline_host_delays_the_switch_only_until_the_deadline(
     monkeypatch.setattr(step_module, "_unseal", Mock())
     monkeypatch.setattr(RotationStep, "_load_keys", AsyncMock(return_value=in_use))
     step = RotationStep()
-    for now in (start, end - 1, end):
-        clock.monotonic.return_value = clock.time.return_value = now
+    for now in (0, 29, 30):
+        clock.monotonic.return_value = now
         is_ready = asyncio.run(step.reconcile(machine)) == progress_line(rotation, None)
-        assert is_ready == (now == end)
+        assert is_ready == (switches and now == 30)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import Machine, RotatedKey, Rotation, RotationPhase
+from smartgw.features.gateways.records import KeyChain, Machine, RotatedKey, Rotation, RotationPhase
 from smartgw.features.gateways.sealing import seal
 from smartgw.features.hosts.records import TOKENS, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -18,13 +18,12 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record, key_of
 from smartgw_hosts import keyfile
-from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
+from smartgw_hosts.protocol.identity import SEED_BYTES, Identity, PublicKey
+from smartgw_hosts.tunnel.key_chain import MAX_LINKS, KeyLink
 
 STEP: Final = "rotation"
-HOST_WAIT_SECONDS: Final = 86_400.0
-"""How long a cluster key rotation waits for hosts that lack the new key."""
-URGENT_HOST_WAIT_SECONDS: Final = 30.0
-"""The same after a removal. Connected hosts need only a few seconds."""
+HOST_WAIT_SECONDS: Final = 30.0
+"""How long running hosts get to store a new cluster key. The others follow the key chain."""
 _READY: Final = "ready"
 
 
@@ -63,16 +62,20 @@ def after_removal(membership: Membership, machine: Machine) -> StateChange:
     )
 
 
-def waits_for_hosts(rotation: Rotation, *, offered_for: float, now: float) -> bool:
+def waits_for_hosts(rotation: Rotation, *, offered_for: float, has_chain: bool) -> bool:
     """Return whether the phase `add` still waits for hosts that lack the new key.
 
     Args:
-        offered_for: Seconds for which this machine has offered the new key. Hosts get their chance
-            even if the machine was down until after the deadline.
-        now: Unix seconds.
+        offered_for: Seconds for which this machine has offered the new key.
+        has_chain: Whether hosts can catch up later. They cannot while an older gateway runs.
     """
-    has_time = not rotation.urgent and now < rotation.since + HOST_WAIT_SECONDS
-    return not rotation.forced and (has_time or offered_for < URGENT_HOST_WAIT_SECONDS)
+    would_lock_out = not has_chain and not rotation.urgent
+    return not rotation.forced and (would_lock_out or offered_for < HOST_WAIT_SECONDS)
+
+
+def with_successor(chain: KeyChain, old: Identity, new: PublicKey) -> KeyChain:
+    """Return the chain with the old key's signature on the new key."""
+    return replace(chain, links=(*chain.links, KeyLink.sign(old, new))[-MAX_LINKS:])
 
 
 def check_not_switching(membership: Membership) -> None:

@@ -12,7 +12,15 @@ from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways.locked_out import with_locked_out
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import CLUSTERS, INSTALLATION_KEY, ROTATIONS, Rotation
+from smartgw.features.gateways.records import (
+    INSTALLATION_KEY,
+    KEY_CHAINS,
+    ROTATIONS,
+    Cluster,
+    KeyChain,
+    Rotation,
+    key_chain_of,
+)
 from smartgw.features.gateways.rotation import plan
 from smartgw.features.gateways.rotation.reencryption import Reencryption
 from smartgw.features.gateways.service import membership_of
@@ -21,7 +29,9 @@ from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.disk.folder import BundleFolder
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.kinds import key_of
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import BackgroundService
 
@@ -77,6 +87,7 @@ class RotationService(BackgroundService):
             },
             "drain_timeout": self._context.settings.processes.drain_timeout,
             "hosts_behind": list(islice(self._host_keys.hosts_behind(), _MAX_HOSTS)),
+            "has_chain": self._can_store_chain(),
             "encryption_keys": list(self.reencryption.key_ids),
             "reencrypted": self.reencryption.is_complete,
             # This comes last, so that it covers the state that the other fields describe.
@@ -125,9 +136,26 @@ class RotationService(BackgroundService):
             if not isinstance(record, Rotation) or record.phase != "switch":
                 continue
             if record.cluster and (cluster := membership.cluster(record.cluster)):
-                # Only a cluster's own gateways know which hosts the switch leaves behind.
+                # Only a cluster's own gateways have its old key, and know its hosts.
                 if cluster.id != self._context.settings.cluster:
                     return {}
-                behind = set(self._host_keys.hosts_behind())
-                return {CLUSTERS.key(cluster): with_locked_out(state, cluster, behind), **change}
+                for_late_hosts = self._for_late_hosts(state, cluster, record)
+                return {key_of(for_late_hosts): for_late_hosts, **change}
         return change
+
+    def _for_late_hosts(
+        self, state: ConfigState, cluster: Cluster, rotation: Rotation
+    ) -> KeyChain | Cluster:
+        """Return the record that lets hosts follow a key switch later, or else lists them."""
+        old = self._host_keys.identity
+        assert old is not None, "every machine has a cluster key"
+        if not self._can_store_chain():
+            return with_locked_out(state, cluster, set(self._host_keys.hosts_behind()))
+        chain = key_chain_of(state, cluster.id)
+        return plan.with_successor(chain, old, PublicKey.parse(rotation.new_key))
+
+    def _can_store_chain(self) -> bool:
+        """Return False during an upgrade, if a running gateway could not read a key chain."""
+        peers = self._context.heartbeat.state_peers()
+        running = (report for report, is_current in peers if is_current and not report.tenants)
+        return all(KEY_CHAINS.prefix in report.reads for report in running)

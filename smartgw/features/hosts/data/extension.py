@@ -39,7 +39,7 @@ from smartgw.telemetry.labels import TunnelEnd
 from smartgw.transport.downstream.fullness import explains_fullness
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.headers import response_names
+from smartgw.transport.headers import first_value, response_names
 from smartgw.transport.memory_holder import Holder
 from smartgw.transport.scheduling import FairScheduler
 from smartgw_hosts.http.heads import HTTP_2
@@ -59,6 +59,7 @@ from smartgw_hosts.tunnel.handshake import (
     handshake_length,
     read_handshake,
 )
+from smartgw_hosts.tunnel.key_chain import CHAIN_HEADER, KeyLink, encode_chain
 
 if TYPE_CHECKING:
     from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
@@ -67,6 +68,8 @@ REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIAT
 """The processes that need tunnels."""
 SUSPENDED: Final = Topic[Set[str]]("suspended tunnel holders", Stage.IMMEDIATE)
 """The suspended tenants, named as in `AdmittedTunnel.holder`."""
+KEY_CHAIN: Final = Topic[Sequence[KeyLink]]("key chain", Stage.IMMEDIATE)
+"""The signatures that lead from the cluster's earlier keys to its current key."""
 HANDOVER_BEGAN: Final = ChannelEvent[None]("tunnel handover began")
 """Signals that a handover has begun, so requests should wait longer for a host's first tunnel."""
 ADMIT: Final = Rpc[HandshakeRequest, AdmittedTunnel | RefusedTunnel]("admit tunnel")
@@ -170,6 +173,7 @@ class Tunnels(Extension):
         self._count = 0
         self._check_timer: asyncio.TimerHandle | None = None
         self._keys: Sequence[PublicKey] = ()
+        self._set_key_chain(())
         self._set_replicas(())
         self.configure(plane.settings)
         plane.proxy.serve_tunnels(self.open)
@@ -177,6 +181,7 @@ class Tunnels(Extension):
         plane.handlers.subscribe(SUSPENDED, self._set_suspended)
         plane.handlers.subscribe(REPLICAS, self._set_replicas)
         plane.handlers.subscribe(CLUSTERS, self._set_keys)
+        plane.handlers.subscribe(KEY_CHAIN, self._set_key_chain)
         plane.handlers.subscribe(NOTICE, self._set_notice)
         plane.handlers.subscribe(POLL, self._poll)
         plane.handlers.subscribe(HANDOVER_BEGAN, self._expect_hosts)
@@ -228,6 +233,9 @@ class Tunnels(Extension):
         if view.own_keys != self._keys:
             self._keys = view.own_keys
             self._set_replicas(self._replicas)
+
+    def _set_key_chain(self, links: Sequence[KeyLink]) -> None:
+        self._key_chain = encode_chain(links)
 
     async def stop(self) -> None:
         """Cancel pending handshakes and close all tunnels gracefully."""
@@ -344,6 +352,9 @@ class Tunnels(Extension):
             )
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
+        if first_value(exchange.request.lines, CHAIN_HEADER) is not None:
+            self._respond(exchange, 200, [], self._key_chain, close=False)
+            return
         nonce = _issue_nonce(downstream)
         body = Greeting(self._plane.settings.cluster, self._replica_id, nonce).encode()
         self._respond(exchange, 200, [], body, close=False)

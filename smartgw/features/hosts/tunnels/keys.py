@@ -73,8 +73,8 @@ class KeyTracker:
         self._gateway = gateway
         self._pool = pool
         self._hosts = hosts
-        identity = load_cluster_identity(gateway.settings)
-        self.own_key = None if identity is None else identity.public_key
+        self.identity = load_cluster_identity(gateway.settings)
+        self.own_key = None if self.identity is None else self.identity.public_key
         self._pins: dict[str, ReportedPins] = {}
 
     @property
@@ -132,8 +132,9 @@ class KeyTracker:
         return [host.host_id for host in self.host_pins() if host.state in behind]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield a finding if the key rotation in progress could lock out some hosts."""
-        if len(self.cluster_keys) > 1:
+        """Yield a finding if a manual rotation, which has no key chain, could lock out hosts."""
+        is_manual = not self._gateway.extensions.members_of(self._gateway.settings.cluster)
+        if is_manual and len(self.cluster_keys) > 1:
             hosts = self.hosts_behind()
             if hosts:
                 facts = {

@@ -119,7 +119,7 @@ async def test_a_host_with_an_outdated_pin_is_told_the_cause_once(
         await client.check_in(("outdated",), None)
     message = describe_failure(raised.value)
     assert message.startswith(", ".join(urls))
-    assert message.count("was rotated") == 1
+    assert message.count("has a new key") == 1
     assert "firewall" not in message
 
 

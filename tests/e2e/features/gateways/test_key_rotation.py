@@ -191,7 +191,7 @@ def test_a_key_rotation_loses_no_request(
 
         # A host that was offline during the rotation reports why it is locked out, and a new pin
         # fixes it.
-        wait_until(lambda: "was rotated while this host was offline" in offline_host.log())
+        wait_until(lambda: "or a manual rotation" in offline_host.log())
         assert f"its key is {new_pin}" in offline_host.log()
         make_tunnel_host("asleep", new_pin).spawn()
         wait_for("asleep")

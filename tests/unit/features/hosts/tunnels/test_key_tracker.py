@@ -22,6 +22,7 @@ def tracker(monkeypatch: pytest.MonkeyPatch) -> KeyTracker:
     pool = Pool("eu-1")
     pool.enroll([Enrollment("gpu-7", HOST_KEY, "eu-1", ("*",))], time.monotonic(), time.time())
     gateway = Mock(settings=Mock(cluster="eu-1"), view=Mock(own_keys=(NEW, OLD)))
+    gateway.extensions.members_of.return_value = ()
     return KeyTracker(gateway, pool, TunneledHosts(2.0, 300.0))
 
 
