@@ -15,7 +15,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig
 from smartgw.routing.cookie_domains import ParentDomains
-from smartgw.routing.rules.document import HostSubset, UpstreamUrl, UrlUpstream, glob_matches
+from smartgw.routing.rules.document import HostSubset, UpstreamUrl, UrlUpstream
 from smartgw.routing.rules.egress import Networks
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import is_dns_label
@@ -223,21 +223,12 @@ def shares_of(hosts: Iterable[HostEntry]) -> tuple[int, ...]:
 
 
 def _select_hosts(hosts: Iterable[HostEntry], subset: HostSubset) -> tuple[HostEntry, ...]:
-    found = [host for host in hosts if in_subset(host, subset)]
-    others = [
-        host
-        for host in found
-        if not any([in_subset(host, excluded) for excluded in subset.without])
-    ]
-    return tuple(others or found)
+    return tuple([host for host in hosts if in_subset(host, subset)])
 
 
 def in_subset(host: HostEntry, subset: HostSubset) -> bool:
-    """Return whether a host has the version and the region that a subset selects."""
-    version, region = subset.version, subset.region
-    if version is not None and not glob_matches(version, host.version):
-        return False
-    return region is None or glob_matches(region, host.region)
+    """Return whether a host has a version and a region that a subset selects."""
+    return subset.selects(host.version, host.region)
 
 
 def entries_of(urls: UrlUpstream, tenant: str, networks: Networks | None) -> tuple[HostEntry, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from smartgw.routing.rules.document import HostSubset, glob_matches
+from smartgw.routing.rules.document import HostSubset
 
 MAX_BYTES: Final = 24_000
 """The share of a gateway's report for its tunneled apps, which is enough for almost 3,000 apps."""
@@ -115,7 +115,4 @@ def _matches(group: TunneledApps, subset: HostSubset | None, deployment: str | N
             return False
     elif deployment is not None and group.deployment not in ("", deployment):
         return False
-    if subset is None:
-        return True
-    labels = (subset.version, group.version), (subset.region, group.region)
-    return all(glob is None or glob_matches(glob, label.encode()) for glob, label in labels)
+    return subset is None or subset.selects(group.version.encode(), group.region.encode())

@@ -12,8 +12,8 @@ from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.regex import Regex
 
 MAX_EXCLUDED_UPSTREAMS: Final = 4
-"""Maximum number of upstreams that one upstream can exclude. Exclusions are limited because they
-must fit in a forward token.
+"""The number of upstreams that `hosts` excludes, unless more have weight 0. Exclusions are limited
+because they must fit in a forward token.
 """
 HOSTS: Final = "hosts"
 """The built-in upstream of every app, which contains all of its verified hosts."""
@@ -113,7 +113,7 @@ class HostSubset:
 
     Attributes:
         version, region: patterns for the values that hosts announce, None for any.
-        without: hosts to exclude unless no others are healthy. Exclusions cannot be nested.
+        without: hosts to exclude, even if no others are healthy. Exclusions cannot be nested.
         group: the `path_group` of the containers to select, or empty for hosts without a path.
     """
 
@@ -121,6 +121,14 @@ class HostSubset:
     region: Glob | None = None
     without: "tuple[HostSubset, ...]" = ()
     group: str = ""
+
+    def selects(self, version: bytes, region: bytes) -> bool:
+        """Return whether the subset has the hosts that announce this version and region."""
+        if self.version is not None and not glob_matches(self.version, version):
+            return False
+        if self.region is not None and not glob_matches(self.region, region):
+            return False
+        return not any([excluded.selects(version, region) for excluded in self.without])
 
 
 def path_group(path: str, policy: str) -> str:

@@ -11,7 +11,6 @@ from typing import Final
 from smartgw.base.errors import Reason
 from smartgw.routing.rules.document import (
     HOSTS,
-    MAX_EXCLUDED_UPSTREAMS,
     AppUpstream,
     HostSubset,
     Route,
@@ -42,6 +41,7 @@ from smartgw.routing.rules.paths import (
     regex_input,
     segments_of,
 )
+from smartgw.routing.rules.weights import remaining_hosts
 
 _ANY_HOST: Final = [b""]
 _RowsByHost = dict[bytes, list[MatchRow]]
@@ -192,9 +192,9 @@ class RouteTable:
             named = [self.upstreams.get(name) for name, _ in route.to]
             if apps := [each.app_id for each in named if isinstance(each, AppUpstream)]:
                 self.apps[route.name] = apps
-            subset = [each for each in named if isinstance(each, HostSubset) and not each.group]
-            if subset and HOSTS in dict(route.to):
-                self.others[route.name] = HostSubset(without=tuple(subset[:MAX_EXCLUDED_UPSTREAMS]))
+            remaining = remaining_hosts(route.to, self.upstreams)
+            if remaining.without and HOSTS in dict(route.to):
+                self.others[route.name] = remaining
         self._guards = {route.name: self._guards_of(route) for route in rules.routes}
         self.rows = tuple(ranked_rows(rules.routes, self._guards))
         # Precomputed results for routes without path variables.

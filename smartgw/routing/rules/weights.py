@@ -1,11 +1,26 @@
 """Splits callers or requests among a route's upstreams."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
+from smartgw.routing.rules.document import MAX_EXCLUDED_UPSTREAMS, HostSubset
+
 POINT_BITS: Final = 32
 """The size of the number that selects an upstream."""
+
+
+def remaining_hosts(to: Sequence[tuple[str, int]], upstreams: Mapping[str, object]) -> HostSubset:
+    """Return what `hosts` means in a route: the hosts that its other upstreams do not select."""
+    weighted: list[HostSubset] = []
+    disabled: list[HostSubset] = []
+    for name, weight in to:
+        upstream = upstreams.get(name)
+        if isinstance(upstream, HostSubset) and not upstream.group:
+            (weighted if weight else disabled).append(upstream)
+    # The upstreams with weight 0 are always excluded, because their hosts must get nothing.
+    room = max(0, MAX_EXCLUDED_UPSTREAMS - len(disabled))
+    return HostSubset(without=(*disabled, *weighted[:room]))
 
 
 def upstreams_of(

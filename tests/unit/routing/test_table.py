@@ -468,10 +468,11 @@ def test_hosts_are_selected_by_version_and_region() -> None:
     assert shop.for_upstream(HostSubset(version=(b"2.", b""))) is part
     others = HostSubset(without=(new,))
     assert hosts(shop.for_upstream(others)) == ["h1"]
-    assert hosts(shop.for_upstream(HostSubset(region=(b"us",), without=(new,)))) == ["h3"]
+    assert hosts(shop.for_upstream(HostSubset(region=(b"us",), without=(new,)))) == []
     later = routing.apply([replace(updates[0], version="2.9")], []).app("shop")
     assert later is not None
-    assert hosts(later.for_upstream(new)) == hosts(later.for_upstream(others)) == ["h1", "h2", "h3"]
+    assert hosts(later.for_upstream(new)) == ["h1", "h2", "h3"]
+    assert hosts(later.for_upstream(others)) == []
     assert hosts(shop.for_upstream(new)) == ["h2", "h3"]
 
 

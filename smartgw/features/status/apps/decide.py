@@ -29,7 +29,7 @@ from smartgw.features.status.apps.routes import Hosts, RouteOrModel, Target, Url
 from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.failover import owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
-from smartgw.routing.rules.document import StatusUpstream, glob_matches
+from smartgw.routing.rules.document import StatusUpstream
 from smartgw.state.config_state import ConfigState
 from smartgw.state.quorum import FIX_MUST_WAIT, FOR_TENANTS
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, RequestGroup, path_digest
@@ -536,5 +536,4 @@ def _matches(group: UpstreamGroup, target: Hosts, *, is_deployed: bool) -> bool:
     # A model server's own status counts the hosts of all its deployments.
     elif group.deployment not in ("", target.deployment) and (target.deployment or not is_deployed):
         return False
-    patterns = (target.subset.version, group.version), (target.subset.region, group.region)
-    return all(glob is None or glob_matches(glob, value.encode()) for glob, value in patterns)
+    return target.subset.selects(group.version.encode(), group.region.encode())

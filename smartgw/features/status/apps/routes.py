@@ -19,6 +19,7 @@ from smartgw.routing.rules.document import (
 )
 from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
+from smartgw.routing.rules.weights import remaining_hosts
 
 _ANY_REQUEST: Final = RouteMatch(PathPattern())
 _IMPLICIT_ROUTE: Final = Route("", (_ANY_REQUEST,))
@@ -98,7 +99,8 @@ def _targets(app: App, rules: Rules, route: Route) -> Iterator[Target]:
     if answer := _fixed_answer(route.plugins):
         yield answer
         return
-    upstreams = {HOSTS: HostSubset(), **dict(rules.upstreams)}
+    upstreams = dict(rules.upstreams)
+    upstreams[HOSTS] = remaining_hosts(route.to, upstreams)
     for upstream in (upstreams.get(name) for name, weight in route.to if weight):
         if isinstance(upstream, HostSubset):
             yield Hosts(app.app_id, upstream)
