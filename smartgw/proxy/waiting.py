@@ -1,4 +1,4 @@
-"""Lets a request wait for a host that is restarting or briefly silent, instead of failing it.
+"""Lets a request wait for a host that is restarting, busy or briefly silent, instead of failing it.
 
 A write waits in the same way while its app's owner is in doubt.
 
@@ -107,7 +107,8 @@ class RestartWaiter:
         pool = exchange.pool
         fell_silent = isinstance(pool, HostPool) and pool.is_silent()
         looks_like_restart = reason in _RESTART_REASONS or fell_silent
-        if attempts.restarting is None and looks_like_restart and self._expects_host(exchange):
+        may_return = looks_like_restart or reason is Reason.UPSTREAM_UNRESPONSIVE
+        if attempts.restarting is None and may_return and self._expects_host(exchange):
             attempts.restarting = AttemptDestination(exchange)
 
     def keeps_sticky_host(self, exchange: Exchange, pool: HostPool) -> bool:
@@ -232,6 +233,8 @@ class RestartWaiter:
         forwarded = exchange.forward_token is not None
         restarting = self.restarts.expects_host(target, deployment_id, now, forwarded=forwarded)
         if restarting and _waited(exchange, now) < self.restarts.timeout:
+            return True
+        if self.restarts.has_busy_host(target, deployment_id, now, exchange.timeout):
             return True
         # A host that is still in the routing table may only be waiting for its tunnel.
         pools = [self._pools.pool_for(host) for host in target.hosts]

@@ -1,4 +1,4 @@
-"""Decides whether an app without a usable host is restarting or down.
+"""Decides whether an app without a usable host is restarting, busy or down.
 
 Times are monotonic seconds.
 """
@@ -40,6 +40,7 @@ class Restarts:
         self.hosts_of: Callable[[str, str], Iterable[str]] = lambda _app, _tenant: ()
         self.outages: dict[str, Outage] = {}
         self._departed: dict[str, tuple[HostEntry, float]] = {}
+        self._unresponsive: dict[str, tuple[HostEntry, float]] = {}
         self._siblings = SiblingTable({})
         self._former_siblings: deque[tuple[SiblingTable, float]] = deque(maxlen=_MAX_SIBLING_TABLES)
 
@@ -50,14 +51,33 @@ class Restarts:
 
     def host_changed(self, before: HostEntry | None, host: HostUpdate, now: float) -> None:
         """Record a change of a host, whose entry in the routing table was `before`."""
-        if host.cut or host.drained or host.unresponsive:
+        if host.cut or host.drained:
             self.forget(host.host_id)
-        elif before is not None and not before.drained and not host.routed:
-            self._departed[host.host_id] = before, now
+            return
+        if host.unresponsive:
+            self._departed.pop(host.host_id, None)
+        else:
+            self._unresponsive.pop(host.host_id, None)
+        if before is not None and not before.drained and not host.routed:
+            absent = self._unresponsive if host.unresponsive else self._departed
+            absent[host.host_id] = before, now
 
     def forget(self, host_id: str) -> None:
         """Stop expecting a host to return."""
         self._departed.pop(host_id, None)
+        self._unresponsive.pop(host_id, None)
+
+    def has_busy_host(
+        self, target: VirtualHost, deployment_id: str, now: float, request_timeout: float
+    ) -> bool:
+        """Return whether a host of `target` is unresponsive, but may only be busy.
+
+        Slow requests that occupy all workers of an app look like a frozen app, until the time for
+        which a request may run is over.
+        """
+        if not (self.timeout and self._unresponsive):
+            return False
+        return self._has_host(self._unresponsive, target, deployment_id, now - request_timeout)
 
     def expects_host(
         self, target: VirtualHost, deployment_id: str, now: float, *, forwarded: bool = False
@@ -69,7 +89,9 @@ class Restarts:
             forwarded: the request has had its one hop, so the hosts of siblings do not count.
         """
         # A host that has just stopped is still in the routing table.
-        expected = bool(target.hosts) or self._has_departed_host(target, deployment_id, now)
+        expected = bool(target.hosts) or self._has_host(
+            self._departed, target, deployment_id, now - self.timeout
+        )
         if not expected and not forwarded:
             expected = self._was_at_sibling(target, deployment_id, now)
         outage = self.outages.get(target.app_id)
@@ -88,15 +110,22 @@ class Restarts:
         tables = [self._siblings, *recent]
         return any(table.serving(target.app_id, subset, deployment_id) for table in tables)
 
-    def _has_departed_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+    def _has_host(
+        self,
+        absent: dict[str, tuple[HostEntry, float]],
+        target: VirtualHost,
+        deployment_id: str,
+        since: float,
+    ) -> bool:
+        """Return whether a host of `target` has become one of the `absent` hosts after `since`."""
         subset = target.upstream
         group = subset.group if isinstance(subset, HostSubset) else ""
         for host_id in self.hosts_of(target.app_id, target.tenant):
-            if host_id not in self._departed:
+            if host_id not in absent:
                 continue
-            host, departed_at = self._departed[host_id]
+            host, departed_at = absent[host_id]
             selected = not isinstance(subset, HostSubset) or in_subset(host, subset)
-            recent = now - departed_at < self.timeout
+            recent = departed_at > since
             if selected and recent and host.deployment in (group, group or deployment_id):
                 return True
         return False

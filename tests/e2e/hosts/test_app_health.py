@@ -9,8 +9,9 @@ from contextlib import closing
 
 import pytest
 
+from smartgw.settings.sections.upstream import UpstreamConfig
 from tests.support.federation import Federation
-from tests.support.gateway import Sidecar, wait_until
+from tests.support.gateway import BASE_DOMAIN, Sidecar, wait_until
 from tests.support.servers import Server
 from tests.support.tunnel_hosts import TunnelHostProcess
 from tests.support.upstreams import Connection, Request, Upstream, per_request
@@ -46,8 +47,40 @@ class App:
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
-    with Federation(tmp_path_factory.mktemp("health"), ("c1", "c2")) as instance:
+    settings = {"upstream": {"restart_timeout": UpstreamConfig().restart_timeout}}
+    with Federation(tmp_path_factory.mktemp("health"), ("c1", "c2"), settings=settings) as instance:
         yield instance
+
+
+def test_requests_wait_for_the_last_host_while_it_is_busy(clusters: Federation) -> None:
+    owner, gateway = clusters.clusters["c1"], clusters.gateways["c1"]
+    app_id, host_id = clusters.app("c1"), owner.new_host_id()
+    hostname = f"{app_id}.{BASE_DOMAIN}"
+    url = f"http://127.0.0.1:{gateway.port}"
+    check = (*CHECK, "--upstream-check-timeout", "1s")
+    with (
+        ThreadPoolExecutor(5) as pool,
+        closing(App()) as app,
+        TunnelHostProcess(owner, app_id, host_id, app.server.port, url, *check),
+    ):
+        wait_until(lambda: gateway.request(hostname).body == b"owner")
+        app.running.clear()
+        visits = [pool.submit(gateway.request, hostname, "/report")]
+        wait_until(lambda: gateway.reason(host_id) == "app_unresponsive", WAIT_SECONDS)
+        waits = clusters.metric("c1", "smartgw_restart_waits_total")
+        visits += [
+            pool.submit(entry.request, hostname, "/", method)
+            for entry in clusters.gateways.values()
+            for method in ("GET", "POST")
+        ]
+        wait_until(
+            lambda: (
+                clusters.metric("c1", "smartgw_restart_waits_total") >= waits + 4
+                or any(visit.done() for visit in visits)
+            )
+        )
+        app.running.set()
+        assert [visit.result().status for visit in visits] == [200] * 5
 
 
 @pytest.mark.parametrize("kind", ["sidecar", "tunnel"])

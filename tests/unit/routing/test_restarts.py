@@ -30,6 +30,25 @@ def test_an_app_that_stays_down_fails_fast_again() -> None:
     assert [restarts.expects_host(SHOP, "", now) for now in (9, 10, 100)] == [True, False, False]
 
 
+def test_an_unresponsive_host_may_be_busy_for_as_long_as_a_request_may_run() -> None:
+    restarts = after_stop()
+    restarts.host_changed(HEALTHY, replace(STOPPED, unresponsive=True), now=0)
+    restarts.host_changed(None, replace(STOPPED, unresponsive=True), now=30)
+    assert [restarts.has_busy_host(SHOP, "", now, 60) for now in (30, 59, 60)] == [
+        True,
+        True,
+        False,
+    ]
+
+
+@pytest.mark.parametrize("change", [{}, {"routed": True}, {"cut": True, "unresponsive": True}])
+def test_a_host_in_another_state_is_no_longer_busy(change: dict[str, Any]) -> None:
+    restarts = after_stop()
+    restarts.host_changed(HEALTHY, replace(STOPPED, unresponsive=True), now=0)
+    restarts.host_changed(None, replace(STOPPED, **change), now=1)
+    assert not restarts.has_busy_host(SHOP, "", 2, 60)
+
+
 def test_a_crash_loop_is_one_outage() -> None:
     restarts = after_stop()
     for now in range(60):
