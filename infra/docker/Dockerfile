@@ -72,6 +72,7 @@ ENV PATH=/opt/smartgw/bin LANG=C.UTF-8
 EXPOSE 8080 9080
 # A graceful stop takes up to processes.shutdown_delay plus processes.drain_timeout, so allow for both:
 # docker stop --time 60
+# While another gateway is ready, it takes up to processes.stream_drain_timeout: use --time 430.
 STOPSIGNAL SIGTERM
 # The first start includes `smartgw init`. If a slow machine became unhealthy meanwhile, Compose would
 # never start the services that depend on it. The start period ends at the first successful check.

@@ -160,8 +160,13 @@ class Core(Context):
         if remote_mode is not None:
             self.shared = remote_mode.state
         self.drain = DrainController(
-            settings.processes, self._drain_step, self._connections, features.must_keep_accepting
+            settings.processes,
+            self._drain_step,
+            self._connections,
+            features.must_keep_accepting,
+            self.heartbeat.has_substitute,
         )
+        self.heartbeat.reporters.append(lambda: {"stopping": self.drain.final})
         self.credentials = Credentials(
             settings.auth,
             Operator(),
@@ -358,6 +363,8 @@ class Core(Context):
         if self.drain.final:
             self.applier.release_files()
         await self.data_plane.run_drain_step(step)
+        if step is DrainStep.RETIRE:
+            self.heartbeat.report_soon()  # gateways that stop together must not count on each other
         if step is DrainStep.STOP and not self.drain.final:
             # Refuse new connections once all workers have stopped accepting. The sockets stay open,
             # because another program could otherwise take the addresses before the drain is undone.

@@ -535,6 +535,7 @@ class Proxy(ExchangeHandler):
         if not done:
             # The response may stream for a long time, so keep checking the caller's credential.
             self._credential_watch.add(exchange)
+            exchange.is_open_ended = head.length < 0
         self._headers.add(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:

@@ -755,6 +755,7 @@ class Exchange:
         charged: time of the rate limit charge, on the limiter's clock, or 0 if not charged.
         status: status of the response, 0 until there is one.
         admitted: the request counts toward its app's share.
+        is_open_ended: the response has begun, and has no declared length.
         is_probe: the request is one of the gateways' own probes, so it is not an app's traffic.
         tenant: the tenant whose share of queues and pools the request uses (see `FairShare`). It is
             empty if all apps belong to one tenant, and for requests that are not for an app.
@@ -784,6 +785,7 @@ class Exchange:
         "hostname",
         "idle_timeout",
         "is_body_timed",
+        "is_open_ended",
         "is_probe",
         "limits",
         "next_filter",
@@ -857,6 +859,7 @@ class Exchange:
         self.waiting_since = 0.0
         self.unscored_wait: float | None = None
         self.is_body_timed = False
+        self.is_open_ended = False
         self.upstream: UpstreamStream | None = None
         self.upgrade: bytes | None = None
         self.pending: list[bytes] | None = None

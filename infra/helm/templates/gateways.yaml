@@ -32,7 +32,7 @@
 {{- end }}
 {{- $processes := $settings.processes }}
 {{- $unready := $processes.shutdown_delay | ceil }}
-{{- $drain := get $processes "drain_timeout" | default 5 | ceil }}
+{{- $drain := max (get $processes "drain_timeout" | default 5 | ceil) (dig "stream_drain_timeout" 300 $processes | ceil) }}
 {{- /* The gateways would not start with another cluster or a domain that is in use, so stop before replacing them. */}}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- if and $embedded $installed (dig "status" "readyReplicas" 0 $installed) }}
@@ -73,7 +73,7 @@ spec:
       {{- else }}
       automountServiceAccountToken: false
       {{- end }}
-      # Allows for the shutdown delay, the drain timeout, and the wait for DNS caches to expire.
+      # Allows for the shutdown delay, the wait for DNS caches to expire, and the longest drain.
       terminationGracePeriodSeconds: {{ add $unready $drain 105 }}
       {{- if .Values.keys }}
       initContainers:

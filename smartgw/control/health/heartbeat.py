@@ -281,6 +281,7 @@ class GatewayReport(ReportModel):
         awaits: The generation whose acknowledgments the gateway is waiting for, or 0.
         leads: The gateway holds the rollout lease.
         drained: The gateway accepts no requests, so rollouts exclude it.
+        stopping: The gateway has begun to shut down, and is finishing its requests.
         draining: Digests of the moving apps whose writes have not stopped yet.
         ended_writes: How many writes the drain of each moving app has ended, by the app's digest.
         nonce: The nonce of the gateway's last probe.
@@ -315,6 +316,7 @@ class GatewayReport(ReportModel):
     rollouts: tuple[ReportedRollout, ...] = ()
     leads: bool = False
     drained: bool = False
+    stopping: bool = False
     draining: Annotated[tuple[Name, ...], Field(max_length=MAX_DRAINING)] = ()
     ended_writes: Annotated[dict[Name, Count], Field(max_length=MAX_DRAINING)] = {}
     nonce: Name = ""
@@ -327,6 +329,11 @@ class GatewayReport(ReportModel):
     def name(self) -> str:
         """The gateway's name, as `cluster/gateway`."""
         return f"{self.cluster}/{self.gateway}"
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the gateway takes new clients. One that is starting is about to."""
+        return not (self.stopping or self.drained or self.leaving)
 
     def receives_tenants(self, tenants: Collection[str | None]) -> bool:
         """Return whether the gateway receives these tenants' records. None or empty means all."""
@@ -535,6 +542,12 @@ class ReportTable:
         """Yield the reports that are not late, excluding those of remote gateways."""
         for entry in self._reports.values():
             if now - entry.at < LATE_SECONDS and not entry.report.tenants:
+                yield entry.report
+
+    def recent(self, now: float) -> Iterator[GatewayReport]:
+        """Like `timely`, but tolerate a lost report."""
+        for entry in self._reports.values():
+            if now - entry.at < MISSING_SECONDS and not entry.report.tenants:
                 yield entry.report
 
     def is_reporting(self, cluster: str, now: float) -> bool:

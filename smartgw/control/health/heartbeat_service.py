@@ -1,5 +1,6 @@
 """Sends this gateway's report to all other gateways, and receives theirs."""
 
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -9,6 +10,7 @@ from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.changes import ChangeFeed
 from smartgw.control.health.heartbeat import (
     HEARTBEAT_SECONDS,
+    MISSING_SECONDS,
     REPORT_SECONDS,
     REPORTS,
     GatewayReport,
@@ -98,6 +100,7 @@ class Heartbeat:
         self._revision = revision
         self._errors = CounterWindow()
         self._due = self._reported_at = 0.0
+        self._successor_ready_at = -math.inf
         self._listening: Listening | None = None
         changes.publish = self._publish_change
 
@@ -198,6 +201,18 @@ class Heartbeat:
             return False
         return {report.cluster for report in reports}.issuperset(clusters)
 
+    def has_substitute(self) -> bool:
+        """Return whether this process's successor or another gateway of its cluster is ready."""
+        now = time.monotonic()
+        # Without NATS, a successor cannot be heard.
+        has_ready_successor = self.nats is None or now - self._successor_ready_at < MISSING_SECONDS
+        if not self.reporting and has_ready_successor:
+            return True
+        return any(
+            report.is_ready and report.cluster == self._settings.cluster
+            for report in self.reports.recent(now)
+        )
+
     def presence(self) -> list[Presence]:
         """Return the other gateways that share this state, and when each last reported."""
         listening = 0.0 if self.nats is None else self.nats.reconnected_at or 0.0
@@ -241,6 +256,7 @@ class Heartbeat:
     def stop_reporting(self) -> None:
         """Send nothing more, because another process reports under this name."""
         self.reporting = False
+        self._successor_ready_at = time.monotonic()
 
     def report_soon(self) -> None:
         """Send a report on the next `tick`."""
@@ -307,6 +323,10 @@ class Heartbeat:
             now = time.monotonic()
             period = self.listening(now)
             self._listening = Listening(since=now if period is None else period.since, until=now)
+            if not self.reporting:
+                successor = decode(payload, subject, self._keys_of(self._settings.cluster))
+                if successor is not None:
+                    self._successor_ready_at = now if successor.is_ready else -math.inf
             return
         if self.queries.receive(subject, payload):
             return

@@ -36,7 +36,8 @@ NATS: Final = "nats"
 VALKEY: Final = "valkey"
 HOST_PREFIX: Final = "app-"
 HANDOVER_SECONDS: Final = 120.0
-_PREDECESSOR_STOP_SECONDS: Final = 30.0
+_PREDECESSOR_STOP_SECONDS: Final = 70.0
+"""Outlasts the default deadline of a request. A longer wait would hold up the next handover."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,6 +59,7 @@ class GatewayService(Service):
     """
 
     STOP_SECONDS = 360.0
+    """Allows for the wait for DNS caches, and then for `processes.stream_drain_timeout`."""
 
     def __init__(self, directory: MachineDirectory) -> None:
         super().__init__(GATEWAY, directory.log(GATEWAY))

@@ -26,6 +26,7 @@ from smartgw.proxy.tracer import Tracer
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.avoided_hosts import Avoidance, find_avoided
 from smartgw.proxy.worker.drain import DrainStep
+from smartgw.proxy.worker.streams import OpenStreams
 from smartgw.proxy.worker.table_updater import TableUpdater
 from smartgw.routing.clusters.forward_tokens import Keyring
 from smartgw.routing.clusters.placement import DrainedApp
@@ -77,6 +78,7 @@ class ClientListeners:
         bounds: HeadLimits,
     ) -> None:
         self.server = Listener(settings, proxy, asyncio.get_running_loop(), deadlines, bounds)
+        self._streams = OpenStreams(self.server)
         self.identity = load_cluster_identity(settings)
         self.certificates: ServerCertificates | None = None
         self.host_protocol: HostProtocol | None = None
@@ -143,15 +145,20 @@ class ClientListeners:
                 self.server.retiring = True
             case DrainStep.STOP:
                 self.server.stop_accepting()
+                self._streams.record()
             case DrainStep.RELEASE:
                 for listener in self._sockets:
                     listener.close()
             case DrainStep.CLOSE_IDLE:
                 self.server.close_idle_connections()
+            case DrainStep.ABORT_STREAMS:
+                self._streams.abort()
+                self._streams.record()
             case DrainStep.ABORT_ALL:
                 self.server.abort_all()
             case DrainStep.RESUME:
                 self.server.retiring = False
+                self._streams.forget()
                 await self.accept()
 
     def _sockets_named(self, name: str) -> list[socket.socket]:

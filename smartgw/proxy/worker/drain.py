@@ -1,7 +1,8 @@
 """Schedules the steps of a graceful drain.
 
-The order is: report not ready, stop accepting, close WebSockets, abort what is left. A process that
-stops without a successor waits only briefly, because it cannot restart until it has exited.
+The order is: report not ready, stop accepting, close WebSockets, abort what is left. A stopping
+process cannot restart until it has exited. So it waits only briefly for streams, and no longer for
+other requests unless another gateway serves in the meantime.
 """
 
 import asyncio
@@ -24,14 +25,16 @@ class DrainStep(StrEnum):
     """A step of a drain.
 
     RETIRE: close each connection after its response. STOP: stop accepting connections. RELEASE:
-    close the listening sockets. CLOSE_IDLE: close idle connections and WebSockets. ABORT_ALL: abort
-    the rest. RESUME: accept connections again.
+    close the listening sockets. CLOSE_IDLE: close idle connections and WebSockets. ABORT_STREAMS:
+    abort the streams that have been open since STOP, or since the previous ABORT_STREAMS.
+    ABORT_ALL: abort the rest. RESUME: accept connections again.
     """
 
     RETIRE = "retire"
     STOP = "stop"
     RELEASE = "release"
     CLOSE_IDLE = "send_away"
+    ABORT_STREAMS = "abort_streams"
     ABORT_ALL = "cut"
     RESUME = "resume"
 
@@ -46,6 +49,7 @@ _DESCRIPTIONS = {
     DrainStep.STOP: "no longer accepting connections; finishing requests in flight",
     DrainStep.RELEASE: "closing the listening sockets",
     DrainStep.CLOSE_IDLE: "closing idle connections and WebSockets",
+    DrainStep.ABORT_STREAMS: "aborting streams; finishing other requests while a gateway is ready",
     DrainStep.ABORT_ALL: "aborting all remaining requests",
     DrainStep.RESUME: "drain canceled; serving traffic again",
 }
@@ -66,6 +70,7 @@ class Drain:
         "_held",
         "_replaced",
         "_stopped_at",
+        "_streams_due",
         "final",
         "is_diverted",
         "phase",
@@ -75,6 +80,7 @@ class Drain:
         self._config = config
         self._deadline = 0.0
         self._stopped_at = 0.0
+        self._streams_due = 0.0
         self._replaced = False
         self._held = False
         self.is_diverted = False
@@ -90,6 +96,7 @@ class Drain:
         replaced: bool = False,
         hold: bool = False,
         keep_accepting: bool = False,
+        has_substitute: bool = False,
     ) -> list[DrainStep]:
         """Start a drain, or make a running drain final, shorter or longer.
 
@@ -98,7 +105,7 @@ class Drain:
             final: Exit after the drain.
             replaced: A successor is serving, so the exit can wait for long requests.
             hold: Stay unready, but keep serving, until a call without `hold`.
-            keep_accepting: See `tick`.
+            keep_accepting, has_substitute: See `tick`.
         """
         self._replaced = replaced or (self._replaced and not final)
         steps: list[DrainStep] = []
@@ -112,7 +119,8 @@ class Drain:
             steps.append(DrainStep.RETIRE)
         if self.phase is Phase.UNREADY and not wait:
             self._deadline = now
-        return steps + self.tick(now, 1, keep_accepting=wait and keep_accepting)
+        keep = wait and keep_accepting
+        return steps + self.tick(now, 1, keep_accepting=keep, has_substitute=has_substitute)
 
     def undo(self) -> list[DrainStep]:
         """End the drain and serve again, unless it is final."""
@@ -123,13 +131,19 @@ class Drain:
         return [DrainStep.RESUME]
 
     def tick(
-        self, now: float, connections: int, *, keep_accepting: bool = False
+        self,
+        now: float,
+        connections: int,
+        *,
+        keep_accepting: bool = False,
+        has_substitute: bool = False,
     ) -> list[DrainStep]:
         """Return the steps that are due.
 
         Args:
             connections: The number of open client connections.
             keep_accepting: Extends the wait beyond `shutdown_delay`.
+            has_substitute: Another gateway is ready, so nobody waits for this one to restart.
         """
         steps: list[DrainStep] = []
         if self.phase is Phase.UNREADY and now >= self._deadline and not keep_accepting:
@@ -137,17 +151,22 @@ class Drain:
         if self.phase is Phase.UNREADY and self.is_diverted and not self._held:
             self.phase = Phase.DRAINING
             self._stopped_at = now
-            self._deadline = now + self._config.drain_timeout
+            self._deadline = self._streams_due = now + self._config.drain_timeout
             steps += [DrainStep.STOP, DrainStep.RELEASE] if self.final else [DrainStep.STOP]
         if self.phase in (Phase.DRAINING, Phase.LEAVING):
             timeout = self._config.drain_timeout
-            if self._replaced or not self.final:
+            keeps_streams = self._replaced or not self.final
+            if keeps_streams or has_substitute:
                 timeout = max(timeout, self._config.stream_drain_timeout)
             if not connections and now >= self._stopped_at + SETTLE_SECONDS:
                 self.phase = Phase.DRAINED
             elif self.phase is Phase.LEAVING and now >= self._stopped_at + timeout:
                 self.phase = Phase.DRAINED
                 steps.append(DrainStep.ABORT_ALL)
+            elif self.phase is Phase.LEAVING and not keeps_streams and now >= self._streams_due:
+                # This repeats, because a request that is answered later may become a stream.
+                self._streams_due = now + self._config.drain_timeout
+                steps.append(DrainStep.ABORT_STREAMS)
             elif self.phase is Phase.DRAINING and now >= self._deadline - min(
                 CLOSE_GRACE_SECONDS, self._config.drain_timeout / 5
             ):
@@ -167,6 +186,7 @@ class DrainController(BackgroundService):
     Args:
         must_keep_accepting: Returns whether new clients are still expected, for example because
             resolvers have cached the gateway's address. It must eventually return False.
+        has_substitute: Returns whether another gateway is ready to serve this one's clients.
 
     Attributes:
         ended: set when a final drain completes.
@@ -178,6 +198,7 @@ class DrainController(BackgroundService):
         run_step: Callable[[DrainStep], Awaitable[None]],
         connections: Callable[[], Awaitable[int]],
         must_keep_accepting: Callable[[], bool],
+        has_substitute: Callable[[], bool],
     ) -> None:
         self._drain = Drain(config)
         self._run_step = run_step
@@ -185,6 +206,7 @@ class DrainController(BackgroundService):
         self._lock = asyncio.Lock()
         self.ended = asyncio.Event()
         self._must_keep_accepting = must_keep_accepting
+        self._has_substitute = has_substitute
 
     @property
     def phase(self) -> Phase:
@@ -212,7 +234,13 @@ class DrainController(BackgroundService):
         now = asyncio.get_running_loop().time()
         keep = wait and self._must_keep_accepting()
         steps = self._drain.begin(
-            now, wait=wait, final=final, replaced=replaced, hold=hold, keep_accepting=keep
+            now,
+            wait=wait,
+            final=final,
+            replaced=replaced,
+            hold=hold,
+            keep_accepting=keep,
+            has_substitute=self._has_substitute(),
         )
         await self._run_steps(steps)
         if self._task is None or self._task.done():
@@ -229,7 +257,10 @@ class DrainController(BackgroundService):
             await asyncio.sleep(TICK_SECONDS)
             connections = await self._connections()
             keep = self.phase is Phase.UNREADY and self._must_keep_accepting()
-            await self._run_steps(self._drain.tick(loop.time(), connections, keep_accepting=keep))
+            steps = self._drain.tick(
+                loop.time(), connections, keep_accepting=keep, has_substitute=self._has_substitute()
+            )
+            await self._run_steps(steps)
         if self.phase is Phase.DRAINED and self.final:
             self.ended.set()
 

@@ -48,10 +48,9 @@ class ProcessesConfig(Section):
     drain_timeout: Seconds = Field(
         default=5.0,
         description=(
-            "Seconds that requests and streams have to finish after a stopping gateway has stopped "
-            "accepting connections. A restart can take this much longer. WebSockets receive a "
-            "close frame shortly before the timeout. Set your service manager's stop timeout above "
-            "this plus `shutdown_delay`."
+            "Seconds that streams have to finish after a stopping gateway has stopped accepting "
+            "connections. The same goes for other requests, unless another gateway of the cluster "
+            "is ready. WebSockets receive a close frame shortly before the timeout."
         ),
     )
     stream_drain_timeout: Wait = Field(
@@ -59,6 +58,8 @@ class ProcessesConfig(Section):
         description=(
             "Seconds that streams and other long requests have to finish when no restart is "
             "waiting for them: after a new process has taken over in an upgrade, and after "
-            "`smartgw gateways drain`. They always get at least `drain_timeout`."
+            "`smartgw gateways drain`. It also limits how long a stopping gateway waits for other "
+            "requests while another gateway is ready, so set your service manager's stop timeout "
+            "above this plus `shutdown_delay`. Requests always get at least `drain_timeout`."
         ),
     )

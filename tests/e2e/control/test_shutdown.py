@@ -236,6 +236,51 @@ def test_drain_timeout_aborts_remaining_requests(
         clean_up_gateways(gateway)
 
 
+def test_requests_outlast_streams_while_another_gateway_is_ready(
+    shutdown_cluster: Cluster, workers: int, connect: Connect, start_host: StartAnyHost
+) -> None:
+    finish = threading.Event()
+    beginnings = {
+        b"/write": b"",
+        b"/download": b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndo",
+        b"/stream": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n",
+    }
+
+    def respond(connection: Connection, request: Request) -> None:
+        connection.send(beginnings[request.raw_target])
+        finish.wait(4 * WAIT_TIMEOUT)
+        if request.raw_target == b"/write":
+            connection.reply(b"done")
+        elif request.raw_target == b"/download":
+            connection.send(b"ne")
+
+    changes: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 0.5}}
+    other = start_gateway(shutdown_cluster, changes)
+    gateway = start_gateway(shutdown_cluster, changes, workers)
+    try:
+        host = start_host(gateway, per_request(respond))
+        write, download, stream = (connect(gateway) for _ in beginnings)
+        rest = f"HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
+        write.send(b"POST /write " + rest)
+        download.send(b"GET /download " + rest)
+        stream.send(b"GET /stream " + rest)
+        assert (stream.head().status, stream.chunk()) == (200, b"a")
+        wait_until(lambda: len(host.upstream.requests) == 3)
+        wait_until(
+            lambda: f"gateway-{other.port}".encode() in gateway.internal("/api/v3/gateways")[1]
+        )
+        gateway.signal(signal.SIGTERM)
+        assert stream.read_to_end() == b""
+        steps = (DrainStep.ABORT_STREAMS.description, DrainStep.ABORT_ALL.description)
+        wait_until(lambda: sum(map(gateway.log().count, steps)) >= 2)
+        finish.set()
+        assert write.read_response().body == download.read_response().body == b"done"
+        assert exit_code(gateway) == 0
+    finally:
+        finish.set()
+        clean_up_gateways(gateway, other)
+
+
 def test_websockets_get_going_away_close(
     shutdown_cluster: Cluster, workers: int, connect: Connect, start_host: StartAnyHost
 ) -> None:

@@ -83,6 +83,8 @@ def test_stop_timeouts_cover_graceful_shutdown() -> None:
     timeouts = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: )(\d+)", text + COMPOSE)
     assert len(timeouts) == 2
     assert min(map(int, timeouts)) > processes.shutdown_delay + processes.drain_timeout
+    # Unlike the gateway in the Compose file, the unit's gateway may have siblings.
+    assert int(timeouts[0]) > processes.shutdown_delay + processes.stream_drain_timeout
 
 
 def test_compose_commands_are_accepted() -> None:

@@ -171,7 +171,7 @@ def test_objects_match_the_gateway_configuration(
     assert pod.get("imagePullSecrets") == extra_values.get("imagePullSecrets")
     times = settings.processes
     dns_seconds = WITHDRAW_SECONDS + 20  # the default TTL
-    shutdown_seconds = max(times.shutdown_delay, dns_seconds) + times.drain_timeout
+    shutdown_seconds = max(times.shutdown_delay, dns_seconds) + times.stream_drain_timeout
     assert pod["terminationGracePeriodSeconds"] > shutdown_seconds
     assert pod["enableServiceLinks"] is False
     assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"

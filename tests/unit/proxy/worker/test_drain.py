@@ -47,6 +47,25 @@ def test_a_drain_is_long_until_a_restart_waits_for_it(replaced: bool, stopped: b
     assert DrainStep.ABORT_ALL in steps
 
 
+@pytest.mark.parametrize("substitute_stops", [False, True])
+def test_only_streams_end_early_while_another_gateway_is_ready(substitute_stops: bool) -> None:
+    drain = Drain(DEFAULTS)
+    drain.begin(0.0, wait=False, final=True, has_substitute=True)
+    steps = [drain.tick(now, 1, has_substitute=True) for now in (4.0, 5.0, 9.9, 10.0)]
+    streams = [DrainStep.ABORT_STREAMS]
+    assert steps == [[DrainStep.CLOSE_IDLE], streams, [], streams]
+    last = drain.tick(10.1, 1) if substitute_stops else drain.tick(300.0, 1, has_substitute=True)
+    assert last == [DrainStep.ABORT_ALL]
+
+
+def test_stopping_a_replaced_process_ends_only_its_streams() -> None:
+    drain = Drain(DEFAULTS)
+    drain.begin(0.0, wait=False, final=True, replaced=True)
+    assert drain.tick(4.0, 1, has_substitute=True) == [DrainStep.CLOSE_IDLE]
+    assert drain.tick(19.0, 1, has_substitute=True) == []
+    assert drain.begin(20.0, final=True, has_substitute=True) == [DrainStep.ABORT_STREAMS]
+
+
 def test_the_wait_lasts_while_clients_are_expected() -> None:
     """A gateway that is still in DNS keeps accepting, unless the wait is skipped."""
     drain = Drain(ProcessesConfig(shutdown_delay=0))
