@@ -124,8 +124,10 @@ class DomainsFeature(Feature):
                 view = context.view
                 if view.clusters is not None:
                     multi_cluster = len(view.clusters.voters) > 1
+                elif view.has_expired:
+                    multi_cluster = bool(view.keys)  # the peers' keys outlive the list
                 else:
-                    # A directory that cannot be read may list any number of clusters.
+                    # A directory that has never been read may list any number of clusters.
                     multi_cluster = view.mode is not Mode.NONE
                 return context.settings.section(DomainsConfig).quorum or (2 if multi_cluster else 1)
 

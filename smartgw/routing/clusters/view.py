@@ -47,6 +47,7 @@ class ClusterView:
     Attributes:
         clusters: the active list, or None.
         keys: the peers' public keys by id, which are retained when the list expires.
+        has_expired: whether there was a list, which is no longer active.
         peers: the other listed clusters, excluding those marked as gone.
         directory_hash: the hash of the active list, or None.
     """
@@ -55,6 +56,7 @@ class ClusterView:
     own_id: str
     clusters: ClusterList | None = None
     keys: Keys = field(default_factory=dict)
+    has_expired: bool = False
     peers: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
     directory_hash: str | None = field(init=False, compare=False, repr=False)
 
@@ -201,4 +203,4 @@ class Directory:
             keys = {
                 c.id: c.keys for c in clusters.clusters if c.can_own_apps and c.id != self._own_id
             }
-        self.view = ClusterView(mode, self._own_id, clusters, keys)
+        self.view = ClusterView(mode, self._own_id, clusters, keys, has_expired=clusters is None)
