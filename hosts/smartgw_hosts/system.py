@@ -79,6 +79,25 @@ def prepare_command() -> None:
                     kernel.SetConsoleMode(console, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
 
 
+def overwrite_arguments(arguments: list[bytes], replacements: list[bytes]) -> None:
+    """Replace the command line that `ps` shows for this process with one of the same length."""
+    if sys.platform == "win32":
+        return  # Windows does not show a process's arguments to other users
+    with suppress(ImportError, OSError, ValueError):  # a static build has no C library to load
+        import ctypes  # only commands with a secret pay for this import
+
+        library = ctypes.CDLL(None)
+        if sys.platform == "darwin":
+            library._NSGetArgv.restype = ctypes.POINTER(ctypes.POINTER(ctypes.c_void_p))
+            start = library._NSGetArgv()[0][0]
+        else:
+            start = ctypes.c_void_p.in_dll(library, "program_invocation_name").value
+        shown = b"\0".join(arguments)
+        # A program that embeds Python, or changes its own title, may have other arguments.
+        if start and ctypes.string_at(start, len(shown)) == shown:
+            ctypes.memmove(start, b"\0".join(replacements), len(shown))
+
+
 def state_directory() -> Path:
     """Return the default directory for a host's state files."""
     return _user_directory("XDG_STATE_HOME", "~/.local/state")
