@@ -186,6 +186,10 @@ class Script:
         )
         handler: Any = self
         self.targets = Targets(handler, pools, peers, "c1", None)
+        # The scripts have no routes and no callers, so no guard applies.
+        self.targets.guards = SimpleNamespace(
+            refusal=lambda *_: None, forwarded_refusal=lambda *_: None
+        )
         self.targets.waiter.restarts.timeout = scenario.restart_timeout
         self.router = self.targets.router
         self.targets.view = view or ClusterView(Mode.FRESH, "c1", _CLUSTERS)

@@ -95,7 +95,7 @@ class Installation:
         """Start a host in the west with one new app for each tenant."""
         apps = [self.federation.app("west") for _ in tenants]
         for app, tenant in zip(apps, tenants, strict=True):
-            self.east.call_ok("PUT", f"apps/{app}?wait=30", {"tenant": tenant})
+            self.east.call_ok("PUT", f"apps/{app}?wait=30&force=true", {"tenant": tenant})
         host = self.federation.clusters["west"].host(per_request(reply_or_fail), apps)
         wait_until(lambda: self.east.get(f"traffic/apps/{apps[0]}")["hosts"]["healthy"] == 1)
         return host
