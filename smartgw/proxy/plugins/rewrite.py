@@ -55,13 +55,14 @@ class Template:
     variable takes precedence over a placeholder with the same name.
 
     Attributes:
+        text: the template as written.
         has_query: whether the template specifies the query string.
         copies_path: whether it contains `{path}` or `{rest}`.
     """
 
     def __init__(self, settings: PluginSettings, *, url: bool, field: str = "to") -> None:
         """If `url` is true, the template may be an absolute URL instead of a path."""
-        text = settings.text(field, _MAX_BYTES)
+        text = self.text = settings.text(field, _MAX_BYTES)
         match_result = _URL.fullmatch(text) if url else None
         origin, path = (
             (match_result[1], match_result[2] or "") if match_result is not None else ("", text)
@@ -214,6 +215,7 @@ class RewritePlugin(Plugin):
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
         self._to = Template(settings, url=False)
+        self.new_path = self._to.text
         self._append_query = settings.flag("append_query") and self._to.has_query
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:

@@ -68,6 +68,7 @@ class PluginEntry:
         needs_provider: whether visitors sign in through the identity provider.
         prompts: whether the plugin can make a browser prompt for a password.
         rewrites: whether the plugin can change the request path.
+        new_path: the template of the path that the plugin gives to every request, or empty.
         upstream: the only upstream whose requests the plugin applies to, or empty.
         is_selective: the result of `admits_only_some`, which is too slow to call for each request.
         needs_credential: whether `admits` names a credential, which is also too slow to call.
@@ -80,6 +81,7 @@ class PluginEntry:
     needs_provider: bool = False
     prompts: bool = False
     rewrites: bool = False
+    new_path: str = ""
     upstream: str = ""
     is_selective: bool = False
     needs_credential: bool = False

@@ -21,8 +21,16 @@ from smartgw.routing.rules.document import (
     UrlUpstream,
 )
 from smartgw.routing.rules.index import MATCH_BUDGET, RouteIndex
-from smartgw.routing.rules.paths import VARIABLE, Segments, folded, interpretations, regex_input
+from smartgw.routing.rules.paths import (
+    VARIABLE,
+    Segments,
+    folded,
+    interpretations,
+    regex_input,
+    segments_of,
+)
 from smartgw.routing.rules.plugin_entry import NOBODY, PluginEntry
+from smartgw.routing.rules.relocation import Relocation, relocation_of
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 
 Servers = frozenset[tuple[str, str] | UpstreamUrl]
@@ -119,6 +127,24 @@ class Protection:
         self._has_any_stem = any(path.regex for path in paths) or any(
             VARIABLE in stem for stem in self._stems
         )
+        self._relocations: dict[bytes, list[Relocation]] = {}
+        self._unlocated: set[str] = set()
+        for route in routes:
+            if self._own[route.name] or route.name in self._closed:
+                self._locate(route)
+
+    def _locate(self, route: Route) -> None:
+        """Record the paths that a guarded route rewrites its own to, or that they are unknown."""
+        for match in route.matches:
+            moved = relocation_of(route, match, self._table.rules.plugins)
+            if not moved.template or moved.segments == folded(match.path.segments) != ():
+                continue
+            if route.name in self._closed and not _is_only_a_path(match):
+                continue  # it refuses some requests for a page, and other routes serve the rest
+            if moved.landmark:
+                self._relocations.setdefault(moved.landmark, []).append(moved)
+            else:
+                self._unlocated.add(route.name)
 
     def _refusal(self, route: Route) -> Reason | None:
         """Return how a route refuses all of its requests. A 5xx status is only an outage."""
@@ -151,9 +177,11 @@ class Protection:
         path, _, query = target.partition(b"?")
         if self._table.restricts_methods and (query or method == b"POST"):
             return True
-        if not (self._stems or self._has_any_stem):
+        if not (self._stems or self._has_any_stem or self._relocations):
             return False
         if b"%" in path or not path.isascii():
+            return True
+        if self._relocations and any(map(path.lower().__contains__, self._relocations)):
             return True
         if b"." not in path:
             return False
@@ -184,10 +212,13 @@ class Protection:
             yield from self._guards_at(self._find(received._replace(method=method)))
         if not self._has_guards_for(servers):
             return
+        for moved in self._relocations_at(sent_target, (received.method, *overrides), servers):
+            own = relocation_of(found.route, found.match, self._table.rules.plugins)
+            if not moved.is_opened_by(own, has_guards=bool(self._own[found.route.name])):
+                yield from self._guards_of(moved.route, found)
         aliases = self._without_extensions(received.target, found.match)
-        # A route for one exact path names the page that it publishes.
         path = found.match.path
-        is_published = is_rewritten and path.exact and path.regex is None and not path.names
+        is_one_page = path.exact and path.regex is None and not path.names
         if is_rewritten:
             aliases += [sent_target, *self._without_extensions(sent_target, None)]
         if len(aliases) * (1 + len(overrides)) > _MAX_LOOKUPS:
@@ -195,10 +226,11 @@ class Protection:
         for target in aliases:
             for method in (received.method, *overrides):
                 other = self._find_for(received._replace(method=method, target=target), servers)
-                if other is None or (is_published and not _selects_action(other.match)):
+                if other is None:
                     continue
-                # Cutting off an extension finds guarded paths, and "everything else" is none.
-                if target == sent_target or not _is_catch_all(other.match):
+                # "Everything else" names no page: it is not what an extension was added to, and
+                # a route for one exact path is an exception to it.
+                if not _is_catch_all(other.match) or (target == sent_target and not is_one_page):
                     yield from self._guards_at(other)
 
     def guards_for_other_apps(
@@ -216,14 +248,38 @@ class Protection:
         is_served_by_hosts = self._hosts <= self._servers[found.route.name]
         if not is_served_by_hosts and self._is_for_some_clients(page, self._hosts):
             raise PageClosed(Reason.NO_ROUTE)
+        for moved in self._relocations_at(page.target, (page.method, *overrides), self._hosts):
+            yield from self._guards_of(moved.route, found)
         for route in self._table.rules.routes:
             if route.name in self._closed or not self._hosts <= self._servers[route.name]:
                 continue
             # Nothing says which of the hosts' paths such a route stands in front of.
-            plugins = (*self._table.rules.plugins, *route.plugins)
-            is_relocated = any(plugin.name == "rewrite" for plugin in plugins)
-            if is_relocated or not is_served_by_hosts:
-                yield from (PageGuard(plugin, found) for plugin in self._own[route.name])
+            if route.name in self._unlocated or not is_served_by_hosts:
+                yield from self._guards_of(route, found)
+
+    def _relocations_at(
+        self, target: bytes, methods: Collection[bytes], servers: Servers
+    ) -> Iterator[Relocation]:
+        """Yield the rewrites of guarded routes that lead to a target. Raises PageClosed."""
+        if not self._relocations:
+            return
+        is_literal = self._table.rules.literal_paths
+        readings = (
+            [segments_of(target.partition(b"?")[0])] if is_literal else _interpretations(target)
+        )
+        used = {method.upper() for method in methods}
+        for path in {folded(segments) for segments in readings}:
+            text = b"/".join(path)
+            candidates = (
+                each for mark, moved in self._relocations.items() if mark in text for each in moved
+            )
+            for moved in candidates:
+                if (
+                    moved.includes(path, with_extensions=not is_literal)
+                    and not (moved.match.methods and used.isdisjoint(moved.match.methods))
+                    and not self._servers[moved.route.name].isdisjoint(servers)
+                ):
+                    yield moved
 
     def is_restricted(self, page: Page) -> bool:
         """Return whether only some visitors reach a page's route. Raises PageClosed."""
@@ -234,10 +290,13 @@ class Protection:
         return table.is_restricted(self._find(page), method, hostname, hostname, target)
 
     def _guards_at(self, found: FoundRoute) -> Iterator[PageGuard]:
-        name = found.route.name
-        if name in self._closed:
-            raise PageClosed(self._closed[name])
-        return (PageGuard(plugin, found) for plugin in (*self._shared, *self._own[name]))
+        yield from (PageGuard(plugin, found) for plugin in self._shared)
+        yield from self._guards_of(found.route, found)
+
+    def _guards_of(self, route: Route, found: FoundRoute) -> Iterator[PageGuard]:
+        if route.name in self._closed:
+            raise PageClosed(self._closed[route.name])
+        return (PageGuard(plugin, found) for plugin in self._own[route.name])
 
     def _find(self, page: Page) -> FoundRoute:
         method, hostname, target, lines, client = page
@@ -323,8 +382,8 @@ def _is_selective(match: RouteMatch) -> bool:
     return bool(match.clients or match.headers or match.cookies or match.query)
 
 
-def _selects_action(match: RouteMatch) -> bool:
-    return bool(match.methods or match.query)
+def _is_only_a_path(match: RouteMatch) -> bool:
+    return bool(match.path.segments) and match == RouteMatch(match.path, match.methods)
 
 
 def _is_catch_all(match: RouteMatch) -> bool:

@@ -40,11 +40,20 @@ def rewrite(to: str) -> list[Json]:
     return [{"rewrite": {"to": to}}]
 
 
+def moved(to: str, **match: Any) -> Json:
+    return route("moved", match or {"prefix": "/"}, plugins=rewrite(to))
+
+
+def guarded(to: str, **match: Any) -> Json:
+    return route("guarded", match, plugins=OFFICE + rewrite(to))
+
+
 def basic(password: str) -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"anna:{password}".encode()).decode()}
 
 
 ADMIN = route("admin", {"prefix": "/admin"}, plugins=OFFICE)
+INTERNAL = guarded("/internal{rest}", prefix="/admin")
 V1 = route("v1", {"prefix": "/v1"}, strip_path=True)
 API = route("api", {"prefix": "/api"}, to="orders", strip_path=True)
 DELETES = route("deletes", {"prefix": "/posts", "methods": ["DELETE"]}, plugins=OFFICE)
@@ -98,8 +107,47 @@ async def outcome(
         (
             [route("up", {"path": "/up"}, plugins=rewrite("/admin/health")), ADMIN],
             "GET /up",
+            "ip_denied",
+        ),
+        (
+            [moved("/admin/up", path="/up"), ADMIN, route("x", {"path": "/admin/up"})],
+            "GET /up",
             ADMITTED,
         ),
+        ([moved("/healthz", path="/up"), REST | {"plugins": OFFICE}], "GET /up", ADMITTED),
+        ([INTERNAL, REST], "GET /internal/users", "ip_denied"),
+        ([INTERNAL, REST], "GET /internal", "ip_denied"),
+        ([INTERNAL, REST], "GET //%49nternal;a/users", "ip_denied"),
+        ([INTERNAL, REST], "GET /internal.json", "ip_denied"),
+        ([INTERNAL, REST], "GET /internals", ADMITTED),
+        ([INTERNAL, REST], "GET /docs/internal", ADMITTED),
+        ([INTERNAL, REST | {"to": "legacy"}], "GET /internal", ADMITTED),
+        ([INTERNAL, V1], "GET /v1/internal/users", "ip_denied"),
+        ([INTERNAL, moved("/internal{rest}", prefix="/a")], "GET /a/users", "ip_denied"),
+        ([INTERNAL, moved("/{page}", path="/a/{page}")], "GET /a/internal", "ip_denied"),
+        ([INTERNAL, moved("/internal/up", path="/admin/up")], "GET /admin/up", ADMITTED),
+        ([INTERNAL, route("up", {"path": "/internal/up"})], "GET /internal/up", ADMITTED),
+        ([guarded("/admin{path}", hostnames=["admin.example"]), REST], "GET /admin/a", "ip_denied"),
+        ([guarded("/a/{1}", regex="/admin/(.*)"), REST], "GET /a/users", "ip_denied"),
+        ([guarded("/u/{id}/ban", path="/ban/{id}"), REST], "GET /u/1/ban", "ip_denied"),
+        ([guarded("/u/{id}/ban", path="/ban/{id}"), REST], "GET /u/1", ADMITTED),
+        ([guarded("/u/{id}", path="/b/{id}"), REST], "GET /u/1/photo", ADMITTED),
+        ([guarded("/a/{f}", regex="/b/(?P<f>.*)"), REST], "GET /a/x/y", "ip_denied"),
+        ([guarded("/stats", path="/admin"), REST], "GET /stats/", "ip_denied"),
+        ([guarded("/stats", path="/admin"), REST], "GET /stats/public", ADMITTED),
+        ([guarded("/a{rest}", prefix="/b", methods=["PUT"]), REST], "PUT /a", "ip_denied"),
+        ([guarded("/a{rest}", prefix="/b", methods=["PUT"]), REST], "GET /a", ADMITTED),
+        ([guarded("/a{path}", prefix="/admin"), moved("/a{path}")], "GET /users", ADMITTED),
+        ([guarded("/a{path}", regex="/admin.*"), moved("/a{path}")], "GET /users", ADMITTED),
+        (
+            [guarded("/a{path}", prefix="/b"), moved("/a{rest}", prefix="/c")],
+            "GET /c/b",
+            "ip_denied",
+        ),
+        ([guarded("/index.html", prefix="/admin"), moved("/index.html")], "GET /a", ADMITTED),
+        ([guarded("/index.php?p=admin", prefix="/admin"), REST], "GET /index.php", ADMITTED),
+        ([guarded("/", prefix="/admin"), REST], "GET /", ADMITTED),
+        ([ADMIN | {"strip_path": True}, REST], "GET /users", ADMITTED),
         ([V1, ADMIN, route("up", {"path": "/admin/up"})], "GET /v1/admin/up", ADMITTED),
         ([ADMIN, REST], "GET /admin.json", "ip_denied"),
         ([ADMIN, REST], "GET /admin%2Ejson", "ip_denied"),
@@ -154,6 +202,14 @@ async def test_a_detour_within_an_app(routes: list[Json], request_line: str, exp
             "GET /api/users",
             "ip_denied",
         ),
+        ({"rules": rules(INTERNAL, REST)}, "GET /api/internal/users", "ip_denied"),
+        ({"rules": rules(INTERNAL, REST)}, "GET /api/list", ADMITTED),
+        (
+            {"rules": rules(ADMIN, REST, plugins=rewrite("/a{path}"))},
+            "GET /api/a/admin",
+            "ip_denied",
+        ),
+        ({"rules": rules(guarded("/?p=admin", prefix="/admin"), REST)}, "GET /api", "ip_denied"),
         ({"rules": {"plugins": [{"unknown": {}}]}}, "GET /api", "not_ready"),
     ],
 )
@@ -165,6 +221,22 @@ async def test_a_route_to_another_app(orders: Json, request_line: str, expected:
     assert await outcome(gateway, "front", "GET /admin") == ADMITTED
     if expected == "ip_denied":
         assert await outcome(gateway, "front", request_line, STAFF) == ADMITTED
+
+
+@pytest.mark.parametrize(
+    ("admin", "refusal"),
+    [(ADMIN, "ip_denied"), (route("admin", {"prefix": "/admin"}, to="denied"), "not_allowed")],
+)
+async def test_guards_follow_a_rewrite_of_the_whole_app(admin: Json, refusal: str) -> None:
+    gateway = InProcessProxy()
+    old = moved("/a{rest}", prefix="/old")
+    gateway.put_app("orders", rules=rules(admin, old, REST, plugins=rewrite("/a{path}")))
+    gateway.put_app("front", rules=rules(API))
+    assert await outcome(gateway, "orders", "GET /old/admin") == refusal
+    assert await outcome(gateway, "front", "GET /api/a/admin") == refusal
+    for path in ("/old/users", "/a/admin", "/users/admin"):
+        assert await outcome(gateway, "orders", f"GET {path}") == ADMITTED
+    assert await outcome(gateway, "front", "GET /api/a/users") == ADMITTED
 
 
 async def test_an_override_header_meets_the_other_apps_guard() -> None:
