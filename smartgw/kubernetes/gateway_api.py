@@ -328,7 +328,13 @@ def _route_verdicts(
         error = Invalid(rules.invalid[0].reason, f"No rule is valid: {errors}.")
     message = " ".join(dict.fromkeys(entry.message for entry in refusals))
     message = f"The route is accepted only for some of its hostnames. {message}" if refusals else ""
-    yield condition(source, position, "Accepted", error, message or "The route is accepted.")
+    message = message or "The route is accepted."
+    if rules.mistakes and error is None:
+        # Refusing the rule would close paths that it serves today.
+        mistakes = "; ".join(dict.fromkeys(rules.mistakes))
+        message += f" It misses requests that it seems to cover: {mistakes}"
+        yield ObjectCondition(source, position, "Warning", False, "Misspelled", mistakes)
+    yield condition(source, position, "Accepted", error, message)
     unresolved = None
     if rules.unresolved:
         message = " ".join(dict.fromkeys(entry.message for entry in rules.unresolved))

@@ -22,6 +22,7 @@ from smartgw.kubernetes.route_filters import (
     rewritten_host,
     unsupported,
 )
+from smartgw.routing.rules.mistakes import path_regex_mistake, value_regex_mistake
 from smartgw.routing.rules.reader import MAX_WEIGHT
 from smartgw.routing.rules.regex import Regex
 
@@ -43,12 +44,14 @@ class RouteRules:
         ranked: one entry for each match. The matches of an invalid rule refuse their requests.
         invalid: the error of each invalid rule, by position.
         unresolved: the errors of the references.
+        mistakes: describes each valid expression that misses what its author plainly meant.
         has_valid_rule: also True for a route without rules.
     """
 
     ranked: list[tuple[Rank, Rule]] = field(default_factory=list)
     invalid: dict[int, Invalid] = field(default_factory=dict)
     unresolved: list[Invalid] = field(default_factory=list)
+    mistakes: list[str] = field(default_factory=list)
     has_valid_rule: bool = True
 
 
@@ -93,6 +96,11 @@ def translate_rules(
             # The API server validates routes, but its CRDs may be newer than this code.
             result.invalid[position] = unsupported(f"the rule cannot be read ({error!r})")
         else:
+            result.mistakes += (
+                f"rules[{position}]: the expression for {name or 'the path'} {mistake}"
+                for name, regex in _expressions(rule)
+                if (mistake := _mistake(regex, is_path=name is None))
+            )
             for number, entry in enumerate(matches):
                 served = Rule(source, (position, number), entry.match, targets, plugins)
                 if preflight_plugins:
@@ -113,6 +121,11 @@ def _expressions(rule: Fields) -> Iterator[tuple[str | None, str | None]]:
         for entry in (match.get("path") or {}, *values):
             if entry.get("type") == "RegularExpression":
                 yield entry.get("name"), entry.get("value")
+
+
+@lru_cache(maxsize=4_096)  # every change translates all routes again
+def _mistake(regex: str | None, *, is_path: bool) -> str:
+    return (path_regex_mistake if is_path else value_regex_mistake)(regex or "")
 
 
 def _preflight_match(match: Match) -> Match:

@@ -145,6 +145,7 @@ class ObjectStatuses:
         failure = self._failures.get(manifest.source)
         pending = []
         for position, verdicts in self._verdicts.get(manifest.source, {}).items():
+            verdicts = [entry for entry in verdicts if entry.type != "Warning"]  # only an Event
             if failure is not None:
                 verdicts = [entry for entry in verdicts if entry.type != "PartiallyInvalid"]
                 if failure.reason == GUARD_NOT_ENFORCED:

@@ -240,6 +240,19 @@ def test_the_shortest_timeout_is_rounded_up(timeouts: Object, seconds: int) -> N
     assert not compile_site(cluster.sites["*"], cluster.policy).failures
 
 
+@pytest.mark.parametrize(("expression", "is_named"), [("^/admin", True), ("^/admin.*", False)])
+def test_an_expression_that_misses_its_requests_is_named(expression: str, is_named: bool) -> None:
+    match = {"path": {"type": "RegularExpression", "value": expression}}
+    cluster = Cluster(gateway(), route("r", {"match": match, "to": "a"}))
+    assert cluster.rules()[0].match.regex == expression
+    assert not compile_site(cluster.sites["*"], cluster.policy).failures
+    conditions = {each["type"]: each for each in cluster.status("r")["parents"][0]["conditions"]}
+    assert conditions.keys() == {"Accepted", "ResolvedRefs"}
+    assert conditions["Accepted"]["status"] == "True"
+    assert ("write ^/admin.*" in conditions["Accepted"]["message"]) == is_named
+    assert any(each.type == "Warning" for each in cluster.translation.verdicts) == is_named
+
+
 def test_the_older_kind_of_route_keeps_a_hostname() -> None:
     cluster = Cluster(
         gateway(),
