@@ -34,29 +34,32 @@ def may_repeat(request: RequestHead) -> bool:
     return is_read and _SOCKET_IO_POLL.search(request.target) is None
 
 
-async def compare(old: AppPool, new: AppPool, *, url: str, timeout: float) -> list[ComparedRead]:
+async def compare(
+    old: AppPool | None, new: AppPool, *, url: str, timeout: float
+) -> list[ComparedRead]:
     """Try a new version with reads until the verdict is certain, and return the finished ones.
 
     Args:
-        old: The pool that is serving the visitors.
+        old: The pool that is serving the visitors, if there is an old version.
         url: The app's public URL, or "" if it has none.
         timeout: Seconds that the new version has for each read. Its first page may be slow.
     """
     assert new.provider is not None
     comparison = _Comparison(old, new, timeout)
     # Visitors may use another of the app's hostnames, and the app may allow only that one.
-    host = old.served_host.decode("latin-1") or urlsplit(url).netloc or new.provider.own_host
+    served_host = "" if old is None else old.served_host.decode("latin-1")
+    host = served_host or urlsplit(url).netloc or new.provider.own_host
     try:
         comparison.request_home_page(host)
-        if old.ready and not (old.http2 or new.http2):
-            await comparison.copy_reads()
+        if old is not None and old.ready and not (old.http2 or new.http2):
+            await comparison.copy_reads(old)
         return await comparison.finish()
     finally:
         await cancel_and_wait(*comparison.tasks)
 
 
 class _Comparison:
-    def __init__(self, old: AppPool, new: AppPool, timeout: float) -> None:
+    def __init__(self, old: AppPool | None, new: AppPool, timeout: float) -> None:
         self.tasks: list[asyncio.Task[ComparedRead]] = []
         self._old = old
         self._new = new
@@ -69,12 +72,12 @@ class _Comparison:
     def request_home_page(self, host: str) -> None:
         self._start("/", lambda version, limit: get_home_page(version, host, limit), is_own=True)
 
-    async def copy_reads(self) -> None:
-        self._old.on_served = self._copy
+    async def copy_reads(self, old: AppPool) -> None:
+        old.on_served = self._copy
         try:
             await wait_at_most(self._has_enough, COPY_SECONDS)
         finally:
-            self._old.on_served = None
+            old.on_served = None
 
     async def finish(self) -> list[ComparedRead]:
         while True:
@@ -111,7 +114,7 @@ class _Comparison:
         async def read() -> ComparedRead:
             new, old = await send(self._new, self._timeout), None
             # Even after a visitor's success, because something that both use may have failed since.
-            if not new.is_good:
+            if not new.is_good and self._old is not None:
                 old = await send(self._old, min(self._timeout, OLD_VERSION_TIMEOUT))
             return ComparedRead(path=path, new=new, old=old, is_own=is_own)
 

@@ -26,29 +26,27 @@ class Checks:
 
     Attributes:
         timeout: How many seconds it has to pass its health check, and then to answer a read.
-        skip: Whether it is accepted without any check.
         skip_comparison: Whether its health check is enough.
         url: The app's public URL, or "" if it has none.
     """
 
     timeout: float = DEPLOY_TIMEOUT
-    skip: bool = False
     skip_comparison: bool = False
     url: str = ""
 
 
-async def verify(old: AppPool, new: AppPool, checks: Checks, say: Callable[[str], None]) -> None:
-    """Return once a version may get all requests. Raises BrokenVersion."""
-    if not checks.skip:
+async def verify(
+    old: AppPool | None, new: AppPool, checks: Checks, say: Callable[[str], None]
+) -> None:
+    """Return once a version may get all requests. Raises BrokenVersion.
+
+    Without an `old` version, the new one is judged as if the old one were down.
+    """
+    await _require_health(new, checks.timeout, say)
+    if not checks.skip_comparison:
+        await _require_good_answers(old, new, checks, say)
+        # A cold version may still be too busy with those reads to pass its health check.
         await _require_health(new, checks.timeout, say)
-        if not checks.skip_comparison:
-            await _require_good_answers(old, new, checks, say)
-            # A cold version may still be too busy with those reads to pass its health check.
-            await _require_health(new, checks.timeout, say)
-    if not (new.ready or checks.skip):
-        assert new.provider is not None
-        address = new.provider.address
-        raise BrokenVersion(f"the new version at {address} passed its check only briefly")
 
 
 async def _require_health(new: AppPool, timeout: float, say: Callable[[str], None]) -> None:
@@ -59,13 +57,13 @@ async def _require_health(new: AppPool, timeout: float, say: Callable[[str], Non
 
 
 async def _require_good_answers(
-    old: AppPool, new: AppPool, checks: Checks, say: Callable[[str], None]
+    old: AppPool | None, new: AppPool, checks: Checks, say: Callable[[str], None]
 ) -> None:
     provider = new.provider
     assert provider is not None
     has_health_check = provider.check is not None
     seen = "has passed its health check" if has_health_check else "accepts connections"
-    say(f"{provider.address} {seen}. Trying it with reads, while the old version serves.")
+    say(f"{provider.address} {seen}. Trying it with reads, whose answers no visitor sees.")
     timeout = max(checks.timeout, provider.check_timeout)
     reads = await compare(old, new, url=checks.url, timeout=timeout)
     verdict = decide(reads, has_health_check=has_health_check)

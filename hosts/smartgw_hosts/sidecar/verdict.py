@@ -52,7 +52,8 @@ class ComparedRead:
 
     Attributes:
         path: Without the query, which may contain a token.
-        old: The old version's answer afterward. None if the new version's answer was good.
+        old: The old version's answer afterward. None if the new version's answer was good, or
+            there is no old version.
         is_own: Whether the host made the request up, instead of copying a visitor's.
     """
 

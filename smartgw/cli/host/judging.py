@@ -4,8 +4,8 @@ import asyncio
 import json
 import sys
 from collections.abc import Sequence
-from contextlib import closing
-from dataclasses import asdict, replace
+from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict
 from typing import Final
 
 from smartgw.cli.host.options import Host
@@ -35,38 +35,36 @@ def require_good_version(
     earlier = installed_roles().get(service.host_id)
     old_apps = set(earlier.apps if earlier else ())
     new_apps = set(Role.of(host.options).apps)
-    has_old_version = is_running and bool(old_apps & new_apps)
     checks = Checks(
         timeout=host.options.deploy_timeout,
-        skip_comparison=host.options.skip_comparison or not has_old_version,
+        skip_comparison=host.options.skip_comparison,
         url=app_url,
     )
     request = Request(host_id=host.id, options=upstream_options(read_options(unit)), checks=checks)
     mounts = {line for line in unit.splitlines() if line.startswith("BindReadOnlyPaths=")}
     sees_new_files = mounts <= set(previous.splitlines())
     # The reads of an app's visitors must not reach a server that is only for other apps.
-    may_copy_reads = old_apps <= new_apps
+    may_copy_reads = bool(old_apps) and old_apps <= new_apps
     try:
-        can_ask = is_running and sees_new_files and may_copy_reads
+        can_ask = sees_new_files and may_copy_reads
         if not (can_ask and _ask_service(service, host, request)):
-            old_options = upstream_options(read_options(previous))
-            asyncio.run(_judge_here(old_options if has_old_version else request.options, request))
+            old_options = upstream_options(read_options(previous)) if old_apps & new_apps else None
+            asyncio.run(_judge_here(old_options, request))
     except BrokenVersion as error:
         address = dict(read_options(previous)).get("to")
         outcome = f"Requests still go to {address}" if is_running else "Nothing has changed"
         raise CommandError(f"{error}. {outcome}") from None
 
 
-async def _judge_here(old_options: Sequence[tuple[str, str]], request: Request) -> None:
+async def _judge_here(old_options: Sequence[tuple[str, str]] | None, request: Request) -> None:
     """Judge a version without any visitor's read. Raises BrokenVersion."""
-    with closing(pool_from(request.options)) as new:
-        try:
-            old = pool_from(old_options)
-        except ValueError:  # a file that only the old version needs has been removed
-            await verify(new, new, replace(request.checks, skip_comparison=True), say)
-        else:
-            with closing(old):
-                await verify(old, new, request.checks, say)
+    with ExitStack() as pools:
+        new = pools.enter_context(closing(pool_from(request.options)))
+        old = None
+        if old_options is not None:
+            with suppress(ValueError):  # a file that only the old version needs has been removed
+                old = pools.enter_context(closing(pool_from(old_options)))
+        await verify(old, new, request.checks, say)
 
 
 def _ask_service(service: Service, host: Host, request: Request) -> bool:

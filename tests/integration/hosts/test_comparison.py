@@ -263,6 +263,17 @@ async def test_a_broken_version_can_be_replaced_but_not_without_evidence(host, o
     assert "answered no read well" in await host.deploy(answering(500))
 
 
+async def test_a_version_that_replaces_nothing_must_still_answer(host):
+    async def deploy(page):
+        provider = await host.version(page)
+        new = AppPool(provider.address.host, provider.address.port, provider=provider)
+        await verify(None, new, Checks(), host.said.append)
+
+    await deploy(answering(404))
+    with pytest.raises(BrokenVersion, match="/ got status 500 from the new version; see"):
+        await deploy(answering(500))
+
+
 async def test_skipping_the_comparison_keeps_the_health_check(host):
     await host.serve(answering(200))
     assert await host.deploy(answering(500), check="/healthz", skip_comparison=True) == ""

@@ -234,6 +234,13 @@ def test_a_quiet_apps_broken_version_is_rejected_unless_the_comparison_is_skippe
     assert "skip-comparison" not in site.service.unit.read_text()
 
 
+def test_a_stopped_host_does_not_accept_a_broken_version(site: Site) -> None:
+    site.manager.stop()
+    assert site.deploy(site.version("v2", page=fail).address) == 1
+    assert site.deploy(site.version("v3").address) == 0
+    wait_until(lambda: site.visit() == "v3")
+
+
 def test_a_version_whose_pages_hang_is_rejected(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
