@@ -43,6 +43,7 @@ from smartgw_hosts.sidecar.replies import (
     iter_headers,
     local_reply,
 )
+from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
     BUFFER_BYTES,
@@ -81,7 +82,7 @@ class Reading(Enum):
     HEAD_AFTER_EMPTY_LINE = auto()
     """Parse a request head after the one empty line that may precede it (RFC 9112 2.2)."""
     BODY = auto()
-    """Pass the request body to the app."""
+    """Pass the request body to the app, or collect it first if it is an upload."""
     CHALLENGE = auto()
     """Collect the body of a challenge, which the sidecar answers itself."""
     DISCARD = auto()
@@ -111,6 +112,7 @@ class Registry(Protocol):
 
     stopping: bool
     pool: AppPool
+    uploads: UploadBudget
     responder: ChallengeResponder
     guard: WriteGuard | None
 
@@ -184,6 +186,7 @@ class HttpConnection(SidecarConnection):
         self._body = body_parser(0)
         self._challenge = bytearray()
         self._verdict: Accept | NotOwner = Accept.SURE  # from the write guard
+        self._upload: Upload | None = None
         self._app: AppConnection | None = None
         self._connecting: asyncio.Task[AppConnection] | None = None
         self._framing = 0  # the response body's length or framing
@@ -353,12 +356,13 @@ class HttpConnection(SidecarConnection):
             return False
         self._update_deadline()
         pool = self._registry.pool.for_request(request)
-        idle_connection = pool.take()
-        if idle_connection is not None:
-            self._send_to_app(idle_connection)
-        else:
-            self._connecting = asyncio.create_task(pool.connect())
-            self._connecting.add_done_callback(self._on_connected)
+        if request.length:
+            self._upload = self._registry.uploads.begin(pool, request, raw)
+        if self._upload is None:
+            self._forward(pool)
+        elif request.expect:
+            request.expect = False  # so that the app's own 100 is dropped
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return True
 
     def _register_first_request(self, *, proven: bool) -> bool:
@@ -368,6 +372,8 @@ class HttpConnection(SidecarConnection):
         return self._accepted
 
     def _read_body(self) -> bool:
+        if self._upload is not None and self._upload.is_collecting:
+            return self._collect(self._upload)
         if self._app is None and self._reading is Reading.BODY:
             return False  # still connecting to the app
         payload, end = self._body.feed_batch(self._input, self._offset)
@@ -380,6 +386,16 @@ class HttpConnection(SidecarConnection):
             self._app.send_body(payload)
         self._body_progress()
         return self._request is not None and self._scheduled is None
+
+    def _collect(self, upload: Upload) -> bool:
+        payload, end = self._body.feed_batch(self._input, self._offset)
+        self._consume(end)
+        has_room = upload.add(payload)
+        if self._body.done or not has_room:
+            upload.is_collecting = False
+            self._update_deadline()
+            self._forward(upload.pool)
+        return self._request is not None
 
     def _body_progress(self) -> None:
         """Finish the request if its body has ended."""
@@ -407,10 +423,21 @@ class HttpConnection(SidecarConnection):
 
     # --- the app
 
+    def _forward(self, pool: AppPool) -> None:
+        """Send the request over an idle connection, or else over a new one."""
+        idle_connection = pool.take()
+        if idle_connection is not None:
+            self._send_to_app(idle_connection)
+        else:
+            self._connecting = asyncio.create_task((self._upload or pool).connect())
+            self._connecting.add_done_callback(self._on_connected)
+
     def _send_to_app(self, app: AppConnection) -> None:
         assert self._request is not None
-        self._app = app
         app.send_request(self, self._request, _request_to_app(self._raw_head, self._request))
+        self._app = app  # only now, so that no later part of the body overtakes the collected one
+        if self._upload is not None:
+            self._upload.send_to(app)
         if self._client_full:
             app.hold(True)
         if self._reading is Reading.BODY and self._body.done:
@@ -435,6 +462,9 @@ class HttpConnection(SidecarConnection):
     def _drop_app(self, *, clean: bool = False) -> None:
         """Release the connection to the app. `clean`: request and response were complete."""
         self._app_full = False
+        if self._upload is not None:
+            self._upload.release()
+            self._upload = None
         if self._connecting is not None:
             self._connecting.cancel()
             self._connecting = None
@@ -444,6 +474,8 @@ class HttpConnection(SidecarConnection):
 
     def on_app_full(self, full: bool) -> None:
         self._app_full = full
+        if not full and self._upload is not None:
+            self._upload.release()
         self._update_deadline()
         self._advance()
 

@@ -23,6 +23,7 @@ from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
+from smartgw_hosts.sidecar.uploads import UploadBudget
 from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
@@ -165,6 +166,7 @@ class Sidecar:
         # Writes cannot be identified in unparsed traffic.
         self.guard = None if raw or http2 else guard
         self.pool = pool_for(to, deployments, provider, http2=http2)
+        self.uploads = UploadBudget()
         self._on_app = on_app
         self.stopping = False
         self._listen = listen

@@ -293,6 +293,7 @@ class AppConnection(asyncio.Protocol):
         self._pool = pool
         self._client: Client | None = None
         self._request: RequestHead | None = None
+        self._number = 0  # the position of the request among those of the pool
         self._head = b""
         self._input = b""
         self._offset = 0  # offset of the unprocessed input
@@ -327,6 +328,7 @@ class AppConnection(asyncio.Protocol):
         """Send a request head. The response goes to `client`."""
         self._client = client
         self._request = request
+        self._number = self._pool.last_sent = self._pool.last_sent + 1
         self._head = head
         self._body = None
         self._until_close = False
@@ -490,6 +492,7 @@ class AppConnection(asyncio.Protocol):
         if response.status in HOST_REJECTIONS:
             self._pool.suspect_host_header(self._request.authority.decode("latin-1"))
         if response.status >= 200:
+            self._pool.last_answered = self._number
             self._body = body_parser(response.length)
             self._until_close = response.length == UNTIL_CLOSE
             self._keep_alive = response.keep_alive and self._request.version == HTTP_11
@@ -628,6 +631,7 @@ class AppPool:
         first_result: set after the first result of `watch`.
         served_host: the Host header of the latest request that got status 2xx or 304, or empty.
         on_served: called with each such request, and with its head as given to `send_request`.
+        last_sent, last_answered: serial numbers of the latest request sent and answered.
         provider: rewrites requests, or None.
         http2: whether the app speaks HTTP/2.
         tls: the TLS context, or None for plaintext.
@@ -658,6 +662,7 @@ class AppPool:
         self.logs_state = True
         self.first_result = asyncio.Event()
         self.served_host = b""
+        self.last_sent = self.last_answered = 0
         self.on_served: Callable[[RequestHead, bytes], None] | None = None
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
@@ -770,6 +775,7 @@ class AppPool:
         passed_before = False
         while True:
             due = time.monotonic() + CHECK_INTERVAL
+            sent, answered = self.last_sent, self.last_answered
             try:
                 failure = await health_failure(self.dial, self.provider, self._warn_of_redirect)
             except OSError as error:
@@ -777,6 +783,11 @@ class AppPool:
                     await asyncio.sleep(CHECK_INTERVAL)
                     continue
                 failure = _connect_failure(error)
+            # An app that is still answering earlier requests has not reached the check yet.
+            is_queued = self.last_answered != answered and self.last_answered <= sent
+            if self.up and is_queued and failure is not None and failure.reason == APP_UNRESPONSIVE:
+                streak = 0
+                continue
             passed = failure is None
             if passed != passed_before:
                 streak = 0

@@ -28,6 +28,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import is_address
 from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.uploads import UploadBudget
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory, use_bbr_if_distant
@@ -158,6 +159,7 @@ class TunnelClient(ABC):
         self.guard = options.get("guard")
         self._notified_guard = self.guard
         self.windows = WindowBudget()
+        self.uploads = UploadBudget()
         self._gateways = [parse_address(url) for url in options["gateways"]]
         self.attempted_url = ""
         """The URL that answered the last `attempt`."""

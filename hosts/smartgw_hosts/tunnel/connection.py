@@ -29,6 +29,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
 from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS, request_seconds, stream_seconds
 from smartgw_hosts.sidecar.replies import error_headers
+from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
 from smartgw_hosts.sidecar.upstream import (
     BOUNDS,
     SIDECAR_HEADERS,
@@ -122,6 +123,7 @@ class TunnelOwner(Protocol):
     containers: Containers | None
     guard: WriteGuard | None
     windows: WindowBudget
+    uploads: UploadBudget
 
     def alternates_listed(self, alternates: Mapping[str, list[Address]]) -> None:
         """Handle the result of `read_alternates`."""
@@ -387,6 +389,7 @@ class TunneledRequest:
         "_response",
         "_trailers",
         "_tunnel",
+        "_upload",
         "_window",
         "container",
         "held",
@@ -417,6 +420,7 @@ class TunneledRequest:
         self._done = False  # the entire request has arrived
         self._key = b""
         self._pending: list[bytes] = []
+        self._upload: Upload | None = None
         self._relay: PipeEnd | None = None
         self._request: RequestHead | None = None
         self._app_head: Any = None  # the request head for the app, in its HTTP version
@@ -496,10 +500,20 @@ class TunneledRequest:
         else:
             self._app_head = head
             pool = pool.for_request(request)
+            # A container that is being replaced waits only for the requests that it has received.
+            if not done and not self.container:
+                self._upload = self._owner.uploads.begin(pool, request, head)
         if done:
             self._tunnel.ready.append((self, pool))
-        else:
+        elif self._upload is None:
             self.forward(pool)  # the body may follow in the same read
+        elif request.expect:
+            self.on_headers(((b":status", b"100"),), False)
+            request.expect = False  # so that the app's own 100 is dropped
+
+    def _forward_upload(self, upload: Upload) -> None:
+        upload.is_collecting = False
+        self.forward(upload.pool)
 
     def forward(self, pool: AppPool | Http2AppPool) -> None:
         """Send the request over an idle connection, or else over a new one."""
@@ -508,7 +522,7 @@ class TunneledRequest:
             self._send_to_app(idle_connection)
             return
         self.paused = True  # hold back the body until the app is connected
-        connecting: Any = pool.connect()
+        connecting: Any = pool.connect() if self._upload is None else self._upload.connect()
         self._connecting = self._tunnel.loop.create_task(connecting)
         self._connecting.add_done_callback(self._on_connected)
 
@@ -523,6 +537,8 @@ class TunneledRequest:
             self._app.send_body(payload)
         elif self._connecting is not None:
             self._pending.append(payload)
+        elif self._upload is not None and not self._upload.add(payload):
+            self._forward_upload(self._upload)
         self._tunnel.consume(self, len(payload))
         if done:
             self.take_end([])
@@ -546,6 +562,8 @@ class TunneledRequest:
             self._trailers = trailers
             if self._app is not None:
                 self._app.send_end(trailers)
+            elif self._upload is not None and self._upload.is_collecting:
+                self._forward_upload(self._upload)
 
     def _handle_replica_list(self, body: bytes) -> None:
         try:
@@ -647,6 +665,8 @@ class TunneledRequest:
         app.send_request(self, self._request, self._app_head)
         if self._blocked:
             app.hold(True)
+        if self._upload is not None:
+            self._upload.send_to(app)
         pending, self._pending = self._pending, []
         for payload in pending:
             app.send_body(payload)
@@ -656,6 +676,9 @@ class TunneledRequest:
             self._tunnel.resume(self)
 
     def _drop_app(self, *, clean: bool) -> None:
+        if self._upload is not None:
+            self._upload.release()
+            self._upload = None
         if self._connecting is not None:
             self._connecting.cancel()
             self._connecting = None
@@ -757,6 +780,8 @@ class TunneledRequest:
         if full:
             self.paused = True
         else:
+            if self._upload is not None:
+                self._upload.release()
             self._tunnel.resume(self)
 
     def _send_local_reply(self, status: int, body: bytes, *lines: bytes) -> None:

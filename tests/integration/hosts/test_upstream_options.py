@@ -9,6 +9,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -174,6 +175,35 @@ def test_an_unhealthy_app_gets_no_traffic(failure: str) -> None:
             assert get(running, "/late") == 502
         assert "fails its health check" in run_check(provider).text
         assert {request.raw_target for request in app.requests} == {b"/", b"/healthz"}
+
+
+@pytest.mark.usefixtures("fast_checks")
+def test_a_check_that_waits_in_a_moving_queue_does_not_fail() -> None:
+    """The app answers one queued request during each check, and then freezes."""
+    is_busy = threading.Event()
+    turns = threading.Semaphore(0)
+    reported: list[bool] = []
+    timed_out: list[Request] = []
+
+    def respond(connection: Connection, request: Request) -> None:
+        if request.raw_target != b"/healthz":
+            turns.acquire(timeout=WAIT_TIMEOUT)
+        elif is_busy.is_set():
+            timed_out.append(request)
+            turns.release()
+            return
+        connection.reply()
+
+    with closing(Upstream(per_request(respond))) as app, ThreadPoolExecutor(3) as pool:
+        provider = Provider(read_app_address(app.address), check="/healthz", check_timeout=0.5)
+        with sidecar(app.port, provider=provider, on_app=reported.append) as running:
+            wait_until(lambda: reported[-1])
+            visits = [pool.submit(get, running) for _ in range(3)]
+            wait_until(lambda: sum(each.raw_target == b"/" for each in app.requests) == 3)
+            is_busy.set()
+            assert [visit.result() for visit in visits] == [200] * 3
+            wait_until(lambda: not reported[-1])
+            assert len(timed_out) >= 3 + upstream.CHECK_STREAK
 
 
 def test_the_health_check_looks_like_a_forwarded_request() -> None:
