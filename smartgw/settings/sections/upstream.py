@@ -57,7 +57,8 @@ class UpstreamConfig(Section):
         description=(
             "Seconds for which requests that nothing else can serve wait for a restarting app or "
             "host. While an app moves, its writes wait 10 seconds longer, which covers the move "
-            "itself. With 0, requests wait only for a tunnel that is reconnecting."
+            "itself. For a busy app, they wait as long as its timeout allows. "
+            "With 0, requests wait only for a tunnel that is reconnecting."
         ),
     )
     url_check_interval: Seconds = Field(
