@@ -86,7 +86,7 @@ _globs = st.one_of(
     .filter(lambda glob: glob != (b"", b"")),
 )
 _selectors = st.builds(HostSubset, version=_globs, region=_globs)
-_exclusions = st.lists(_selectors, max_size=4).map(tuple)
+_exclusions = st.lists(_selectors, max_size=16).map(tuple)
 _texts = st.text(st.characters(exclude_categories=("Cs", "Cc")), max_size=256)
 _tokens = st.builds(
     ForwardToken,
