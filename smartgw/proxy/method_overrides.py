@@ -32,9 +32,15 @@ def _name(escape: str) -> str:
 
 
 class _Syntax:
-    """How one media type writes the field. `value` follows `name`, and has the method as group."""
+    """How one media type writes the field.
 
-    def __init__(self, name: str, value: str) -> None:
+    Attributes:
+        value: follows `name`, and has the method as group.
+        clues: in lowercase. Every match of `name` has one, and they are much faster to find.
+    """
+
+    def __init__(self, name: str, value: str, clues: tuple[bytes, ...]) -> None:
+        self.clues = clues
         self.name = re.compile(name.encode(), re.IGNORECASE)
         self.value = re.compile(value.encode(), re.DOTALL)
 
@@ -42,15 +48,20 @@ class _Syntax:
 _URL_ESCAPE: Final = "%"
 _JSON_ESCAPE: Final = r"\\u00"
 _URL_ENCODED: Final = _Syntax(
-    rf"(?:[&;+ ]|%20){_name(_URL_ESCAPE)}(?=[=\[\]]|%5[bd]|%00)", r"=([^&;]{0,128})[&;]"
+    rf"(?:[&;+ ]|%20){_name(_URL_ESCAPE)}(?=[=\[\]]|%5[bd]|%00)",
+    r"=([^&;]{0,128})[&;]",
+    (b"method", b"%", b"\\"),
 )
 _MULTIPART: Final = _Syntax(
     rf"""(?:[;:]\s{{0,256}}name\*?\s{{0,256}}=|content-id:)[\s"']{{0,256}}(?:[\w-]{{1,16}}'\w{{0,8}}')?"""
     rf"{_name(_URL_ESCAPE)}(?![\w-])",
     r".{0,512}?\r\n\r\n([^\r]{0,128})\r\n--",
+    (b"name", b"content-id:"),
 )
 _JSON: Final = _Syntax(
-    rf'"{_name(_JSON_ESCAPE)}"', r'\s{0,256}(?::\s{0,256}"([^"]{0,128})"|[,}\]])'
+    rf'"{_name(_JSON_ESCAPE)}"',
+    r'\s{0,256}(?::\s{0,256}"([^"]{0,128})"|[,}\]])',
+    (b"method", b"\\"),
 )
 
 
@@ -73,7 +84,10 @@ class FormScanner:
         count = len(self.methods)
         text = self._tail + payload + (b"&" if is_last else b"")
         self._tail = text[-2 * _MAX_FIELD_BYTES :]
+        lowered = text.lower()
         for syntax in self._syntaxes:
+            if not any(clue in lowered for clue in syntax.clues):
+                continue
             for name in syntax.name.finditer(text):
                 if ANY_METHOD in self.methods:
                     break
