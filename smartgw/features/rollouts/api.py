@@ -47,6 +47,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.hosts.former_hosts import revoke_former_grants
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.records import (
+    ABORTED_BY,
     FIRST_PINNED_PIECE,
     MAX_STORED_ROLLOUTS,
     Pinned,
@@ -106,13 +107,13 @@ class RolloutSummary(Model):
     generation: int = Field(
         examples=[14],
         description=(
-            "The generation of the rollout's start or rollback. After completion, the generation "
-            "of its change."
+            "The generation of the rollout's start or rollback. Once it has finished, the "
+            "generation of its change, or of the guards that it has kept."
         ),
     )
     reason: str = Field(
         examples=[""],
-        description="Why it was stopped or rolled back, or why its promotion is overdue.",
+        description="Why it was stopped or rolled back and what it kept, or why it is overdue.",
     )
     records: list[str] = Field(
         examples=[["rules/shop"]], description="The first few records that the rollout changes."
@@ -205,7 +206,7 @@ class RolloutList(Model):
 _MAX_STORED_KEYS: Final = 20
 """Maximum number of record keys stored in a rollout's head."""
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
-_ABORTED_BY: Final = re.compile(r"(?<=aborted by ).*", re.DOTALL)
+_ABORTED_BY: Final = re.compile(f"(?<={ABORTED_BY}).*", re.DOTALL)
 _ROLLOUT_RESPONSE = ResponseSpec(200, "The rollout.", RolloutView)
 _CONFLICT_RESPONSE = ResponseSpec(409, "The action is not valid in the rollout's current state.")
 
@@ -230,6 +231,14 @@ class PromoteQuery(Model):
     )
 
 
+class AbortQuery(Model):
+    """Query parameters for aborting a rollout."""
+
+    reopen: bool = Field(
+        default=False, examples=[False], description="Also discard the guards that it added."
+    )
+
+
 class RemoveGatewayQuery(Model):
     """Query parameters for removing a permanently unavailable gateway."""
 
@@ -248,8 +257,9 @@ _ACTION_DESCRIPTIONS: Final = {
     "retry": (
         "Retries the failed gateways. Fails with 409 `not_stopped` unless the rollout is stopped."
     ),
-    "abort": "Reverts all gateways to the old rules and discards the change.",
+    "abort": "Reverts all gateways to the old rules, and keeps only the guards of the change.",
 }
+_ACTION_QUERIES: Final[dict[str, type[Model]]] = {"promote": PromoteQuery, "abort": AbortQuery}
 _ACTIONS_BY_STATE: Final = {
     RolloutState.WAITING: ["start", "abort"],
     RolloutState.RUNNING: ["abort"],
@@ -271,7 +281,7 @@ def _operation(action: str) -> Operation:
         "changes",
         Access.SERVICE,
         (_ROLLOUT_RESPONSE, _CONFLICT_RESPONSE),
-        query=PromoteQuery if action == "promote" else None,
+        query=_ACTION_QUERIES.get(action),
         permission=Permission.APPROVE if action == "approve" else Permission.ROLLOUT,
         scope=OperationScope.TENANTS,
     )
@@ -424,8 +434,9 @@ class RolloutsApi(Endpoints, tag="changes"):
 
     async def _handle_action(self, action: str, call: ApiRequest) -> Reply:
         def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
-            machine.perform(action, call.service.subject, rollout.author)
-            if call.query is not None and call.query.wave not in (0, rollout.progress.wave):
+            reopen = action == "abort" and call.query.reopen
+            machine.perform(action, call.service.subject, rollout.author, reopen=reopen)
+            if action == "promote" and call.query.wave not in (0, rollout.progress.wave):
                 raise ActionRejected(
                     "wave_in_progress", f"the current wave is {rollout.progress.wave}"
                 )
@@ -576,10 +587,18 @@ def _summary(
     state, actions = progress.state, _ACTIONS_BY_STATE.get(progress.state, [])
     if state is RolloutState.WAITING and len(progress.approved_by) < rollout.strategy.approvals:
         actions = ["approve", "abort"]
-    if state is RolloutState.COMPLETE and generation_of(desired, rollout.id, FIRST_PINNED_PIECE):
-        state = RolloutState.RUNNING  # until its records are stored
+    if generation_of(desired, rollout.id, FIRST_PINNED_PIECE):  # until its records are stored
+        if state is RolloutState.COMPLETE:
+            state = RolloutState.RUNNING
+        elif progress.keeps_guards:
+            state = RolloutState.ROLLING_BACK
     reason = progress.why if call.can_access(None) else _GATEWAY.sub("a gateway", progress.why)
     reason = _ABORTED_BY.sub(lambda actor: _shown_actor(call, actor[0]), reason)
+    if rollout.stored_as and state.is_reverted:
+        reason += (
+            "; its guards now apply to all callers; to remove them, run: "
+            f"smartgw rollback {rollout.stored_as} --force"
+        )
     knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,

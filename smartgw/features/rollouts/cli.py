@@ -70,7 +70,8 @@ def run(args: argparse.Namespace) -> int:
     action = None if args.action == "show" else args.action
     if action == "exclude":
         action = f"remove?gateway={segment(args.gateway)}"
-    rollout = _rollout_request(api, args.id, action)
+    query = "?reopen=true" if action == "abort" and args.reopen else ""
+    rollout = _rollout_request(api, args.id, action and action + query)
     should_wait = args.watch or action is not None
     if should_wait:
         rollout = _wait_for_rollout(api, rollout, until_finished=args.watch)
@@ -257,7 +258,11 @@ COMMAND = Command(
         "start": action("start a pending rollout", *_ROLLOUT),
         "promote": action("advance a rollout to its next wave", *_ROLLOUT),
         "retry": action("retry a stopped rollout", *_ROLLOUT),
-        "abort": action("abort a rollout and restore the previous configuration", *_ROLLOUT),
+        "abort": action(
+            "restore the previous configuration, but keep a rollout's guards",
+            *_ROLLOUT,
+            argument("--reopen", action="store_true", help="also discard the guards that it added"),
+        ),
         "exclude": action(
             "continue a rollout without a gateway that is permanently gone",
             *_ROLLOUT,

@@ -1,4 +1,4 @@
-"""What a rollout keeps closed when it is rolled back automatically. Does no I/O."""
+"""What a rollout keeps closed when it fails or is aborted. Does no I/O."""
 
 import json
 
@@ -15,39 +15,45 @@ from smartgw.state.going_back import go_back
 from smartgw.state.kinds import Record
 
 
-def guards_to_keep(desired: ConfigState, staged: StateChange) -> StateChange:
-    """Return the change that keeps the guards of a failed rollout, and drops everything else."""
+def guards_to_keep(desired: ConfigState, staged: StateChange, *, has_failed: bool) -> StateChange:
+    """Return the change that keeps the guards of a rollout, and drops everything else.
+
+    Args:
+        has_failed: Also drop what is a likely cause of the failure, and not certainly a guard.
+            Keeping it would turn the errors of a few callers into an outage for all of them.
+    """
     after, _ = desired.with_change(staged)
-    after, _ = after.with_change(_without_failing_plugins(after, staged))
+    after, _ = after.with_change(_without_errors(after, staged, has_failed))
     change, _ = go_back(after, {key: desired.record(key) for key in staged})
     return desired.effective_change(change)
 
 
-def _without_failing_plugins(state: ConfigState, staged: StateChange) -> StateChange:
+def _without_errors(state: ConfigState, staged: StateChange, has_failed: bool) -> StateChange:
     change: dict[str, Record | None] = {}
     for key, record in staged.items():
         if isinstance(record, Policy):
-            change[key] = Policy(record.tenant, record.name, _without_failing(record.content))
+            content = _document_without_errors(record.content, has_failed)
+            change[key] = Policy(record.tenant, record.name, content)
         elif isinstance(record, RulesHead) and (document := get_rules(state, record.app_id)):
-            change |= rules_records(state, record.app_id, _without_failing(document))
+            content = _document_without_errors(document, has_failed)
+            change |= rules_records(state, record.app_id, content)
     return change
 
 
-def _without_failing(document: bytes) -> bytes:
+def _document_without_errors(document: bytes, has_failed: bool) -> bytes:
     rules = json.loads(document)
     for owner in plugin_owners(rules):
-        owner["plugins"] = [entry for entry in owner["plugins"] if not _may_fail(entry)]
-    # A request without a route is an error too, so the lack of a route does not count as a guard.
-    routes = readable_rules(document).routes
-    if routes and all(DEFAULT_ROUTE.matches[0] not in route.matches for route in routes):
+        owner["plugins"] = [entry for entry in owner["plugins"] if not _is_error(entry, has_failed)]
+    # A request without a route is an error too, unless the routes select clients by address.
+    matches = [match for route in readable_rules(document).routes for match in route.matches]
+    lacks_route = bool(matches) and DEFAULT_ROUTE.matches[0] not in matches
+    if has_failed and lacks_route and not any(match.clients for match in matches):
         rules["routes"].append({"name": "unrouted-requests", "priority": -MAX_PRIORITY})
     return dump(rules)
 
 
-def _may_fail(entry: Json) -> bool:
-    """Return whether a plugin can cause server errors, which are what rolls a rollout back.
-
-    Keeping it would turn the failure of a few callers into an outage for all of them.
-    """
-    sends_error = "respond" in entry and entry["respond"].get("status", 503) >= 500
-    return sends_error or "python" in entry or "forward_auth" in entry
+def _is_error(entry: Json, has_failed: bool) -> bool:
+    if "respond" in entry and entry["respond"].get("status", 503) >= 500:
+        # A maintenance page that lets some networks through is a guard.
+        return has_failed or not entry["respond"].get("except")
+    return has_failed and "python" in entry

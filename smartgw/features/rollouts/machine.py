@@ -7,7 +7,14 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from smartgw.features.rollouts.data.traffic import VariantCount, is_worse
-from smartgw.features.rollouts.records import RolloutProgress, RolloutState, WaveMember, WaveStatus
+from smartgw.features.rollouts.records import (
+    ABORTED_BY,
+    GUARDS_DISCARDED,
+    RolloutProgress,
+    RolloutState,
+    WaveMember,
+    WaveStatus,
+)
 from smartgw.features.rollouts.strategy import ALL, Strategy, shares_by_wave
 
 _EVALUATED_STATES: Final = (RolloutState.RUNNING, RolloutState.PAUSED)
@@ -56,8 +63,11 @@ class RolloutMachine:
 
     # ---- operators ----
 
-    def perform(self, perform: str, actor: str, author: str) -> None:
-        """Perform an operator action. Start and abort are idempotent. Raises ActionRejected."""
+    def perform(self, perform: str, actor: str, author: str, *, reopen: bool = False) -> None:
+        """Perform an operator action. Start and abort are idempotent. Raises ActionRejected.
+
+        With `reopen`, an abort also discards the rollout's guards.
+        """
         state = self.progress.state
         if state.is_terminal:
             raise ActionRejected("rollout_finished", f"the rollout has already finished: {state}")
@@ -81,7 +91,12 @@ class RolloutMachine:
                     "not_stopped", f"only a stopped rollout can be retried; its state is {state}"
                 )
             case "abort", _ if not state.is_reverted:
-                self.roll_back("; ".join(filter(None, (self.progress.why, f"aborted by {actor}"))))
+                clauses = (
+                    self.progress.why,
+                    GUARDS_DISCARDED if reopen else "",
+                    ABORTED_BY + actor,
+                )
+                self.roll_back("; ".join(filter(None, clauses)))
 
     def _approve(self, actor: str, author: str) -> None:
         if actor == author:

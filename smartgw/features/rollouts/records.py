@@ -29,6 +29,9 @@ from smartgw.state.kinds import claims_of, decode, encode, key_of
 from smartgw.state.parts import split_content
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
+ABORTED_BY: Final = "aborted by "
+GUARDS_DISCARDED: Final = "its guards are discarded"
+"""These clauses are stored in `RolloutProgress.why`, which gateways of every version can read."""
 
 
 class RolloutState(StrEnum):
@@ -123,9 +126,21 @@ class RolloutProgress(RolloutValue):
         return self.state is RolloutState.PAUSED and WaveStatus.ACKED not in answers
 
     @property
-    def is_aborted(self) -> bool:
-        """Whether someone asked for the rollback, as opposed to a failure causing it."""
-        return self.state.is_reverted and "aborted by " in self.why
+    def keeps_guards(self) -> bool:
+        """Whether the rollout is rolled back after it has started, and its guards must stay."""
+        reopens = self.why.partition(ABORTED_BY)[0].endswith(f"{GUARDS_DISCARDED}; ")
+        return self.state.is_reverted and self.wave > 0 and not reopens
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a failure preceded the rollback, as opposed to an abort of a healthy rollout."""
+        return self.state.is_reverted and not self.why.startswith(ABORTED_BY)
+
+    def with_remark(self, remark: str) -> Self:
+        """Add a clause to `why`. The actor stays last, because it is hidden from tenants."""
+        failure, separator, actor = self.why.partition(ABORTED_BY)
+        clauses = (failure.removesuffix("; "), remark, separator + actor)
+        return self.model_copy(update={"why": "; ".join(filter(None, clauses))})
 
     def share(self, gateway: str) -> int:
         """Return the percentage of a gateway's callers that should get the change now."""
@@ -190,7 +205,8 @@ class Rollout(RolloutValue):
             wave names them. The others get the change with the last wave and cannot fail it.
         keys: The keys of the first few changed records.
         records: The total number of changed records.
-        stored_as: The generation of the change that completed the rollout, or 0 until then.
+        stored_as: The generation of the change that completed the rollout, or that kept its guards
+            after a rollback. Otherwise 0.
     """
 
     id: str

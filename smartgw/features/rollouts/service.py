@@ -54,6 +54,7 @@ from smartgw.features.rollouts.records import (
 )
 from smartgw.features.rollouts.reports import ReportTracker, report_seconds
 from smartgw.features.rollouts.settings import RolloutsConfig
+from smartgw.features.rollouts.strategy import ALL
 from smartgw.features.rollouts.writes import (
     check_later_facts,
     check_pins,
@@ -83,6 +84,10 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 _BASELINE_SECONDS: Final = 600.0
+_SUSPECTS_DROPPED: Final = (
+    "its Python plugins, 5xx responses or gaps between routes may have caused this, so they are "
+    "not kept, even if they were meant as guards"
+)
 
 
 class Participant:
@@ -111,6 +116,11 @@ class Participant:
                 if share := progress.share(self._name):
                     refusal = self._rejection_reason(rollout, pinned, after)
                 canaries.append(build_canary(rollout, pinned, after, 0 if refusal else share))
+            elif kept := await asyncio.to_thread(_kept_guards, desired, rollout, pinned):
+                # The guards are stored only after the slowest gateway has responded.
+                after, _ = desired.with_change(kept)
+                staged_states.append(after)
+                canaries.append(build_canary(rollout, Pinned(kept), after, ALL))
             if progress.wave:
                 before = self._baseline_traffic(rollout, pinned)
                 reports[rollout.id] = ReportedRollout(
@@ -188,6 +198,13 @@ class Participant:
 
 def _state_after(desired: ConfigState, pinned: Pinned) -> ConfigState:
     return desired.with_change(pinned.merged_with(desired))[0]
+
+
+def _kept_guards(desired: ConfigState, rollout: Rollout, pinned: Pinned) -> StateChange:
+    if not rollout.progress.keeps_guards:
+        return {}
+    staged = pinned.merged_with(desired)
+    return guards_to_keep(desired, staged, has_failed=rollout.progress.has_failed)
 
 
 def build_canary(rollout: Rollout, pinned: Pinned, after: ConfigState, share: int) -> Canary:
@@ -271,7 +288,7 @@ async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     Raises:
         StateUnavailable: The shared state cannot be written.
     """
-    stored_as = 0
+    stored_as, progress = 0, rollout.progress
     if rollout.progress.state is RolloutState.COMPLETE:
         try:
             stored_as = await _store(durable, rollout, pinned, gateway)
@@ -284,9 +301,10 @@ async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
 
             await advance(durable, rollout.id, undo)
             return False
-    elif rollout.progress.wave and not rollout.progress.is_aborted:
-        await _keep_guards(durable, rollout, pinned, gateway)
-    head = rollout.piece(stored_as=stored_as)
+    elif progress.keeps_guards:
+        stored_as, remark = await _keep_guards(durable, rollout, pinned, gateway)
+        progress = progress.with_remark(remark)
+    head = rollout.piece(stored_as=stored_as, progress=progress)
 
     def release(desired: ConfigState) -> StateChange:
         pieces = dict.fromkeys(map(key_of, stored_pieces(desired, rollout.id)))
@@ -318,21 +336,29 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     )
 
 
-async def _keep_guards(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> None:
-    """Store the guards of a rollout that failed. Only an abort is a request to drop them."""
+async def _keep_guards(
+    durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str
+) -> tuple[int, str]:
+    """Store the guards of a rollout that was rolled back.
+
+    Returns:
+        The generation of that change or 0, and a remark if any guard may have been left out.
+    """
 
     def plan(desired: ConfigState) -> StateChange:
-        if not _is_unchanged(desired, rollout):
-            return {}
-        return guards_to_keep(desired, pinned.merged_with(desired))
+        return _kept_guards(desired, rollout, pinned) if _is_unchanged(desired, rollout) else {}
 
     note = f"the guards of rollout {rollout.id}, which was rolled back"
     try:
         with _as_author(rollout, gateway=gateway, note=note):
-            await durable.commit(plan)
+            committed = await durable.commit(plan)
     except (ChangeRefused, Conflict, NameTaken) as error:
         # Its author may have lost the permission to change these records.
-        _log.warning("cannot keep %s: %s", note, error)
+        return 0, f"its guards could not be kept: {error}"
+    before = committed.before
+    all_guards = guards_to_keep(before, pinned.merged_with(before), has_failed=False)
+    remark = "" if all_guards == _kept_guards(before, rollout, pinned) else _SUSPECTS_DROPPED
+    return committed.generation if committed.change else 0, remark
 
 
 def _machine(desired: ConfigState, rollout: Rollout) -> RolloutMachine:
@@ -565,7 +591,7 @@ class Rollouts:
             checked[oldest] = generation
 
     def _record_end(self, rollout: Rollout) -> None:
-        """Audit a finished rollout. If it completed, also add it to the change history."""
+        """Audit a finished rollout. If it stored records, also add it to the change history."""
         action, settings = f"rollout.{rollout.progress.state}", self._gateway.settings
         self._audit(action, _audit_entry(rollout))
         if rollout.stored_as:

@@ -58,7 +58,7 @@ const ACTIONS = {
   retry: { label: "Retry", effect: "The change is sent again to the gateways that failed." },
   abort: {
     label: "Abort",
-    effect: "All gateways return to the previous configuration, and the change is discarded.",
+    effect: "All gateways return to the previous configuration. New guards stay, for all callers.",
   },
 };
 
