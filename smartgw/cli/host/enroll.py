@@ -29,10 +29,13 @@ examples:
 _REVOKE_HELP = """\
 Closes the host's connections within two seconds, whether it joined with a token, was enrolled, or
 was approved by the platform's verifier. Other hosts that used the same token are not affected.
+
+An enrolled key stays revoked if its enrollment is applied again. To trust it again, run
+`smartgw hosts enroll`.
 """
 _PATH = "/api/v3/enrollments"
 _BLOCKED = "2000-01-01T00:00:00"
-"""The expiration time of an enrollment that exists only to overrule the verifier."""
+"""The expiration time of a revoked enrollment. See `is_revoked` in features/hosts/records.py."""
 _COLUMNS: Columns = {
     "HOST": "host_id",
     "CLUSTER": "cluster",
@@ -52,7 +55,8 @@ def _trusted_hosts(api: ApiClient, cluster: str | None) -> list[Item]:
         for token in api.list_all(JOIN_TOKENS_PATH, "tokens", filters)["tokens"]
         for host in token["hosts"]
     ]
-    return [*enrolled, *joined]
+    # A revoked host is listed only if its enrollment overrules the verifier.
+    return [*(item for item in enrolled if item["apps"] or not _is_block(item)), *joined]
 
 
 def _is_block(item: Item) -> bool:
@@ -72,7 +76,11 @@ def _enroll(args: argparse.Namespace) -> int:
     body = {"key": _public_key(args.key), "apps": args.apps, "expires": expires}
     placement = InstallationClusters.fetch(api)
     cluster = args.cluster or _default_cluster(placement, args)
-    result = api.put(f"{_PATH}/{cluster}/{args.host}", body)
+    path = f"{_PATH}/{cluster}/{args.host}"
+    current = api.request("GET", path)
+    if current.status == 200 and _is_block(current.body):
+        api.delete(path)
+    result = api.put(path, body)
     print_notes(placement.warnings(cluster, result["apps"]))
     text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
     return print_result(args, result, [text])
@@ -121,13 +129,12 @@ def _revoke(args: argparse.Namespace) -> int:
     for item in items:
         if "token_id" in item:
             api.delete(f"{JOIN_TOKENS_PATH}/{item['token_id']}/hosts/{args.host}")
-        elif has_verifier:
-            # The verifier may approve any host that has no enrollment, so store one that has
-            # expired, for a key that nobody has.
-            key = Identity.from_seed(os.urandom(SEED_BYTES)).public_key.text
-            api.put(enrollment, {"key": key, "apps": ["revoked"], "expires": f"{_BLOCKED}Z"})
         else:
-            api.delete(enrollment)
+            # A deleted enrollment would return with the next `apply`, and the verifier may approve
+            # any host that has none. So store one that has expired.
+            key = item.get("key") or Identity.from_seed(os.urandom(SEED_BYTES)).public_key.text
+            apps = ["revoked"] if has_verifier else []
+            api.put(enrollment, {"key": key, "apps": apps, "expires": f"{_BLOCKED}Z"})
     text = f"host {args.host} of {cluster} is revoked"
     return print_result(args, {"revoked": args.host, "cluster": cluster}, [text])
 

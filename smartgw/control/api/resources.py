@@ -7,7 +7,7 @@ It is applied atomically, or rejected with 409, 412 or 503.
 import asyncio
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -381,6 +381,8 @@ class Resource:
         tag: The OpenAPI tag.
         key: Gets the path's parameters in order, and returns the record's key.
         make: Gets the path's parameters and then the request body, and returns the record.
+        merge: Gets the state, the result of `make` and the fields that the request names, and
+            returns the record to store.
         body: The model of the request body.
         model: The model of a record in responses, a subclass of `StoredObject`.
         shown: Returns the JSON of a record. By default these are the stored fields.
@@ -398,6 +400,7 @@ class Resource:
     make: Callable[..., Record]
     body: type[BaseModel]
     model: type[BaseModel]
+    merge: Callable[[ConfigState, Any, Collection[str]], Record] = lambda _, record, __: record
     shown: RecordSerializer = lambda _, record: kind_for(record).write(record)
     checks: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
     query: type[Page] = Page
@@ -419,7 +422,13 @@ class Resource:
 
         async def put(call: ApiRequest) -> Reply:
             ids = self._ids(call)
-            return await records.put(call, self.make(*ids.values(), call.body), ids)
+            record = self.make(*ids.values(), call.body)
+            named = call.body.model_fields_set if call.patched is None else call.patched
+
+            def merged(_: Record | None) -> Record:
+                return self.merge(store_of(context).state, record, named)
+
+            return await records.change(call, key_of(record), merged, ids)
 
         async def delete(call: ApiRequest) -> Reply:
             ids = self._ids(call)

@@ -9,10 +9,9 @@ from itertools import islice
 from typing import Final
 
 from smartgw.features.gateways.records import INSTALLATION_KEY, NATS_USERS, Installation, NatsUser
-from smartgw.features.hosts.records import TOKENS, enrollment_key
+from smartgw.features.hosts.records import TOKENS, binding_enrollment, enrollment_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
 
 MAX_REVOKED: Final = 500
@@ -46,7 +45,7 @@ def revocation(state: ConfigState, now: float) -> StateChange:
     }
 
     def is_enrolled(user: NatsUser) -> bool:
-        own = state.get(enrollment_key(user.cluster, user.host_id), Enrollment)
+        own = binding_enrollment(state, enrollment_key(user.cluster, user.host_id))
         if own is None:
             return (user.cluster, user.host_id, user.host_key) in joined
         return own.key.text == user.host_key and (own.expires is None or now < own.expires)

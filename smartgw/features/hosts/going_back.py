@@ -1,11 +1,54 @@
-"""What a join token keeps closed when it goes back to an earlier version."""
+"""What join tokens and enrollments keep closed when they go back to an earlier version."""
 
 from collections.abc import Iterator
 from dataclasses import replace
 
 from smartgw.features.apps.queries import app_tenant
+from smartgw.features.hosts.records import is_revoked
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.state.config_state import GoingBack, Kept
+from smartgw.state.config_state import ConfigState, GoingBack, Kept
+from smartgw.state.effects import Effect
+from smartgw.state.going_back import keep_credential
+from smartgw.state.interface import warn
+from smartgw.state.kinds import key_of
+from smartgw_hosts.protocol.enrollment import Enrollment
+
+
+def keep_enrollment(back: GoingBack, key: str) -> Iterator[Kept]:
+    """Keep a revocation even if the host had no enrollment, because the verifier may admit it."""
+    new = back.newest.get(key, Enrollment)
+    if new is not None and is_revoked(new):
+        yield Kept(key, f"host {new.host_id} stays revoked", {key: new})
+    else:
+        yield from keep_credential(back, key)
+
+
+def enrollment_to_store(
+    state: ConfigState, requested: Enrollment, *, sets_expiry: bool, now: float
+) -> Enrollment:
+    """Return what a PUT or a change stores, so that repeating it trusts no key again.
+
+    Args:
+        sets_expiry: Whether the request includes `expires`.
+    """
+    key = key_of(requested)
+    current = state.get(key, Enrollment)
+    if current is None or current.key != requested.key or is_revoked(requested):
+        return requested
+    if is_revoked(current):
+        message = (
+            f"host {current.host_id} stays revoked; to trust its key again, use smartgw hosts "
+            "enroll, or delete the enrollment first"
+        )
+        warn(state, Effect(key, "ineffective", message))
+        return current
+    if not sets_expiry and current.expires is not None and current.expires <= now:
+        message = (
+            f"the enrollment of host {current.host_id} stays expired; to renew it, set expires"
+        )
+        warn(state, Effect(key, "ineffective", message))
+        return replace(requested, expires=current.expires)
+    return requested
 
 
 def keep_join_token(back: GoingBack, key: str) -> Iterator[Kept]:

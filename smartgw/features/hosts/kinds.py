@@ -20,7 +20,7 @@ from smartgw.features.hosts.former_hosts import (
     revoke_former_grants,
     stop_app_tokens,
 )
-from smartgw.features.hosts.going_back import keep_join_token
+from smartgw.features.hosts.going_back import keep_enrollment, keep_join_token
 from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
     DRAINS,
@@ -33,6 +33,7 @@ from smartgw.features.hosts.records import (
     HostnamePatterns,
     StoredPublicKey,
     enrollment_key,
+    is_revoked,
     token_key,
 )
 from smartgw.features.hosts.tokens import (
@@ -105,7 +106,9 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
         yield Effect(about, "notice", f"{name} admits no new hosts")
 
 
-def _enrollment_credential(enrollment: Enrollment) -> Credential:
+def _enrollment_credential(enrollment: Enrollment) -> Credential | None:
+    if is_revoked(enrollment):
+        return None
     return Credential(
         kind="enrollment",
         id=enrollment.key.key_id,
@@ -156,7 +159,7 @@ TOKEN_KIND: Final = LinkedKind(
     listed=lambda token: not token.suspended_for,
 )
 KINDS: Final = (
-    Kind(
+    LinkedKind(
         prefix=ENROLLMENTS,
         model=Enrollment,
         key=lambda enrollment: enrollment_key(enrollment.cluster, enrollment.host_id),
@@ -168,6 +171,7 @@ KINDS: Final = (
         ),
         history="kept",
         credential=_enrollment_credential,
+        keep_closed=keep_enrollment,
         listed=lambda _: True,
     ),
     TOKEN_KIND,

@@ -25,6 +25,7 @@ from smartgw.features.hosts.tokens import (
     canonical_hostname_pattern,
 )
 from smartgw.state.config_state import ConfigState, Index
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 
@@ -100,6 +101,25 @@ MAX_PATTERNS: Final = 1_000
 def enrollment_key(cluster: str, host_id: str) -> str:
     """Return the key of a host's enrollment. Host ids are unique within their cluster."""
     return f"{ENROLLMENTS}.{cluster}.{host_id}"
+
+
+REVOKED_EXPIRY: Final = 946_684_800
+"""The expiry, at the start of the year 2000, of an enrollment that only remembers a revoked key."""
+
+
+def is_revoked(enrollment: Enrollment) -> bool:
+    """Return whether `smartgw hosts revoke` has left an enrollment."""
+    return enrollment.expires == REVOKED_EXPIRY
+
+
+def binding_enrollment(state: ConfigState, key: str) -> Enrollment | None:
+    """Return the enrollment that decides about a host ID, or None if a join token may use the ID.
+
+    A revoked enrollment has apps only if it must overrule the verifier.
+    """
+    enrollment = state.get(key, Enrollment)
+    is_free = enrollment is None or (is_revoked(enrollment) and not enrollment.apps)
+    return None if is_free else enrollment
 
 
 _EnrolledApps = Annotated[AppPatterns, Field(max_length=MAX_PATTERNS)]

@@ -5,7 +5,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, token_key
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, binding_enrollment, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -69,7 +69,7 @@ class EnrollmentRegistry:
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         """Apply the changed enrollments of all clusters, and the changed tokens of this cluster."""
         for key in changed.of(ENROLLMENTS):
-            enrollment = state.get(key, Enrollment)
+            enrollment = binding_enrollment(state, key)
             self._replace(key, () if enrollment is None else (enrollment,))
         for key in changed.of(TOKENS):
             token = state.get(key, EnrollmentToken)

@@ -69,6 +69,7 @@ from smartgw.features.domains.shared_target import SharedTarget
 from smartgw.features.hosts.api.enrollments import enrollment_of, with_creator
 from smartgw.features.hosts.api.models import EnrollmentWrite
 from smartgw.features.hosts.former_hosts import LostGrant
+from smartgw.features.hosts.going_back import enrollment_to_store
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.features.rollouts.api import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
@@ -258,7 +259,8 @@ class ChangeDocument:
             rollback has none, because it returns to rules that were stored.
         errors: Validation errors that do not depend on the shared state.
         invalid: The keys of the records that have such errors.
-        stateless: The keys of apps and tenants whose state is omitted and is therefore preserved.
+        stateless: The keys of the apps and tenants that omit their state, and of the enrollments
+            that omit their expiry. What is closed then stays closed.
         app_fields: The fields that each app specifies, by key. A rollback has none.
         app_tenants: The tenant that each app names, by key. An `App` does not show whether it
             named `default` or left the choice to the caller's token.
@@ -336,7 +338,12 @@ class ChangeDocument:
             elif isinstance(content, Enrollment) and key in self.undone:
                 change |= _restored_enrollment(desired, content, time.time())
             elif isinstance(content, Enrollment):
-                change[key] = with_creator(content)
+                change[key] = enrollment_to_store(
+                    desired,
+                    with_creator(content),
+                    sets_expiry=key not in self.stateless,
+                    now=time.time(),
+                )
             elif (app_id := app_of_key(key)) and self._keeps_app(desired, app_id):
                 message = (
                     f"app {app_id} and its rules are not deleted, because a rollback keeps later "
@@ -643,6 +650,8 @@ def _content(
     else:
         cluster, _, host_id = name.partition("/")
         record = enrollment_of(cluster, host_id, validated(EnrollmentWrite, data))
+        if "expires" not in value:
+            document.stateless.add(key_of(record))
     if len(encode(record)) > MAX_BYTES:
         raise ValueError(f"is larger than {MAX_BYTES} bytes; shorten its lists")
     return record

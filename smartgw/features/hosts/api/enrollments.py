@@ -1,5 +1,6 @@
 """API operations for enrollments."""
 
+import time
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -12,6 +13,7 @@ from smartgw.features.hosts.api.models import (
     EnrollmentResource,
     EnrollmentWrite,
 )
+from smartgw.features.hosts.going_back import enrollment_to_store
 from smartgw.features.hosts.records import ENROLLMENTS, enrollment_key
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import authorship
@@ -55,6 +57,9 @@ ENROLLMENTS_API = Resource(
     tag="enrollments",
     key=enrollment_key,
     make=lambda cluster, host_id, body: with_creator(enrollment_of(cluster, host_id, body)),
+    merge=lambda state, enrollment, named: enrollment_to_store(
+        state, enrollment, sets_expiry="expires" in named, now=time.time()
+    ),
     body=EnrollmentWrite,
     model=EnrollmentResource,
     shown=_enrollment_json,
@@ -73,7 +78,9 @@ ENROLLMENTS_API = Resource(
             "Create or replace an enrollment",
             (
                 "Takes effect on every gateway of the host's cluster within two seconds. This "
-                "operation is idempotent."
+                "operation is idempotent. An expired key stays expired unless the request has "
+                "`expires`. A key that `smartgw hosts revoke` has revoked stays so until you "
+                "delete the enrollment."
             ),
         ),
         "delete": (

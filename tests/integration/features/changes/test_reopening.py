@@ -1,15 +1,25 @@
 """A repeated PUT, a forced rollback and a rollout do not reopen what has been closed."""
 
+import asyncio
+import math
+import re
+import time
+
 import pytest
 import pytest_asyncio
 
+from smartgw.cli.main import main
+from smartgw.features.hosts.records import binding_enrollment, enrollment_key
+from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.records import active_rollouts
 from smartgw.features.rollouts.service import advance
+from smartgw_hosts.protocol.identity import Identity
 from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 OFFICE = {"ip_filter": {"allow": ["198.51.100.0/24"]}}
+HOST_KEY = Identity.from_seed(bytes(32)).public_key.text
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -47,6 +57,48 @@ async def test_a_repeated_put_does_not_revive_a_key(gateway):
     assert (await gateway.ok(line, body | {"expires": None}))["expires"] is None
 
 
+async def enroll(gateway, way, host, **fields):
+    """Store an enrollment, and return whether it is valid."""
+    body = {"key": HOST_KEY, "apps": ["shop"]} | fields
+    if way == "put":
+        await gateway.ok(f"PUT enrollments/east/{host}", body)
+    else:
+        await gateway.ok("POST changes", {"enrollments": {f"east/{host}": body}})
+    enrollment = binding_enrollment(gateway.core.store.state, enrollment_key("east", host))
+    return enrollment is not None and (enrollment.expires or math.inf) > time.time()
+
+
+async def smartgw(gateway, *words):
+    endpoint = ["--endpoint", gateway.core.settings.listen.internal]
+    endpoint += ["--token", gateway.core.credentials.operator._token]
+    assert await asyncio.to_thread(main, [*words, *endpoint]) == 0
+
+
+@pytest.mark.parametrize("way", ["put", "apply"])
+async def test_a_repeated_enrollment_keeps_a_host_revoked(gateway, way):
+    host = f"revoked-{way}"
+    assert await enroll(gateway, way, host)
+    await smartgw(gateway, "hosts", "revoke", host)
+    assert not await enroll(gateway, way, host)
+    assert not await enroll(gateway, way, host, expires="2099-01-01T00:00:00Z")
+    # The ID is free for a host with a join token.
+    assert binding_enrollment(gateway.core.store.state, enrollment_key("east", host)) is None
+    await smartgw(
+        gateway, "hosts", "enroll", host, f"--key={HOST_KEY}", "--app=a", "--cluster=east"
+    )
+    assert await enroll(gateway, way, host)
+    await smartgw(gateway, "hosts", "revoke", host)
+    assert await enroll(gateway, way, host, key=Identity.from_seed(b"n" * 32).public_key.text)
+
+
+@pytest.mark.parametrize("way", ["put", "apply"])
+async def test_a_repeated_enrollment_stays_expired(gateway, way):
+    host = f"expired-{way}"
+    assert not await enroll(gateway, way, host, expires="2020-01-01T00:00:00Z")
+    assert not await enroll(gateway, way, host)
+    assert await enroll(gateway, way, host, expires=None)
+
+
 async def test_only_the_rollback_of_a_guard_removes_it(gateway):
     await gateway.ok("POST changes", {"apps": {"wiki": {}}, "rules": {"wiki": page("one")}})
     edit = await gateway.ok("POST changes", {"rules": {"wiki": page("two")}})
@@ -67,18 +119,54 @@ async def test_a_rollout_cannot_open_an_app(gateway, fields):
     assert await visits(gateway, "billing") == [401, 401]
 
 
-@pytest.mark.parametrize(("ending", "stranger"), [("abort", "old"), ("failure", 403)])
-async def test_only_an_abort_drops_the_guards_of_a_rollout(gateway, ending, stranger):
-    app = f"after-{ending}"
+async def start_rollout(gateway, app, *guards):
     await gateway.ok("POST changes", {"apps": {app: {}}, "rules": {app: page("old")}})
-    change = {"rules": {app: page("new", OFFICE)}, "rollout": "canary"}
+    change = {"rules": {app: page("new", *guards)}, "rollout": "canary"}
     rollout_id = (await gateway.ok("POST changes", change))["rollout"]["id"]
     await gateway.ok(f"POST rollouts/{rollout_id}/start", {})
-    if ending == "abort":
-        await gateway.ok(f"POST rollouts/{rollout_id}/abort", {})
-    else:
+    return rollout_id
+
+
+async def end_rollout(gateway, rollout_id, ending):
+    """Abort or fail a rollout, and return its final reason."""
+    if ending == "failure":
         await advance(
             gateway.core.store, rollout_id, lambda machine, _: machine.roll_back("errors")
         )
+    else:
+        await gateway.ok(f"POST rollouts/{rollout_id}/{ending}", {})
     await until(lambda: not list(active_rollouts(gateway.core.state)))
-    assert await visits(gateway, app) == [stranger, "old"]
+    return (await gateway.ok(f"GET rollouts/{rollout_id}"))["reason"]
+
+
+@pytest.mark.parametrize("ending", ["abort", "failure"])
+async def test_a_rollout_keeps_its_guards_until_they_are_rolled_back(gateway, ending):
+    app = f"after-{ending}"
+    reason = await end_rollout(gateway, await start_rollout(gateway, app, OFFICE), ending)
+    assert await visits(gateway, app) == [403, "old"]
+    assert "not kept" not in reason
+    generation = int(re.search(r"smartgw rollback (\d+) --force$", reason)[1])
+    await gateway.ok("POST rollbacks", {"generation": generation, "force": True})
+    assert await visits(gateway, app) == ["old", "old"]
+
+
+async def test_an_abort_can_discard_the_guards(gateway):
+    rollout_id = await start_rollout(gateway, "reopened", OFFICE)
+    assert "smartgw rollback" not in await end_rollout(gateway, rollout_id, "abort?reopen=true")
+    assert await visits(gateway, "reopened") == ["old", "old"]
+
+
+async def test_the_guards_apply_while_a_rollback_waits_for_gateways(gateway, monkeypatch):
+    rollout_id = await start_rollout(gateway, "waiting", OFFICE)
+    with monkeypatch.context() as patch:
+        patch.setattr(RolloutMachine, "record_answers", lambda *_: None)
+        await gateway.ok(f"POST rollouts/{rollout_id}/abort", {})
+        assert await visits(gateway, "waiting") == [403, "old"]
+        assert (await gateway.ok(f"GET rollouts/{rollout_id}"))["state"] == "rolling_back"
+    await until(lambda: not list(active_rollouts(gateway.core.state)))
+
+
+async def test_a_failed_rollout_says_what_it_did_not_keep(gateway):
+    maintenance = {"respond": {"status": 503, "except": ["198.51.100.0/24"]}}
+    rollout_id = await start_rollout(gateway, "failed", maintenance)
+    assert "not kept" in await end_rollout(gateway, rollout_id, "failure")
