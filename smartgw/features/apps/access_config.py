@@ -239,7 +239,7 @@ class AppAccessConfigSpec(Model):
         max_length=100,
         examples=[["keys", {"issuer": "https://id.example", "role": "invoker"}]],
         description="The callers allowed to use the app. A caller must match at least one entry. "
-        "If omitted, a new catalog requires `keys`, and an existing catalog keeps its callers.",
+        "If omitted, a catalog requires `keys`, unless it already admits only some callers.",
     )
     exposure: Literal["auto", "public", "internal"] = Field(
         default="auto",

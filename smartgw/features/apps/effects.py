@@ -189,9 +189,9 @@ def warn_about_omissions(state: ConfigState, new: App, fields: Set[str]) -> None
     for name in sorted(_protections(old) - _protections(new) - fields):
         message = f'app {new.app_id} loses its "{name}" field, which the change omits'
         warn(state, Effect(app_key(new.app_id), "exposed", message, needs_force=True))
-    is_open_catalog = bool(new.deployments) and (new.access or OPEN_ACCESS).anyone
-    if is_open_catalog and "callers" not in fields:
-        message = f'catalog {new.app_id} keeps "anyone" as its callers, which the change omits'
+    before, after = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
+    if before.catalog is not None and before.anyone > after.anyone and "callers" not in fields:
+        message = f"catalog {new.app_id} now requires API keys, because the change omits callers"
         warn(state, Effect(app_key(new.app_id), "notice", message))
 
 

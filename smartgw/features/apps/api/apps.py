@@ -219,7 +219,8 @@ class AppsApi(Endpoints, tag="apps"):
             requested = app
             named = body.model_fields_set if call.patched is None else call.patched
             if "callers" not in named:
-                requested = with_catalog_callers(app, current if isinstance(current, App) else None)
+                stored = current if isinstance(current, App) else None
+                requested = with_catalog_callers(app, stored, is_patch=call.patched is not None)
             if isinstance(current, App) and "state" not in named:
                 requested = replace(requested, state=current.state)
             # A patch resets a field only by naming it.

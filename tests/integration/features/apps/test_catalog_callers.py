@@ -37,10 +37,10 @@ async def test_a_catalog_requires_keys_unless_it_names_its_callers() -> None:
             app = f"plain-{way.lower()}"
             await gateway.ok(f"PUT apps/{app}", {})
             assert await write(gateway, way, app) == ["keys"]
-            # Whatever callers a catalog has, omitting the field leaves them alone.
             assert await write(gateway, way, app, callers=["anyone"]) == ["anyone"]
-            assert await write(gateway, way, app) == ["anyone"]
             assert await status(gateway, app) == 200
+            assert await write(gateway, way, app) == ["anyone" if way == "PATCH" else "keys"]
+            assert await status(gateway, app) == (200 if way == "PATCH" else 401)
 
             await gateway.ok(f"PUT apps/closed-{app}", {"callers": [ISSUER]})
             assert await write(gateway, way, f"closed-{app}") == [ISSUER]
