@@ -573,6 +573,14 @@ class GoingBack:
     newest: ConfigState
     now: float
     runs_new_code: bool
+    _results: dict[object, Any] = field(default_factory=dict, init=False, compare=False)
+
+    def once(self, compute: "Callable[[GoingBack], T]") -> T:
+        """Return the result of a scan of the states, which must not be repeated for each record."""
+        if compute not in self._results:
+            self._results[compute] = compute(self)
+        result: T = self._results[compute]
+        return result
 
 
 @dataclass(frozen=True, slots=True)

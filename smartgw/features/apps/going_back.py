@@ -32,6 +32,7 @@ from smartgw.features.apps.queries import (
     get_rules,
     is_internal_app,
     is_tenant_suspended,
+    policy_keys_of,
 )
 from smartgw.features.apps.records import (
     PLATFORM,
@@ -49,6 +50,7 @@ from smartgw.routing.app_config import AppState
 from smartgw.routing.rules.plugin_entry import POLICY, PluginEntry
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.state.config_state import ConfigState, GoingBack, Index, Kept
+from smartgw.state.effects import name_some
 from smartgw.state.kinds import Record, describe_key
 from smartgw.state.parts import MAX_PART_BYTES
 
@@ -83,7 +85,24 @@ def keep_policy_closed(back: GoingBack, key: str) -> Iterator[Kept]:
         message = f"the apps of {describe_key(key)} return 503, because {_NOT_COMBINED}"
     else:
         message = f"{describe_key(key)} keeps its current guards and passwords"
+        # The policy is the same for all of its apps, so it cannot be combined for each of them.
+        if apps := back.once(_reassigned_apps).get(key):
+            message += (
+                f" (the guards of both versions also apply to {name_some(apps)}, which may refuse "
+                "callers whom each version alone admitted)"
+            )
     yield Kept(key, message, change, is_unavailable=is_closed(policy.content))
+
+
+def _reassigned_apps(back: GoingBack) -> dict[str, list[str]]:
+    """Return, by a policy's key, the apps that use it in only one of the two states."""
+    apps: dict[str, list[str]] = {}
+    for app in back.older.all_of(App):
+        if get_app(back.newest, app.app_id) is not None:
+            old, new = (policy_keys_of(state, app.app_id) for state in (back.older, back.newest))
+            for key in old ^ new:
+                apps.setdefault(key, []).append(app.app_id)
+    return apps
 
 
 def _keep_app(back: GoingBack, app_id: str) -> Kept | None:

@@ -17,11 +17,13 @@ from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.apps.queries import get_app, get_rules, routing_update
 from smartgw.features.apps.records import PLATFORM, App, Policy, RulesHead
+from smartgw.features.changes.api.later_guards import with_later_guards
 from smartgw.features.changes.backup.archive import Backup, BucketSnapshot
 from smartgw.features.changes.backup.kept import with_reopened
 from smartgw.features.changes.backup.plan import Sources, Target, make_plan
 from smartgw.features.changes.backup.restore import state_of
 from smartgw.features.credentials.tokens.records import ApiToken
+from smartgw.features.hosts.records import REVOKED_EXPIRY
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.rollouts.going_back import guards_to_keep
 from smartgw.features.rollouts.writes import check_nothing_opens, split
@@ -198,9 +200,6 @@ def records_of(parts):
 def random_pair(rng, guards):
     older, other = random_parts(rng, guards), random_parts(rng, guards)
     newest = {name: rng.choice([older, other])[name] for name in older}
-    # A policy is the same for all of its apps, so its users are not combined for each of them.
-    if older["has_policy"] != newest["has_policy"]:
-        newest["policy"] = older["policy"]
     older["key"] = KEY
     return records_of(older), records_of(newest)
 
@@ -247,7 +246,7 @@ def restore(older, newest):
     return state_of((plan.writes[kind].source if plan.writes else live).records), plan.kept
 
 
-def fail_rollout(older, newest):
+def abort_rollout(older, newest, has_failed=False):
     desired = state(older)
     facts, staged = split(desired, change_between(older, newest))
     try:
@@ -255,12 +254,18 @@ def fail_rollout(older, newest):
     except ChangeRefused:
         return None, []
     desired, _ = desired.with_change(facts)
-    return desired.with_change(guards_to_keep(desired, staged))[0], []
+    after, _ = desired.with_change(staged)
+    _, kept = go_back(after, {key: desired.record(key) for key in staged})
+    return desired.with_change(guards_to_keep(desired, staged, has_failed=has_failed))[0], kept
 
 
-@pytest.mark.parametrize("way", [crash_twice, lack_plugin, restore, fail_rollout])
+def fail_rollout(older, newest):
+    return abort_rollout(older, newest, has_failed=True)
+
+
+@pytest.mark.parametrize("way", [crash_twice, lack_plugin, restore, abort_rollout, fail_rollout])
 def test_random_states_are_combined(way):
-    guards = GUARDS[:-2] if way is fail_rollout else GUARDS
+    guards = GUARDS[:-1] if way is fail_rollout else GUARDS
     combined = 0
     for seed in range(300):
         older, newest = random_pair(random.Random(seed), guards)
@@ -271,13 +276,34 @@ def test_random_states_are_combined(way):
         by_newest, unrefused = verdicts(state(newest))
         assert not admitted - unrefused, f"seed {seed} reopens"
         if result.index(CLOSED_RECORDS):
-            assert way is fail_rollout or any(item.is_unavailable for item in kept), seed
+            assert any(item.is_unavailable for item in kept), seed
             continue
         combined += 1
         # A revoked key is revoked for all guards, even if only the older ones ask for it.
         by_older, _ = verdicts(state([*older[:-1], newest[-1]]))
-        assert not (by_newest & by_older) - admitted, f"seed {seed} refuses"
+        if (by_newest & by_older) - admitted:
+            assert any("may refuse callers" in item.message for item in kept), (
+                f"seed {seed} refuses"
+            )
     assert combined > 200
+
+
+def test_a_forced_rollback_keeps_what_a_later_change_has_closed():
+    """Roll back the change from `first` to `older`, although `newest` has overwritten it."""
+    for seed in range(150):
+        rng = random.Random(seed)
+        older, newest = random_pair(rng, GUARDS)
+        first = records_of(random_parts(rng, GUARDS))
+        # A rollback keeps an app's state and callers by itself, and does not cover keys.
+        older = [newest[0], *older[1:4], *newest[4:]]
+        desired = state(newest)
+        rollback = desired.effective_change({key_of(each): each for each in first[1:4]})
+        undone = {
+            key_of(each): each.content if isinstance(each, RulesHead) else each for each in older
+        }
+        result, _ = desired.with_change(with_later_guards(desired, rollback, undone))
+        closed_later = verdicts(state(older))[0] - verdicts(desired)[1]
+        assert not verdicts(result)[0] & closed_later, f"seed {seed} reopens"
 
 
 def test_a_rollout_that_opens_an_app_is_refused():
@@ -312,9 +338,10 @@ def test_a_later_guard_does_not_bring_its_destination():
     assert json.loads(get_rules(result, "wiki"))["routes"] == [admin | {"to": "old"}, old]
 
 
-def test_a_route_for_some_clients_is_a_guard():
+@pytest.mark.parametrize("way", [restore, abort_rollout, fail_rollout])
+def test_a_route_for_some_clients_is_a_guard(way):
     office = {"name": "office", "match": [{"prefix": "/", "clients": ["10.0.0.0/8"]}]}
-    result, _ = restore([App("wiki")], [App("wiki"), rules(routes=[office])])
+    result, _ = way([App("wiki")], [App("wiki"), rules(routes=[office])])
     first, rest = json.loads(get_rules(result, "wiki"))["routes"]
     assert (first, rest["plugins"]) == (office, [{"respond": {"status": 404}}])
 
@@ -340,6 +367,12 @@ def test_a_restore_keeps_revocations_and_brings_back_the_rest():
     current = snapshot(result.all_of(object))
     reopened = with_reopened(current, snapshot(older), [path_of(item.key) for item in kept])
     assert {entry.value for entry in reopened.records.values()} == set(map(encode, older))
+
+
+def test_a_restore_keeps_a_host_revoked_that_had_no_enrollment():
+    revoked = Enrollment("h1", PUBLIC_KEY, "east", ("revoked",), REVOKED_EXPIRY)
+    result, (kept,) = restore([App("wiki")], [App("wiki"), revoked])
+    assert (result.record(key_of(revoked)), kept.message) == (revoked, "host h1 stays revoked")
 
 
 def test_a_restore_into_an_empty_state_revokes_nothing():
