@@ -433,8 +433,13 @@ def test_restricted_app_never_becomes_public(cluster: Cluster, gateway: Gateway)
 
 def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None:
     """Only restricted apps stop after a long shared state outage, and they recover
-    afterward.
+    afterward. Their WebSockets end.
     """
+
+    def hold_websocket(connection: Connection, request: Request) -> None:
+        accept_websocket(connection, request)
+        connection.wait_closed()
+
     with Nats(jetstream=True) as nats:
         cluster = Cluster(nats=nats)
         gateway = cluster.gateway({"access": {"max_staleness": 1.0}})
@@ -442,7 +447,16 @@ def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None
         _, key = make_key(gateway, host.app)
         header = f"X-Api-Key: {key}"
         assert send_request(gateway, host, header).status == 200
-        nats.kill()
+        chat = cluster.new_app()
+        register(gateway, chat, callers=["keys"])
+        chat_host = cluster.host(per_request(hold_websocket), chat)
+        handshake = HANDSHAKE.format(hostname=chat_host.hostname)[:-2]
+        _, chat_key = make_key(gateway, chat)
+        with gateway.downstream() as client:
+            client.send(f"{handshake}X-Api-Key: {chat_key}\r\n\r\n".encode())
+            assert client.read_response().status == 101
+            nats.kill()
+            assert client.read_to_end().startswith(b"\x88")  # a close frame
         wait_until(
             lambda: (
                 status_and_reason(send_request(gateway, host, header))
