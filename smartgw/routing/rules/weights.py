@@ -16,7 +16,10 @@ def remaining_hosts(to: Sequence[tuple[str, int]], upstreams: Mapping[str, objec
     disabled: list[HostSubset] = []
     for name, weight in to:
         upstream = upstreams.get(name)
-        if isinstance(upstream, HostSubset) and not upstream.group:
+        if not isinstance(upstream, HostSubset) or upstream.group:
+            continue
+        # An upstream without a version or a region is only another name for all the hosts.
+        if upstream.version is not None or upstream.region is not None:
             (weighted if weight else disabled).append(upstream)
     # The upstreams with weight 0 are always excluded, because their hosts must get nothing.
     room = max(0, MAX_EXCLUDED_UPSTREAMS - len(disabled))

@@ -38,3 +38,8 @@ def test_the_status_does_not_count_an_excluded_version():
     (target,) = route.targets
     assert target.subset.selects(b"1.0", b"")
     assert not target.subset.selects(b"2.0", b"")
+
+
+def test_an_upstream_of_all_hosts_excludes_none():
+    to = [("hosts", 100), ("all", 0)]
+    assert remaining_hosts(to, {"all": HostSubset()}).selects(b"1.0", b"")
