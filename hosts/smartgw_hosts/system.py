@@ -450,6 +450,34 @@ def on_shutdown_signal(callback: Callable[[int], object]) -> None:
             loop.add_signal_handler(number, handle_signal, number)
 
 
+def start_orphan(command: list[str], environment: dict[str, str], descriptor: int) -> int:
+    """Start a program that has no parent but inherits a descriptor. Return its process group."""
+    import subprocess
+
+    group = 0
+    if sys.platform != "win32":
+        if (group := os.fork()) == 0:
+            try:
+                os.setsid()
+                subprocess.Popen(command, env=environment, pass_fds=[descriptor])
+            finally:
+                os._exit(0)
+        os.waitpid(group, 0)
+    return group
+
+
+def kill_group(group: int) -> None:
+    """Kill what is left of the process group that `start_orphan` has returned."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError):
+            os.killpg(group, signal.SIGKILL)
+
+
+def wait_until_readable(descriptor: int, timeout: float) -> bool:
+    """Return whether a pipe gets data or is closed within `timeout` seconds. Not on Windows."""
+    return bool(select.select([descriptor], [], [], timeout)[0])
+
+
 def on_retire_signal(callback: Callable[[], object]) -> None:
     """Call `callback` when another process calls `send_retire_signal`. Not on Windows."""
     import asyncio

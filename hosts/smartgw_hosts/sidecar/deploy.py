@@ -65,7 +65,13 @@ async def _require_good_answers(
     seen = "has passed its health check" if has_health_check else "accepts connections"
     say(f"{provider.address} {seen}. Trying it with reads, whose answers no visitor sees.")
     timeout = max(checks.timeout, provider.check_timeout)
-    reads = await compare(old, new, url=checks.url, timeout=timeout)
+    try:
+        reads = await compare(old, new, url=checks.url, timeout=timeout)
+    except ModuleNotFoundError as error:
+        raise BrokenVersion(
+            f"comparing versions over HTTP/2 needs {error.name}; install the extra `tunnel`, or "
+            "add --skip-comparison"
+        ) from None
     verdict = decide(reads, has_health_check=has_health_check)
     if not verdict.is_accepted:
         raise BrokenVersion(

@@ -6,7 +6,6 @@ from contextlib import closing
 from typing import Final
 from urllib.parse import quote, urljoin, urlsplit
 
-from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.heads import RequestHead, ResponseHead, parse_request
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS, AppPool
@@ -136,6 +135,9 @@ async def _send_http1(pool: AppPool, request: RequestHead, head: bytes) -> Answe
 
 async def _send_http2(pool: AppPool, head: bytes) -> Answer:
     """Return the answer as soon as the response's headers have arrived."""
+    # Imported lazily, because a direct host runs without the HTTP/2 library.
+    from smartgw_hosts.http import http2_library
+
     session = http2_library.Connection(http2_library.Role.CLIENT)
     session.initiate_connection()
     session.send_request(_http2_headers(head, has_tls=pool.tls is not None), end_stream=True)

@@ -740,7 +740,7 @@ def _moved_unit(unit: Path, text: str, old: Path, new: Path) -> str:
     text = re.sub(rf"(?m)^ExecReload=.* {re.escape(_RELOAD_MODULE)} .*\n", "", text)
     text = text.replace(str(old), str(new))
     # Units that `smartgw host --install` has not written keep their settings.
-    python = re.search(r"(?m)^ExecStart=(.* -P -m) smartgw host .*--join-file=", text)
+    python = re.search(r"(?m)^ExecStart=(.* -P -m) \w+ host .*--join-file=", text)
     module = f"lib/python*/site-packages/{_RELOAD_MODULE.replace('.', '/')}.py"
     if python is None or not any(new.glob(module)):
         return text

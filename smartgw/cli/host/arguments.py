@@ -143,7 +143,8 @@ def _with_option(
         values = [settings["parse"](text) for text in texts]
         value = values if settings["repeat"] else values[-1]
         options = replace(options, given=(*options.given, *((name, text) for text in texts)))
-    return replace(options, **{name.replace("-", "_"): value})
+    change = {name.replace("-", "_"): value}
+    return replace(options, **change)
 
 
 def env_name(name: str) -> str:

@@ -5,17 +5,12 @@ The reload fails, and the old process keeps serving, unless the new one takes ov
 """
 
 import os
-import select
-import signal
-import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from smartgw.cli.host.unit import TAKEOVER_VARIABLE, read_command
-
-assert sys.platform != "win32"  # for the type checker
+from smartgw_hosts import system
 
 _TIMEOUT: Final = 30.0
 
@@ -24,20 +19,13 @@ def main(unit: Path) -> int:
     command = read_command(unit.read_text())
     reader, writer = os.pipe()
     # systemd notices the end only of its own children, so the new process must lose its parent.
-    if (group := os.fork()) == 0:
-        try:
-            os.setsid()
-            environment = os.environ | {TAKEOVER_VARIABLE: str(writer)}
-            subprocess.Popen(command, env=environment, pass_fds=[writer])
-        finally:
-            os._exit(0)
+    environment = os.environ | {TAKEOVER_VARIABLE: str(writer)}
+    group = system.start_orphan(command, environment, writer)
     os.close(writer)
-    os.waitpid(group, 0)
-    is_over, _, _ = select.select([reader], [], [], _TIMEOUT)
+    is_over = system.wait_until_readable(reader, _TIMEOUT)
     if is_over and os.read(reader, 1):
         return 0
-    with suppress(ProcessLookupError):
-        os.killpg(group, signal.SIGKILL)
+    system.kill_group(group)
     cause = "has exited" if is_over else f"has not connected within {_TIMEOUT:g} s"
     print(f"the new process {cause}, so the old one keeps serving", file=sys.stderr)
     return 1

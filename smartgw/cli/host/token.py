@@ -96,10 +96,11 @@ def with_identity(options: Options, token: JoinToken) -> Options:
 def _validate(options: Options, token: JoinToken) -> None:
     if not options.app and not options.source:
         options.usage_error(f"the token allows {', '.join(token.apps)}; name the app with --app")
-    if options.cluster not in (None, token.cluster):
+    cluster = options.cluster
+    if cluster not in (None, token.cluster):
         options.usage_error(
-            f'the join token is for cluster "{token.cluster}", not "{options.cluster}"; create '
-            f"one for that cluster with: smartgw invite host --cluster {options.cluster} --app APP"
+            f'the join token is for cluster "{token.cluster}", not "{cluster}"; create '
+            f"one for that cluster with: smartgw invite host --cluster {cluster} --app APP"
         )
     if options.id and not options.id.startswith(token.prefix):
         options.usage_error(f'--id must start with "{token.prefix}", the prefix of the join token')
