@@ -1,7 +1,8 @@
 """Chooses one of an app's healthy hosts.
 
 `pick` takes the less loaded of two random hosts, or the least loaded of a few. It avoids suspect
-hosts, and those with a bad `HostScore`. `pick_by_hash` always gives a caller the same host.
+hosts, and those with a bad `HostScore`, but a queue always outweighs speed. `pick_by_hash` always
+gives a caller the same host.
 """
 
 import math
@@ -17,6 +18,11 @@ from smartgw.routing.snapshot import HostEntry
 
 _FEW_HOSTS: Final = 8
 """Up to this many hosts are all compared. It also bounds the search for a better host."""
+_QUEUE: Final = 4
+"""A host has a queue if it has this many more requests in progress than another.
+
+With fewer, chance alone would often send the requests of a quiet app to a slow host.
+"""
 
 Host = TypeVar("Host")
 C = TypeVar("C", bound=HostCandidate)
@@ -77,10 +83,10 @@ def pick(
             better = _find_better(score, rivals, app_id, client)
             if better is None:
                 score.reconsider(now)
-            elif score.divert(better.score_for(app_id), client, now, is_read=is_read):
-                chosen = better
-            else:
+            elif _choose_despite_score(chosen, better, app_id, client, now, is_read) is chosen:
                 return chosen  # a trial, which a less loaded host must not take away
+            else:
+                chosen = better
     if 2 < count <= _FEW_HOSTS and chosen.outstanding:
         for host in _neighbors(hosts, candidate, first, second):
             if host.suspect or not _is_less_loaded(host, chosen):
@@ -88,6 +94,39 @@ def pick(
             if not avoid_bad_hosts or _is_as_good(host, chosen, app_id, client):
                 chosen = host
     return chosen
+
+
+def pick_for_session(own: C, other: C, app_id: str, client: str, now: float, *, is_read: bool) -> C:
+    """Choose a sticky session's `own` host, unless it keeps failing and the `other` does not."""
+    score, other_score = own.score_for(app_id), other.score_for(app_id)
+    score.rival = other_score.evidence
+    if score.fails_everybody and score.is_worse_than(other_score, client):
+        return _choose_despite_score(own, other, app_id, client, now, is_read)
+    score.reconsider(now)
+    return own
+
+
+def _choose_despite_score(
+    worse: C, better: C, app_id: str, client: str, now: float, is_read: bool
+) -> C:
+    """Give a request that was drawn for the `worse` host to one of the two, and return that one."""
+    score, better_score = worse.score_for(app_id), better.score_for(app_id)
+    score.avoid(better_score, client, now, is_read=is_read)
+    is_trial_due = score.is_trial_due(better_score, client, now)
+    if is_trial_due or _relieves_queue(worse, better, app_id, client):
+        score.begin_trial(client, now)
+        return worse
+    better_score.take_diverted_request()
+    return better
+
+
+def _relieves_queue(host: HostCandidate, busy: HostCandidate, app_id: str, client: str) -> bool:
+    """Return whether a host should take a request from a `busy` one, however their speeds differ.
+
+    Speed is known only from requests that have ended, whereas a queue shows trouble at once.
+    """
+    has_queue = (busy.outstanding - _QUEUE) * host.weight >= host.outstanding * busy.weight
+    return has_queue and not host.score_for(app_id).fails_more_than(busy.score_for(app_id), client)
 
 
 def _is_less_loaded(host: HostCandidate, other: HostCandidate) -> bool:
@@ -123,11 +162,15 @@ def _find_better(score: HostScore, rivals: list[C], app_id: str, client: str) ->
 def _is_as_good(host: HostCandidate, other: HostCandidate, app_id: str, client: str) -> bool:
     """Return whether a less loaded host may take a request that was not drawn for it.
 
-    A host that answers wrongly but at once is always idle, and would otherwise get everything.
+    A host that answers wrongly but at once is always idle, and would otherwise get everything. But
+    a warm host among cold ones looks the same, so it is passed over only while the other host
+    has a single request.
     """
+    if _relieves_queue(host, other, app_id, client):
+        return True
     score, other_score = host.score_for(app_id), other.score_for(app_id)
-    is_doubtful = score.is_avoided or score.is_far_quicker_than(other_score)
-    return not is_doubtful and not score.is_worse_than(other_score, client)
+    may_be_placeholder = other.outstanding == 1 and score.is_far_quicker_than(other_score)
+    return not (may_be_placeholder or score.is_avoided or score.is_worse_than(other_score, client))
 
 
 def pick_by_hash(hosts: Sequence[HostEntry], caller: bytes) -> HostEntry | None:

@@ -58,7 +58,8 @@ def on_end(exchange: Exchange, now: float) -> None:
 def _record(
     exchange: Exchange, score: HostScore, fault: HostFault | None, seconds: float, now: float
 ) -> None:
-    should_share = score.record(fault, seconds, exchange.client, now)
+    should_share = score.should_share(fault, seconds, now)
+    score.record(fault, seconds, exchange.client, now)
     if should_share and exchange.pool is not None and exchange.target is not None:
         exchange.pool.share_result(exchange.target.app_id, fault, seconds, exchange.client)
 

@@ -18,7 +18,7 @@ from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
-from smartgw.proxy.load_balancer import pick
+from smartgw.proxy.load_balancer import pick, pick_for_session
 from smartgw.routing.clusters.failover import RetryPlan, owner_elsewhere
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
@@ -204,9 +204,10 @@ class StickySelector(Selector):
         if other is pool:
             other = self._pool_for(target.hosts[index - 1])
         is_read = exchange.request.method in SAFE_METHODS
-        return pool.score_for(target.app_id).divert_session(
-            other.score_for(target.app_id), exchange.client, exchange.started, is_read=is_read
+        chosen = pick_for_session(
+            pool, other, target.app_id, exchange.client, exchange.started, is_read=is_read
         )
+        return chosen is not pool
 
     def choose(self, exchange: Exchange, hosts: list[HostEntry]) -> ConnectionPool | None:
         """Choose which of the remaining hosts takes over the caller's session."""

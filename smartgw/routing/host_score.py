@@ -8,7 +8,8 @@ another host. It follows three rules:
 2. **One client has one vote.** However many requests a client sends, they count as one result for
    everybody else.
 3. **Never do worse than least-loaded balancing.** A request is diverted only to a host that is
-   clearly better, and only while that host keeps up with its load.
+   clearly better, and only while that host keeps up with its load. A queue always outweighs
+   speed, and a host that is merely slow keeps a small share, because it may only be cold.
 
 `Evidence` records how requests have ended, and compares two hosts. `Trials` decides which requests
 an avoided host still gets. `should_report` decides whether to tell the operator. `HostScore`
@@ -16,8 +17,8 @@ connects the three for one host and app. All times are monotonic seconds.
 
 A host keeps one `Vote` for each of its latest clients. The evidence against it is a number: the
 logarithm of how unlikely those votes would be if it were as good as the other host. The load
-balancer asks `is_worse_than`, then `divert` if there is a better host, or else `reconsider`. The
-end of every request goes to `record`.
+balancer asks `is_worse_than`, and calls `avoid` if there is a better host, or else `reconsider`.
+The end of every request goes to `record`. A method either answers a question or changes state.
 """
 
 import math
@@ -49,6 +50,8 @@ _MIN_USUAL_SECONDS: Final = 0.1
 """A host that usually responds faster counts as this fast, because nobody notices less."""
 _SLOW_FACTOR: Final = 5.0
 """A response is slow if it takes this many times as long as usual."""
+_WARMING_SHARE: Final = 0.01
+"""A host that is merely slow keeps this fraction of the requests that are drawn for it."""
 _HANG_SECONDS: Final = 2.0
 """People often cancel a request sooner than this, so only a longer wait is a failure."""
 _PAUSE_FACTOR: Final = 5.0
@@ -296,6 +299,11 @@ class Evidence:
             rates.add(own.rates, extra / count)
         return rates, count
 
+    def is_typical(self, client: str) -> bool:
+        """Return whether a client's requests go no worse than those of clients in general."""
+        average = self.rates_for(_EVERYBODY)[0]
+        return self.rates_for(client)[0].spoiled <= average.spoiled + _MIN_RATE
+
     def against(self, other: "Evidence", client: str) -> float:
         """Return how strong the evidence is that `other` would serve a client better.
 
@@ -306,6 +314,11 @@ class Evidence:
         is_mixed = evidence > 0 and other._excess_over(self, client) >= _THRESHOLD
         return 0.0 if is_mixed else evidence
 
+    def failures_against(self, other: "Evidence", client: str) -> float:
+        """Return how strong the evidence is that `other` fails less often, whatever its speed."""
+        own, count = self.rates_for(client)
+        return count * _failure_surprise(own, other.rates_for(client)[0], other.usual_rates)
+
     def _excess_over(self, other: "Evidence", client: str) -> float:
         if not self.has_bad_votes:
             return 0.0
@@ -314,10 +327,17 @@ class Evidence:
         recent, usual = other.rates_for(client)[0], other.usual_rates
         usually_slow = self.usual_rates.spoiled - self.usual_rates.unserved
         return count * max(
-            _surprise(own.failed, max(recent.failed, usual.failed)),
-            _surprise(own.unserved, max(recent.unserved, usual.unserved)),
+            _failure_surprise(own, recent, usual),
             _surprise(own.spoiled, max(recent.spoiled, usual.spoiled, usually_slow)),
         )
+
+
+def _failure_surprise(own: Rates, recent: Rates, usual: Rates) -> float:
+    """Return the `_surprise` of a host's failures, given another host's recent and usual rates."""
+    return max(
+        _surprise(own.failed, max(recent.failed, usual.failed)),
+        _surprise(own.unserved, max(recent.unserved, usual.unserved)),
+    )
 
 
 def _surprise(rate: float, expected: float) -> float:
@@ -347,10 +367,10 @@ class Trials:
     """
 
     __slots__ = (
-        "_credit",
         "_due_at",
         "_ended_at",
         "_last_complainant",
+        "_owed",
         "_since",
         "_trial_client",
         "_writes",
@@ -362,7 +382,7 @@ class Trials:
         self._since = 0.0
         self._ended_at = -math.inf
         self._due_at = 0.0
-        self._credit = 0.0
+        self._owed = 0.0  # requests that the host has yet to get for its share
         self._writes = 0
         self._trial_client: str | None = None
         self._last_complainant: str | None = None
@@ -392,27 +412,32 @@ class Trials:
             self._last_complainant = client
             self._pause(now)
 
-    def admit(
-        self, share: float, client: str, now: float, *, is_read: bool, is_typical: bool
-    ) -> bool:
-        """Return whether the host gets a request, as a trial or because it keeps a `share` of them.
+    def count_request(self, share: float, *, is_read: bool) -> None:
+        """Count a request that was drawn for the host, which keeps a `share` of such requests."""
+        self._writes = 0 if is_read else self._writes + 1
+        self._owed += share
+
+    def is_due(self, now: float, *, is_typical: bool) -> bool:
+        """Return whether the host should get the request that was counted last.
 
         Args:
             is_typical: False for a client whose requests also go badly at the other host, and which
                 would therefore spoil a trial.
         """
-        self._writes = 0 if is_read else self._writes + 1
+        is_read = self._writes == 0
         is_suitable = is_typical and (is_read or self._writes > _WRITES_BEFORE_TRIAL)
-        # A small share can wait for a suitable request, but a large one cannot.
-        self._credit += share
-        if self._credit >= (1 if is_suitable else 2):
-            self._credit -= 1
-        elif is_suitable and now >= self._due_at and not self.is_passing:
-            self._pause(now)
-        elif not (self.is_passing and is_typical):
-            return False
+        has_its_turn = self._owed >= 1 or now >= self._due_at
+        # A small share can wait for a suitable request, but a large one would fall behind.
+        is_behind = self._owed >= 2
+        return is_behind or (is_suitable and has_its_turn) or (is_typical and self.is_passing)
+
+    def begin(self, client: str, now: float) -> None:
+        """Record that the host gets a client's request."""
         self._trial_client = client
-        return True
+        if self._owed >= 1:
+            self._owed -= 1
+        elif not self.is_passing:
+            self._pause(now)
 
     def _pause(self, now: float) -> None:
         self.is_passing = False
@@ -477,33 +502,63 @@ class HostScore:
         return self._better is not None
 
     @property
+    def fails_everybody(self) -> bool:
+        """Whether every request has failed for so long that sticky sessions should leave."""
+        return self.last_fault_at - self._failing_since >= SETTLE_SECONDS
+
+    @property
     def needs_whole_response(self) -> bool:
         """Whether a response head proves nothing, because the host has been cutting bodies."""
         return self.fault is HostFault.TRUNCATED and self.evidence.has_bad_votes
 
-    def record(self, fault: HostFault | None, seconds: float, client: str, now: float) -> bool:
-        """Record a result, and return whether the gateway's other workers should record it too.
+    def should_share(self, fault: HostFault | None, seconds: float, now: float) -> bool:
+        """Return whether the gateway's other workers need the result that is about to be recorded.
 
-        They should if traffic is light and the host is in doubt. That includes its good results,
+        They do if traffic is light and the host is in doubt. That includes its good results,
         or every worker would add up the occasional failures of all of them.
+        """
+        is_light = now - self._earlier_result_at > _LIGHT_TRAFFIC_SECONDS
+        if not is_light or self._is_impatience(fault, seconds):
+            return False
+        is_in_doubt = self.evidence.has_bad_votes or self.evidence.usual_seconds is None
+        return is_in_doubt or fault is not None or self._is_slow(seconds)
+
+    def record(self, fault: HostFault | None, seconds: float, client: str, now: float) -> None:
+        """Record how a request has ended.
 
         Args:
             fault: None for a response below 400, which may still turn out to be slow.
             seconds: how long the client has waited.
         """
-        evidence = self.evidence
         client = client_ip_key(client)
-        is_slow = seconds > evidence.slow_seconds
-        if fault is HostFault.ABANDONED and not is_slow:
+        if self._is_impatience(fault, seconds):
             # Count it as a good trial, or an impatient client could waste every one.
             self._trials.record(client, now, is_good=True, is_only_client=False)
+            return
+        if fault is None and self._is_slow(seconds):
+            fault = HostFault.SLOW
+        self._add_result(fault, seconds, client, now)
+        if fault is not None:
+            self.fault = fault
+            self.last_fault_at = now
+            # Don't wait for a request, or each worker would go through the short pauses again.
+            rival = self.rival
+            if rival is not _NO_RIVAL and self.evidence.against(rival, client) >= _THRESHOLD:
+                self._prefer(rival, now)
+
+    def _is_impatience(self, fault: HostFault | None, seconds: float) -> bool:
+        return fault is HostFault.ABANDONED and seconds <= self.evidence.slow_seconds
+
+    def _is_slow(self, seconds: float) -> bool:
+        evidence = self.evidence
+        if evidence.usual_seconds is None or seconds <= evidence.slow_seconds:
             return False
-        if fault is None and is_slow and evidence.usual_seconds is not None:
-            # Being slower than before is no reason to leave a host if the other is no quicker.
-            is_rival_quicker = seconds > _SLOW_FACTOR * (self.rival.recent_seconds or 0.0)
-            fault = HostFault.SLOW if is_rival_quicker else None
+        # Being slower than before is no reason to leave a host if the other is no quicker.
+        return seconds > _SLOW_FACTOR * (self.rival.recent_seconds or 0.0)
+
+    def _add_result(self, fault: HostFault | None, seconds: float, client: str, now: float) -> None:
+        evidence = self.evidence
         result = _result_of(fault, seconds)
-        was_in_doubt = evidence.has_bad_votes or evidence.usual_seconds is None
         is_in_trouble = self.is_avoided or self._trials.has_just_ended(now)
         is_timed = fault is not HostFault.ERRORS and fault is not HostFault.REJECTIONS
         evidence.add(
@@ -512,17 +567,8 @@ class HostScore:
         is_only_client = len(evidence.votes) == 1
         self._trials.record(client, now, is_good=fault is None, is_only_client=is_only_client)
         self._failing_since = min(self._failing_since, now) if result is _FAILED else math.inf
-        if fault is not None:
-            self.fault = fault
-            self.last_fault_at = now
-            # Don't wait for a request, or each worker would go through the short pauses again.
-            rival = self.rival
-            if rival is not _NO_RIVAL and evidence.against(rival, client) >= _THRESHOLD:
-                self._avoid(rival, now)
-        is_light = now - self._earlier_result_at > _LIGHT_TRAFFIC_SECONDS
         self._earlier_result_at = self._last_result_at
         self._last_result_at = now
-        return is_light and (was_in_doubt or evidence.has_bad_votes)
 
     def is_worse_than(self, other: "HostScore", client: str) -> bool:
         """Return whether the other host would clearly serve a client better."""
@@ -530,6 +576,14 @@ class HostScore:
         return (
             evidence.has_bad_votes
             and evidence.against(other.evidence, client_ip_key(client)) >= _THRESHOLD
+        )
+
+    def fails_more_than(self, other: "HostScore", client: str) -> bool:
+        """Return whether the host clearly fails more requests, instead of being merely slow."""
+        evidence = self.evidence
+        return (
+            evidence.has_bad_votes
+            and evidence.failures_against(other.evidence, client_ip_key(client)) >= _THRESHOLD
         )
 
     def is_avoided_by(self, client: str) -> bool:
@@ -545,37 +599,35 @@ class HostScore:
         own, others = self.evidence.recent_seconds, other.evidence.recent_seconds
         return own is not None and others is not None and own * _SLOW_FACTOR < others
 
-    def divert(self, better: "HostScore", client: str, now: float, *, is_read: bool) -> bool:
-        """Return whether a request should go to a host that this one `is_worse_than`."""
-        client = client_ip_key(client)
+    def avoid(self, better: "HostScore", client: str, now: float, *, is_read: bool) -> None:
+        """Record that a request was drawn for this host, although it `is_worse_than` another."""
         target = better.evidence
-        self._avoid(target, now)
-        # The host keeps much of its traffic while the evidence is weak, and gets it back when the
-        # other host cannot cope.
-        doubt = math.exp(_THRESHOLD - self.evidence.against(target, client))
-        share = min(doubt + target.strain(), 1.0)
-        expected, average = target.rates_for(client)[0], target.rates_for(_EVERYBODY)[0]
-        is_typical = expected.spoiled <= average.spoiled + _MIN_RATE
-        is_diverted = not self._trials.admit(
-            share, client, now, is_read=is_read, is_typical=is_typical
-        )
+        self._prefer(target, now)
+        # The host keeps much of its traffic while the evidence is weak.
+        doubt = math.exp(_THRESHOLD - self.evidence.against(target, client_ip_key(client)))
+        # A failing host gets traffic back only when the other host cannot cope.
+        kept = target.strain() if self.fails_more_than(better, client) else _WARMING_SHARE
+        self._trials.count_request(min(doubt + kept, 1.0), is_read=is_read)
         # Least-loaded balancing alone moves the load of a slow host.
-        target.has_taken_load |= is_diverted or self.evidence.strain() > 0
-        return is_diverted
+        target.has_taken_load |= self.evidence.strain() > 0
 
-    def _avoid(self, better: Evidence, now: float) -> None:
+    def is_trial_due(self, better: "HostScore", client: str, now: float) -> bool:
+        """Return whether the host should keep the request that was just passed to `avoid`."""
+        is_typical = better.evidence.is_typical(client_ip_key(client))
+        return self._trials.is_due(now, is_typical=is_typical)
+
+    def begin_trial(self, client: str, now: float) -> None:
+        """Record that the host gets a request although it is avoided."""
+        self._trials.begin(client_ip_key(client), now)
+
+    def take_diverted_request(self) -> None:
+        """Record that the host gets a request that was drawn for an avoided one."""
+        self.evidence.has_taken_load = True
+
+    def _prefer(self, better: Evidence, now: float) -> None:
         if self._better is None:
             self._trials.start(self.evidence.trouble_since(now), now)
         self._better = better
-
-    def divert_session(self, other: "HostScore", client: str, now: float, *, is_read: bool) -> bool:
-        """Like `divert`, but for any other host, and for a caller that would lose its session."""
-        self.rival = other.evidence
-        fails_everybody = self.last_fault_at - self._failing_since >= SETTLE_SECONDS
-        if fails_everybody and self.is_worse_than(other, client):
-            return self.divert(other, client, now, is_read=is_read)
-        self.reconsider(now)
-        return False
 
     def reconsider(self, now: float) -> None:
         """End the avoidance if the evidence no longer holds for clients in general."""

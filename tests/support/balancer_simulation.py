@@ -10,7 +10,7 @@ from random import Random
 from statistics import quantiles
 
 from smartgw.features.status.avoided_hosts import AvoidanceHistory
-from smartgw.proxy.load_balancer import pick
+from smartgw.proxy.load_balancer import pick, pick_for_session
 from smartgw.proxy.worker.avoided_hosts import Avoidance
 from smartgw.routing.host_candidate import HostCandidate
 from smartgw.routing.host_score import HostFault
@@ -31,7 +31,7 @@ class Host:
         delay: additional seconds before each response head.
         threads: how many requests it serves at once, at all times. Others queue.
         slowness: how many times as long its work takes.
-        cold: the number of its first requests whose work takes twenty times as long.
+        cold: the number of its first requests from `start` whose work takes twenty times as long.
         joins: when it begins to get requests.
     """
 
@@ -106,6 +106,7 @@ class Simulation:
     """Runs traffic from a minute before time 0 until `seconds`.
 
     With `is_plain`, each request goes to the less loaded of two random hosts instead.
+    `avoid_bad_hosts` is the app's setting.
 
     Attributes:
         warned_about: the hosts that `smartgw status` has named at any time.
@@ -119,6 +120,7 @@ class Simulation:
         workers: int = 1,
         seed: int = 1,
         is_plain: bool = False,
+        avoid_bad_hosts: bool = True,
     ) -> None:
         self.visits: list[Visit] = []
         self.workers = [[Candidate(name) for name in range(len(hosts))] for _ in range(workers)]
@@ -127,10 +129,11 @@ class Simulation:
         self._hosts = hosts
         self._traffic = traffic
         self._is_plain = is_plain
+        self._is_scored = avoid_bad_hosts and not is_plain
         # The balancer has its own random numbers, so that both kinds of run get the same traffic.
         self._random = Random(seed)
         self._balancer_random = Random(-seed - 1)
-        self._served = [0] * len(hosts)
+        self._served_cold = [0] * len(hosts)
         self._free_at = [[-math.inf] * host.threads for host in hosts]
         self._events: list[tuple[float, int, Callable[[float], None]]] = []
         self._order = itertools.count()
@@ -180,14 +183,19 @@ class Simulation:
         ]
         if visitors.session is not None:
             own, other = hosts[visitors.session], hosts[visitors.session - 1]
-            leaves = own.score_for(APP).divert_session(
-                other.score_for(APP), client, now, is_read=is_read
-            )
-            return other if leaves and not self._is_plain else own
+            return pick_for_session(own, other, APP, client, now, is_read=is_read)
         if self._is_plain:
             return min(random.sample(hosts, min(2, len(hosts))), key=lambda host: host.outstanding)
-        draw = random.random
-        chosen = pick(hosts, lambda host: host, draw, APP, client=client, is_read=is_read, now=now)
+        chosen = pick(
+            hosts,
+            lambda host: host,
+            random.random,
+            APP,
+            client=client,
+            is_read=is_read,
+            now=now,
+            avoid_bad_hosts=self._is_scored,
+        )
         assert chosen is not None
         return chosen
 
@@ -213,8 +221,8 @@ class Simulation:
             if visitors.has_long_tail
             else random.gammavariate(4, 0.25)
         )
-        self._served[chosen.name] += 1
-        is_cold = self._served[chosen.name] <= host.cold
+        is_cold = self._served_cold[chosen.name] < host.cold
+        self._served_cold[chosen.name] += is_cold
         work = visitors.seconds * size * host.slowness * (20 if is_cold else 1)
         is_wrong = is_error or is_rejected or host.is_placeholder
         if is_wrong:
@@ -229,10 +237,11 @@ class Simulation:
         )
 
         def record(fault: HostFault | None, at: float) -> None:
-            if not self._is_plain and score.record(fault, seconds, client, at):
-                for worker in self.workers:
-                    if worker[chosen.name] is not chosen:
-                        worker[chosen.name].score_for(APP).record(fault, seconds, client, at)
+            if not self._is_scored:
+                return
+            is_shared = score.should_share(fault, seconds, at)
+            for each in [worker[chosen.name] for worker in self.workers] if is_shared else [chosen]:
+                each.score_for(APP).record(fault, seconds, client, at)
 
         def head(at: float) -> None:
             if seconds == PATIENCE:

@@ -174,6 +174,31 @@ def test_an_idle_host_that_fails_or_is_suspect_takes_nothing_from_busy_ones() ->
     assert picked([failing_host(0), Candidate(1, suspect=True), *busy]) == {2, 3, 4}
 
 
+def timed_host(name: int, *, usual: float, latest: float) -> Candidate:
+    """Return a host whose responses used to take `usual` seconds, and now take `latest`."""
+    host = Candidate(name)
+    for second, seconds in enumerate([usual] * 20 + [latest] * 20, start=-40):
+        host.score_for(APP).record(None, seconds, f"10.0.0.{-second}", second)
+    return host
+
+
+@pytest.mark.parametrize("others", [1, 4])
+@pytest.mark.parametrize(("outstanding", "expected"), [(3, 0), (4, 1)])
+def test_a_queue_outweighs_slowness(others: int, outstanding: int, expected: float) -> None:
+    hosts = [timed_host(0, usual=0.05, latest=2)]
+    hosts += [Candidate(name + 1, outstanding=outstanding) for name in range(others)]
+    draw = Random(4).random
+    slow = [pick(hosts, lambda host: host, draw, APP) is hosts[0] for _ in range(200)]
+    assert sum(slow) / len(slow) == pytest.approx(expected, abs=0.02)
+
+
+def test_a_warm_host_relieves_cold_ones_although_it_is_far_quicker() -> None:
+    cold = [timed_host(name, usual=3, latest=3) for name in (1, 2, 3)]
+    for host in cold:
+        host.outstanding = 2
+    assert picked([timed_host(0, usual=0.1, latest=0.1), *cold]) == {0}
+
+
 def test_only_two_hosts_are_inspected() -> None:
     """A choice among 10,000 hosts inspects only two."""
     hosts = make_hosts(*[100] * 10_000)

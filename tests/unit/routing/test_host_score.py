@@ -1,13 +1,15 @@
 """Simulates good and bad hosts behind the load balancer, with fixed seeds."""
 
+import math
 from dataclasses import replace
 from statistics import mean
 
 import pytest
 
+from smartgw.proxy.load_balancer import pick_for_session
 from smartgw.routing.host_score import HostFault, HostScore
 from tests.support.balancer_search import how_much_worse, random_scenario
-from tests.support.balancer_simulation import APP, Host, Simulation, Visitors
+from tests.support.balancer_simulation import APP, Candidate, Host, Simulation, Visitors
 
 GOOD = Host()
 FAULTS = {
@@ -74,7 +76,7 @@ def test_a_host_is_not_compared_forever_with_one_that_has_left() -> None:
     for client in map(str, range(16)):
         gone.record(None, 0.01, client, 0)
         host.record(HostFault.REJECTIONS, 0.01, client, 0)
-    host.divert(gone, "0", 0, is_read=True)
+    host.avoid(gone, "0", 0, is_read=True)
     host.reconsider(60)
     assert host.is_reported(60)
     for client in map(str, range(16)):
@@ -197,10 +199,10 @@ def test_only_the_bad_host_raises_a_warning(bad: Host) -> None:
 
 
 def test_a_few_canceled_requests_do_not_end_a_session() -> None:
-    score = HostScore()
+    host = Candidate(0)
     for now in range(0, 30, 3):
-        score.record(HostFault.ABANDONED, 1.5, "10.0.0.1", now)
-    assert not score.divert_session(HostScore(), "10.0.0.1", now=30, is_read=True)
+        host.score_for(APP).record(HostFault.ABANDONED, 1.5, "10.0.0.1", now)
+    assert pick_for_session(host, Candidate(1), APP, "10.0.0.1", now=30, is_read=True) is host
 
 
 def test_a_lasting_fault_is_reported_under_light_traffic_and_then_forgotten() -> None:
@@ -222,9 +224,14 @@ def test_one_stall_does_not_keep_traffic_away() -> None:
         score.record(None, 1.0, f"10.0.0.{number}", now=21.0)
     assert score.is_avoided
     assert len(score.evidence.votes) <= 16
-    assert not score.divert(other, "10.0.1.1", now=21.1, is_read=True)
+    assert score.is_trial_due(other, "10.0.1.1", now=21.1)
+    score.begin_trial("10.0.1.1", now=21.1)
+    assert not score.is_trial_due(other, "10.0.1.2", now=21.15)
     score.record(None, 0.01, "10.0.1.1", now=21.2)
-    assert not any(score.divert(other, "10.0.1.2", now=21.3, is_read=True) for _ in range(10))
+    for _ in range(10):
+        score.avoid(other, "10.0.1.2", now=21.3, is_read=True)
+        assert score.is_trial_due(other, "10.0.1.2", now=21.3)
+        score.begin_trial("10.0.1.2", now=21.3)
 
 
 # ---- a quick answer proves nothing ----
@@ -350,6 +357,53 @@ def test_a_slow_host_is_not_given_up_for_one_that_fails() -> None:
     fleet = [FAULTS["slow"], FAULTS["half errors"]]
     run, plain = (Simulation(fleet, Visitors(10), is_plain=each) for each in (False, True))
     assert run.spoiled(5, limit=9) <= plain.spoiled(5, limit=9) + 0.02
+
+
+def joining(warm: int, cold: int, *, threads: int, requests: int) -> list[Host]:
+    return [Host(threads=threads)] * warm + [Host(threads=threads, cold=requests, joins=0)] * cold
+
+
+def reloading(*requests: int, threads: int) -> list[Host]:
+    return [Host(threads=threads, cold=each, start=31 * n) for n, each in enumerate(requests)]
+
+
+COLD_STARTS = {
+    "three join one": (joining(1, 3, threads=4, requests=200), Visitors(14, 30, seconds=0.16), 45),
+    "single threads": (joining(1, 3, threads=1, requests=40), Visitors(6, 30, seconds=0.1), 60),
+    "two join at 88%": (joining(2, 2, threads=2, requests=200), Visitors(70), 30),
+    "two reload": (reloading(24, 40, threads=6), Visitors(16, 30, seconds=0.16), 55),
+    "three reload": (reloading(100, 100, 100, threads=4), Visitors(60), 80),
+}
+
+
+@pytest.mark.parametrize(("fleet", "visitors", "seconds"), COLD_STARTS.values(), ids=COLD_STARTS)
+def test_scaling_out_and_rolling_reloads_are_no_worse_than_without_avoidance(
+    fleet: list[Host], visitors: Visitors, seconds: float
+) -> None:
+    on, off = (
+        [
+            Simulation(fleet, visitors, seconds=seconds, seed=seed, avoid_bad_hosts=avoids)
+            for seed in range(3)
+        ]
+        for avoids in (True, False)
+    )
+    for limit in (1.0, math.inf):
+        spoiled_without = mean(run.spoiled(0, limit) for run in off)
+        assert mean(run.spoiled(0, limit) for run in on) <= spoiled_without + 0.01
+    assert mean(run.p99(0) for run in on) <= 1.2 * mean(run.p99(0) for run in off)
+
+
+def test_a_slow_host_keeps_a_small_share_although_the_other_has_no_queue() -> None:
+    run = Simulation([FAULTS["slow"], GOOD], Visitors(40, seconds=0.002))
+    assert 0.004 <= run.share(0, 20) <= 0.01
+
+
+@pytest.mark.parametrize("name", ["slow", "errors"])
+@pytest.mark.parametrize("seed", range(5))
+def test_two_percent_or_fewer_suffer_at_ten_requests_per_second(name: str, seed: int) -> None:
+    """This is the README's figure, with the traffic of `./run bench degraded`."""
+    visitors = Visitors(10, clients=8, seconds=0.07, body_seconds=0)
+    assert Simulation([FAULTS[name], GOOD], visitors, seconds=45, seed=seed).spoiled(5) <= 0.02
 
 
 KNOWN_WORSE = {26}
