@@ -1,6 +1,7 @@
 """The app of `./run bench degraded`. Its health check passes, whatever its pages do.
 
 One server stands in for all apps on its machine. `PUT /faults` sets the fault of each hostname.
+`PUT /instance` restarts the `Instance` that serves a hostname's `/work`.
 """
 
 import asyncio
@@ -16,10 +17,35 @@ PAGE = b"x" * 8_000
 _NORMAL_SECONDS = 0.05
 _SECONDS = {"slow": 2.0, "hangs": 3_600.0}
 _ERROR_SHARES = {"errors-all": 1.0, "errors-half": 0.5}
+_COLD_FACTOR = 16
+
+
+class Instance:
+    """An app with a few threads, whose first `cold_requests` take longer."""
+
+    def __init__(self, threads: int, cold_requests: int) -> None:
+        self._threads = asyncio.Semaphore(threads)
+        self._cold_requests = cold_requests
+
+    async def work(self, seconds: float) -> None:
+        async with self._threads:
+            self._cold_requests -= 1
+            await asyncio.sleep(seconds * (_COLD_FACTOR if self._cold_requests >= 0 else 1))
 
 
 def create_app() -> web.Application:
     faults: dict[str, str] = {}
+    instances: dict[str, Instance] = {}
+
+    async def restart_instance(request: web.Request) -> web.Response:
+        settings = await request.json()
+        instances[settings["hostname"]] = Instance(settings["threads"], settings["cold_requests"])
+        return web.Response()
+
+    async def serve_work(request: web.Request) -> web.Response:
+        # A thread does not notice that its visitor has left.
+        await asyncio.shield(instances[request.host].work(float(request.query["seconds"])))
+        return web.Response(body=PAGE)
 
     async def set_faults(request: web.Request) -> web.Response:
         faults.update(await request.json())
@@ -41,6 +67,8 @@ def create_app() -> web.Application:
 
     app = web.Application()
     app.router.add_put("/faults", set_faults)
+    app.router.add_put("/instance", restart_instance)
+    app.router.add_get("/work", serve_work)
     app.router.add_get(HEALTH_PATH, check_health)
     app.router.add_route("*", "/page", serve_page)
     return app

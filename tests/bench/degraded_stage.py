@@ -55,22 +55,60 @@ class App:
         return f"{self.name}.{DOMAIN}"
 
 
-class Stage:
+class Machines:
     """The machines of one round. Apps share them, but share no host process or connection."""
 
-    def __init__(self, internet: Internet, apps: Sequence[App], hosts: int) -> None:
-        self._apps = apps
+    def __init__(self, internet: Internet, names: Sequence[str]) -> None:
         self.gateway = internet.add_machine("gateway")
         self.visitors = internet.add_machine("visitors")
         self._internet = internet
-        self._good = [f"good-{number}" for number in range(1, hosts)]
-        names = (*self._good, _BROKEN, *_DROPPED_PACKETS)
         self._machines = {name: internet.add_machine(name) for name in names}
+        self._apps_by_port: list[str] = []
+        self._token = ""
         internet.separate([[self.gateway], list(self._machines.values())], _ROUND_TRIP)
         for address in VISITOR_ADDRESSES:
             self.visitors.change_address(address, keep_old=True)
         for machine in internet.machines.values():
             machine.env["OPENSSL_CONF"] = os.devnull  # Ignore the TLS policy of this computer.
+
+    def start_gateway(self, apps: Sequence[str], *, workers: int) -> None:
+        """Start the app servers and Smart Gateway, and invite the hosts of `apps`."""
+        self._internet.add_record(f"*.{DOMAIN}", "A", self.gateway.address)
+        init = self.gateway.start(f"exec smartgw init --domain {DOMAIN} --workers {workers}")
+        for machine in self._machines.values():
+            server = machine.start(f"cd {REPO} && exec python -m tests.bench.degraded_app")
+            server.wait_for("Running on")
+        init.wait_for("smartgw invite gateway")
+        options = " ".join(f"--app {app}" for app in apps)
+        invite = f"smartgw invite host {options} --uses {len(apps) * len(self._machines)}"
+        self._token = find_token(retry(lambda: self.gateway.run(invite)))
+        self._apps_by_port = list(apps)
+
+    def start_host(self, app: str, machine: str, *, direct: bool) -> None:
+        """Start a host, and wait until it serves."""
+        command = f"exec smartgw host {PORT} --join {self._token} --upstream-check {HEALTH_PATH}"
+        if direct:
+            command += f" --listen 0.0.0.0:{_FIRST_HOST_PORT + self._apps_by_port.index(app)}"
+        host = self._machines[machine].start(f"{command} --app {app} --id {app}-{machine}")
+        host.wait_for(f"https://{app}.{DOMAIN}")
+
+    def configure_server(self, machine: str, path: str, settings: object) -> None:
+        """Send settings to a machine's app server."""
+        with (
+            self._machines[machine].network.inside(),
+            closing(HTTPConnection("127.0.0.1", PORT, timeout=10)) as connection,
+        ):
+            connection.request("PUT", path, json.dumps(settings))
+            assert connection.getresponse().status == 200
+
+
+class Stage(Machines):
+    """All three proxies, and apps that each have one host on a faulty machine."""
+
+    def __init__(self, internet: Internet, apps: Sequence[App], hosts: int) -> None:
+        self._apps = apps
+        self._good = [f"good-{number}" for number in range(1, hosts)]
+        super().__init__(internet, (*self._good, _BROKEN, *_DROPPED_PACKETS))
 
     def machines_of(self, app: App) -> list[str]:
         """Return the names of the machines that run an app's hosts."""
@@ -78,26 +116,13 @@ class Stage:
 
     def install(self, *, workers: int, direct: bool) -> None:
         """Start the apps, Smart Gateway and its hosts."""
-        self._internet.add_record(f"*.{DOMAIN}", "A", self.gateway.address)
-        init = self.gateway.start(f"exec smartgw init --domain {DOMAIN} --workers {workers}")
-        for machine in self._machines.values():
-            server = machine.start(f"cd {REPO} && exec python -m tests.bench.degraded_app")
-            server.wait_for("Running on")
-        init.wait_for("smartgw invite gateway")
-        apps = " ".join(f"--app {app.name}" for app in self._apps)
-        uses = sum(len(self.machines_of(app)) for app in self._apps)
-        invite = f"smartgw invite host {apps} --uses {uses}"
-        token = find_token(retry(lambda: self.gateway.run(invite)))
+        self.start_gateway([app.name for app in self._apps], workers=workers)
         with ThreadPoolExecutor(4) as threads:
-            list(threads.map(partial(self._start_hosts, token=token, direct=direct), self._apps))
+            list(threads.map(partial(self._start_hosts, direct=direct), self._apps))
 
-    def _start_hosts(self, app: App, *, token: str, direct: bool) -> None:
-        command = f"exec smartgw host {PORT} --join {token} --upstream-check {HEALTH_PATH}"
-        if direct:
-            command += f" --listen 0.0.0.0:{_FIRST_HOST_PORT + self._apps.index(app)}"
-        for name in self.machines_of(app):
-            host = self._machines[name].start(f"{command} --app {app.name} --id {app.name}-{name}")
-            host.wait_for(f"https://{app.hostname}")
+    def _start_hosts(self, app: App, *, direct: bool) -> None:
+        for machine in self.machines_of(app):
+            self.start_host(app.name, machine, direct=direct)
 
     def start_other_proxies(self, *, workers: int, timeout: float) -> None:
         """Start Envoy and HAProxy, which give each attempt `timeout` seconds."""
@@ -131,9 +156,4 @@ class Stage:
                 rule = f"ip saddr {source.address} {match} drop"
                 chain = f"chain faulty {{ type filter hook input priority 0; {rule}; }}"
                 target.run(f"nft 'table ip fault_{name} {{ {chain}; }}'")
-        with (
-            self._machines[_BROKEN].network.inside(),
-            closing(HTTPConnection("127.0.0.1", PORT, timeout=10)) as connection,
-        ):
-            connection.request("PUT", "/faults", json.dumps(faults))
-            assert connection.getresponse().status == 200
+        self.configure_server(_BROKEN, "/faults", faults)

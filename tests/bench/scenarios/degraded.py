@@ -1,6 +1,8 @@
 """Failed and slow requests while one of an app's hosts is half broken, next to Envoy and HAProxy.
 
-Each round builds a new installation, and takes about five minutes. Requires root.
+It also scales out and reloads hosts that start cold, with and without avoidance of bad hosts.
+Each round builds a new installation. It takes about five minutes for the faults, and three for the
+cold hosts. Requires root.
 """
 
 import argparse
@@ -14,7 +16,7 @@ from pathlib import Path
 
 import uvloop
 
-from tests.bench import compare, plot, report, rounds
+from tests.bench import compare, degraded_cold, plot, report, rounds
 from tests.bench.degraded_load import DETECTION_SECONDS, Visitors
 from tests.bench.degraded_stage import FAULTS, PORTS, App, Stage
 from tests.bench.failover_stage import DOMAIN, PROGRAMS
@@ -23,7 +25,7 @@ from tests.bench.stats import Spread
 from tests.support.internet import can_create_namespaces, run_internet
 
 _CHART = "docs/assets/degraded.svg"
-_PROGRAMS = (*PROGRAMS, "nft", "envoy", "haproxy")
+_FAULT_PROGRAMS = ("nft", "envoy", "haproxy")
 _RATES = {10: "10 requests per second", 1: "1 request per second"}
 _APPS_AT_ONCE = 4 * len(_RATES)
 """More would overload two cores."""
@@ -115,10 +117,11 @@ def write_results(root: Path, results: Results, conditions: str) -> None:
 
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("./run bench degraded", description=__doc__)
+    parser.add_argument("--only", choices=("faults", "cold"), help="measure only these rows")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--direct", action="store_true", help="use direct hosts instead of tunnels")
     parser.add_argument(
-        "--hosts", type=int, choices=range(2, 9), default=2, help="hosts per app (default: 2)"
+        "--hosts", type=int, choices=range(2, 9), default=2, help="hosts per fault (default: 2)"
     )
     parser.add_argument(
         "--workers", type=int, choices=range(1, 9), default=1, help="workers per proxy (default: 1)"
@@ -147,16 +150,36 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its figures."""
     args = _parse(argv)
-    if missing := [program for program in _PROGRAMS if not shutil.which(program)]:
+    programs = PROGRAMS if args.only == "cold" else (*PROGRAMS, *_FAULT_PROGRAMS)
+    if missing := [program for program in programs if not shutil.which(program)]:
         sys.exit(f"bench: {', '.join(missing)} not found; run .ci/install --all")
     if not can_create_namespaces():
         sys.exit("bench: simulating machines requires root")
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    hosts = f"{args.hosts} {'direct' if args.direct else 'tunneled'} hosts"
+    hosts = "direct hosts" if args.direct else "tunneled hosts"
     workers = "1 worker" if args.workers == 1 else f"{args.workers} workers"
+    if args.only != "cold":
+        _measure_faults(args, f"{hosts}, {workers}")
+    if args.only != "faults":
+        _measure_cold_hosts(args, f"{hosts} and {workers}")
+    return 0
+
+
+def _measure_cold_hosts(args: argparse.Namespace, setup: str) -> None:
+    method = rounds.prepare(args, f"of {degraded_cold.SECONDS} s, {setup}")
+    run_round = partial(degraded_cold.run_round, workers=args.workers, direct=args.direct)
+    results = rounds.repeat(args.rounds, run_round)
+    machine = {key: value for key, value in compare.machine().items() if key not in report.OTHERS}
+    conditions = report.conditions(machine, method)
+    print(f"{degraded_cold.table(results)}\n\n{conditions}")
+    if args.chart:
+        degraded_cold.write_results(ROOT, results, conditions)
+
+
+def _measure_faults(args: argparse.Namespace, setup: str) -> None:
     timeout = f"a timeout of {args.other_timeout:g} s in Envoy and HAProxy"
-    method = rounds.prepare(args, f"of {args.seconds} s, {hosts}, {workers}, and {timeout}")
+    method = rounds.prepare(args, f"of {args.seconds} s, {args.hosts} {setup}, and {timeout}")
     results = rounds.repeat(args.rounds, partial(_run_round, args))
     absent = report.OTHERS.keys() - PORTS.keys()
     machine = {key: value for key, value in compare.machine().items() if key not in absent}
@@ -164,4 +187,3 @@ def main(argv: Sequence[str]) -> int:
     print(f"{_tables(results)}\n\n{conditions}")
     if args.chart:
         write_results(ROOT, results, conditions)
-    return 0

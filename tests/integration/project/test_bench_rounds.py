@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import growth_machines, publish, rounds
+from tests.bench import degraded_cold, growth_machines, publish, rounds
 from tests.bench.degraded_stage import FAULTS, App
 from tests.bench.failover_impact import Impact
 from tests.bench.growth_table import Figure, Results
@@ -68,6 +68,16 @@ def test_degraded_shows_every_row_even_if_another_proxy_wins(root: Path) -> None
     assert page.count("| 3.0% (2.0 to 9.0) | 0.0% | 50.0% |") == len(apps)
     labels = list(ET.parse(root / "docs/assets/degraded.svg").getroot().itertext())
     assert labels.count("3.0%") == labels.count("50.0%") == len(apps)
+
+
+def test_cold_hosts_are_shown_with_and_without_avoidance(root: Path) -> None:
+    runs = {True: [[0.2, 0.2, 0.2, 3.0]], False: [[0.2, 0.2, 3.0, math.inf]]}
+    results = {app: runs[app.avoids_bad_hosts] for app in degraded_cold.APPS}
+    degraded_cold.write_results(root, results, "The method.")
+    page = (root / publish.PAGE).read_text()
+    for title in ("Scaling out", "Rolling reload"):
+        assert f"| {title} | 0.0% | 25.0% | 3.0 s |" in page
+        assert f"| {title}, with `--avoid-bad-hosts no` | 25.0% | 50.0% | 15.0 s |" in page
 
 
 def test_growth_shows_medians_and_ranges(root: Path) -> None:
