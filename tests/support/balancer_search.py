@@ -1,4 +1,4 @@
-"""Compares the load balancer with plain least-loaded balancing, on random fleets and traffic."""
+"""Compares the load balancer with and without avoidance of bad hosts, on random fleets and traffic."""
 
 from dataclasses import dataclass, replace
 from random import Random
@@ -17,7 +17,7 @@ class Scenario:
     traffic: tuple[Visitors, ...]
     workers: int
 
-    def run(self, seed: int, *, is_plain: bool) -> Simulation:
+    def run(self, seed: int, *, avoid_bad_hosts: bool) -> Simulation:
         seconds = min(120, max(40, _MAX_REQUESTS / self.traffic[0].rate))
         return Simulation(
             self.hosts,
@@ -25,7 +25,7 @@ class Scenario:
             seconds=seconds,
             workers=self.workers,
             seed=seed,
-            is_plain=is_plain,
+            avoid_bad_hosts=avoid_bad_hosts,
         )
 
 
@@ -76,21 +76,21 @@ def _with_fault(host: Host, random: Random) -> Host:
 
 
 def how_much_worse(scenario: Scenario) -> str | None:
-    """Describe how the load balancer does clearly worse than plain least-loaded, if it does.
+    """Describe how the load balancer does clearly worse than without avoidance, if it does.
 
     It must not fail or spoil more requests. If as many fail, they must not be much slower either.
     """
     limit = max(1.0, 5 * scenario.traffic[0].seconds)
 
-    def measure(*, is_plain: bool) -> tuple[float, float, float]:
-        runs = [scenario.run(seed, is_plain=is_plain) for seed in range(_SEEDS)]
+    def measure(*, avoid_bad_hosts: bool) -> tuple[float, float, float]:
+        runs = [scenario.run(seed, avoid_bad_hosts=avoid_bad_hosts) for seed in range(_SEEDS)]
         return (
             mean(run.spoiled(0, limit=float("inf")) for run in runs),
             mean(run.spoiled(0, limit) for run in runs),
             mean(run.p99(0) for run in runs),
         )
 
-    own, plain = measure(is_plain=False), measure(is_plain=True)
+    own, plain = measure(avoid_bad_hosts=True), measure(avoid_bad_hosts=False)
     failed, spoiled, p99 = own
     plain_failed, plain_spoiled, plain_p99 = plain
     noise = 0.06 if scenario.traffic[0].rate <= 1 else 0.02
