@@ -1,4 +1,4 @@
-"""Compares the load balancer with and without avoidance of bad hosts, on random fleets and traffic."""
+"""Compares random fleets and traffic with and without avoidance of bad hosts."""
 
 from dataclasses import dataclass, replace
 from random import Random
