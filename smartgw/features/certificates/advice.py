@@ -55,7 +55,8 @@ _CODE_ONLY: Final[dict[str, str | None]] = {
     "retired": "resume the app",
     "no_challenge": (
         "for a custom domain, add the _acme-challenge CNAME record that `smartgw domains show` "
-        "lists, whose target the gateways must host; for a base domain, run "
+        "lists, whose target the gateways must host, or upload a certificate with "
+        "`smartgw certs upload`; for a base domain, run "
         "`smartgw certs dns-provider`, or delegate its hosted zone to the gateways"
     ),
     "caa": (

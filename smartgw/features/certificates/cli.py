@@ -41,6 +41,11 @@ def _renew(args: argparse.Namespace) -> int:
 
 
 def _upload(args: argparse.Namespace) -> int:
+    if args.name.startswith("*."):
+        args.usage_error(
+            "to upload a wildcard certificate, choose a NAME without dots, and add "
+            f"--no-renew --hostname {shlex.quote(args.name)}"
+        )
     if not args.no_renew and (args.hostname or args.remove_hostnames or args.listener):
         args.usage_error("--hostname, --remove-hostname and --listener require --no-renew")
     body: dict[str, Any] = {"certificate": _read_pem(args.certificate), "key": _read_pem(args.key)}

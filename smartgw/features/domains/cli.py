@@ -240,7 +240,7 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
         else:
             yield (
                 "  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
-                f"{claim['domain']}"
+                f"{shlex.quote(claim['domain'])}"
             )
             yield ""
 

@@ -36,6 +36,10 @@ def test_only_the_operator_reads_details_about_the_platform(reason: str, fix: st
     assert "the operator" not in advice(reason, for_operator=True)
 
 
+def test_a_name_that_cannot_be_validated_can_get_an_upload() -> None:
+    assert "smartgw certs upload" in advice("no_challenge", for_operator=True)
+
+
 @pytest.mark.parametrize(
     "reason",
     ["http_unreachable: 2001:db8::1: network is unreachable", "unauthorized: No TXT records found"],
