@@ -360,10 +360,17 @@ class HttpConnection(SidecarConnection):
             self._upload = self._registry.uploads.begin(pool, request, raw)
         if self._upload is None:
             self._forward(pool)
-        elif request.expect:
-            request.expect = False  # so that the app's own 100 is dropped
-            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        else:
+            self._upload.check_app(self._on_app_checked)
         return True
+
+    def _on_app_checked(self, may_collect: bool) -> None:
+        assert self._request is not None
+        if not may_collect:
+            self.on_error("app_unreachable", "the app cannot be reached", sent=False)
+        elif self._request.expect and not self.transport.is_closing():
+            self._request.expect = False  # so that the app's own 100 is dropped
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     def _register_first_request(self, *, proven: bool) -> bool:
         """Classify the connection by its first request. Return False if it must close."""

@@ -3,6 +3,8 @@
 import asyncio
 import re
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
@@ -49,9 +51,36 @@ class Upload:
         self.is_collecting = True
         self._budget = budget
         self._is_invited = request.expect  # by a 100 response, after which no gateway retries
+        self._length = request.length
         self._began_at = time.monotonic()
         self._body = bytearray()
         self._charged = 0
+        self._probe: asyncio.Task[AppConnection] | None = None
+
+    def check_app(self, on_result: Callable[[bool], None]) -> None:
+        """Report whether to go on collecting, unless the upload is forwarded or released first.
+
+        A quiet app may have stopped unnoticed, and a gateway can take a large or invited upload to
+        another host only if the refusal comes at its start.
+        """
+        is_resendable = not self._is_invited and self._length <= _RESENDABLE_BYTES
+        # An open connection shows that the app runs, and a TLS handshake is too costly for this.
+        if is_resendable or self.pool.in_use or self.pool.tls is not None:
+            on_result(True)
+        else:
+            self._probe = asyncio.create_task(self.pool.connect())
+            self._probe.add_done_callback(partial(self._on_probed, on_result))
+
+    def _on_probed(
+        self, on_result: Callable[[bool], None], probe: "asyncio.Task[AppConnection]"
+    ) -> None:
+        if probe.cancelled():
+            return
+        is_up = probe.exception() is None
+        if is_up:
+            probe.result().release(clean=False)  # an idle connection would occupy a worker
+        if self.is_collecting:
+            on_result(is_up or self._charged > _RESENDABLE_BYTES)
 
     def add(self, payload: bytes) -> bool:
         """Keep a part of the body. Return False if the request must be forwarded without the rest.
@@ -89,5 +118,8 @@ class Upload:
 
     def release(self) -> None:
         """Return the memory to the budget."""
+        self.is_collecting = False
+        if self._probe is not None:
+            self._probe.cancel()
         self._budget.free += self._charged
         self._charged = 0

@@ -507,9 +507,18 @@ class TunneledRequest:
             self._tunnel.ready.append((self, pool))
         elif self._upload is None:
             self.forward(pool)  # the body may follow in the same read
-        elif request.expect:
+        else:
+            self._upload.check_app(self._on_app_checked)
+
+    def _on_app_checked(self, may_collect: bool) -> None:
+        assert self._request is not None
+        if not self._tunnel.is_stream_open(self):
+            return
+        if not may_collect:
+            self.on_error("app_unreachable", "the app cannot be reached", sent=False)
+        elif self._request.expect:
             self.on_headers(((b":status", b"100"),), False)
-            request.expect = False  # so that the app's own 100 is dropped
+            self._request.expect = False  # so that the app's own 100 is dropped
 
     def _forward_upload(self, upload: Upload) -> None:
         upload.is_collecting = False

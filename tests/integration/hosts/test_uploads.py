@@ -58,7 +58,7 @@ def test_declared_sizes_cost_nothing_and_an_abandoned_upload_reaches_no_app() ->
         wait_until(lambda: used() == 20)
         visitors.close()
         wait_until(lambda: used() == 0)
-        assert app.accepted == 0
+        assert app.requests == []
 
 
 def test_an_upload_beyond_the_budget_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,6 +85,16 @@ def test_other_bodies_are_streamed(start: bytes) -> None:
     with serving() as (app, _, client, _):
         client.send(start)
         wait_until(lambda: app.requests)
+
+
+@pytest.mark.parametrize("expects", [False, True])
+def test_an_upload_for_a_stopped_app_is_refused_while_it_can_go_elsewhere(expects: bool) -> None:
+    with serving() as (app, running, client, _):
+        app.refuse()
+        assert running.sidecar.pool.up
+        client.send(head(len(BODY), *["Expect: 100-continue"] * expects))
+        answer = client.read_response()
+        assert (answer.status, answer.interim) == (502, [])
 
 
 def test_an_invited_upload_waits_for_a_restarting_app() -> None:
