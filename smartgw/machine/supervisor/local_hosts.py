@@ -11,7 +11,7 @@ import json
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -110,8 +110,12 @@ class LocalHostsStep:
         moved = self._gateway_url != _gateway_url(machine)
         self._gateway_url = _gateway_url(machine)
         for app, host in self._hosts.items():
-            if moved or hosts.get(app) != host or host.token_id in self._revoked:
+            current = hosts.get(app)
+            is_same_host = current is not None and replace(current, url=host.url) == host
+            if moved or not is_same_host or host.token_id in self._revoked:
                 await machine.services.stop(HOST_PREFIX + app)
+            elif current != host:
+                machine.services.retire_host(HOST_PREFIX + app)
         self._hosts = hosts
         for app, host in hosts.items():
             if host.token_id not in self._revoked:

@@ -258,20 +258,26 @@ class GatewayService(Service):
 class HostService(Service):
     """A tunneled host, which exits by itself once a newer process has taken over its tunnels."""
 
-    _predecessor: Process | None = None
+    _predecessors: Sequence[Process] = ()
+
+    def retire(self) -> None:
+        """Have the next `ensure` start a new process, while the current one still serves."""
+        if self.process is not None:
+            self.process.on_exit = lambda process: None
+            running = (process for process in self._predecessors if process.code is None)
+            self._predecessors = [*running, self.process]
+            self.process = None
 
     async def ensure(self, command: Sequence[str]) -> None:
-        if self._adopted and self.process is not None:
-            self._predecessor = self.process
-            self._predecessor.on_exit = lambda process: None
-            self.process = None
+        if self._adopted:
+            self.retire()
         self._adopted = False
         await super().ensure(command)
 
     async def stop(self, number: int = signal.SIGTERM) -> None:
         await super().stop(number)
-        if self._predecessor is not None:
-            self._predecessor.kill()
+        for process in self._predecessors:
+            process.kill()
 
 
 class MachineServices:
@@ -290,6 +296,11 @@ class MachineServices:
 
     def reload(self, name: str) -> None:
         self._service(name).reload()
+
+    def retire_host(self, name: str) -> None:
+        service = self._service(name)
+        assert isinstance(service, HostService)
+        service.retire()
 
     def has_draining_gateway(self) -> bool:
         return self.gateway.has_predecessor

@@ -26,6 +26,9 @@ class SupervisedServices(Protocol):
     def reload(self, name: str) -> None:
         """Send SIGHUP to the service if it is running."""
 
+    def retire_host(self, name: str) -> None:
+        """Have the next `ensure` start a host's new process, which takes over without a gap."""
+
     def has_draining_gateway(self) -> bool:
         """Return whether a gateway process that has handed over is still running."""
 

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,7 +16,7 @@ from smartgw.base.build.compiler import installation_note
 from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.machine.supervisor import native, processes, services, systemd, upgrade
+from smartgw.machine.supervisor import local_hosts, native, processes, services, systemd, upgrade
 from smartgw.machine.supervisor.main import Supervisor
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.services import GatewayService, MachineServices
@@ -197,6 +198,36 @@ async def test_nats_stops_last(tmp_path: Path) -> None:
     await until(lambda: all(log.read_text() for log in directory.logs.iterdir()))
     await services.stop_servers()
     assert order.read_text().split()[2:] == ["nats"]
+
+
+@pytest.mark.usefixtures("reaping")
+async def test_a_local_host_keeps_serving_while_the_one_for_a_new_url_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = MachineDirectory(tmp_path)
+    machine = Mock(directory=directory, services=MachineServices(directory))
+    host = local_hosts.LocalHost(id="shop-1", app="shop", url="old", token_id="t", digest="")
+    script = "trap 'echo stopped $0; exit' TERM; echo started $0; while :; do sleep 0.05; done"
+    monkeypatch.setattr(local_hosts, "_command", lambda _, host: ["sh", "-c", script, host.url])
+    monkeypatch.setattr(local_hosts, "ApiClient", Mock())
+    monkeypatch.setattr(local_hosts, "join_token_ids", lambda _: {"t"})
+    monkeypatch.setattr(local_hosts.LocalHost, "check_credentials", Mock())
+    step, log = local_hosts.LocalHostsStep(), directory.log("app-shop")
+
+    async def serve(host: local_hosts.LocalHost) -> list[str]:
+        monkeypatch.setattr(local_hosts.LocalHost, "load_all", lambda _: {"shop": host})
+        await step.reconcile(machine)
+        await until(lambda: f"started {host.url}" in log.read_text())
+        return log.read_text().splitlines()
+
+    try:
+        await serve(host)
+        assert await serve(replace(host, url="new")) == ["started old", "started new"]
+        # A host with another ID would never take the tunnels over.
+        lines = await serve(replace(host, id="shop-2", url="other"))
+        assert lines[2:] == ["stopped new", "started other"]
+    finally:
+        await machine.services.stop_servers()
 
 
 def test_a_full_log_is_rotated_under_its_writer(tmp_path: Path) -> None:
