@@ -23,6 +23,9 @@ def app(connection: Connection) -> None:
             connection.reply(b"too much", "413 Content Too Large")
             connection.wait_closed()
             return
+        if target == b"/close":
+            connection.reply(b"", "200 OK", "Connection: close")
+            return
         if target == b"/ws":
             accept_websocket(connection, request)
             while True:
@@ -91,6 +94,22 @@ def test_an_early_response_ends_the_upload(tunnel: Http2Client) -> None:
     stream = tunnel.read_response(number)
     assert stream.status == 413
     assert stream.body == b"too much"
+
+
+def test_an_upload_for_a_stopped_app_is_refused_before_it_is_invited() -> None:
+    gateway = FakeTunnelGateway()
+    headers = ("content-length", "100000"), ("expect", "100-continue")
+    with (
+        closing(Upstream(app)) as stopped,
+        run_tunnel_host(gateway, stopped.port),
+        gateway.tunnel() as client,
+    ):
+        # The app closes this connection, so the host is left without an idle one.
+        assert client.read_response(client.request("/close")).status == 200
+        stopped.refuse()
+        stream = client.read_response(client.request("/", "PUT", *headers, end=False))
+        assert (stream.status, stream.interim) == (502, [])
+        assert "sent=none" in stream.header("x-smartgw-answer")
 
 
 def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
