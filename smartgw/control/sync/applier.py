@@ -347,12 +347,17 @@ class ChangeApplier(BackgroundService):
         elif refused := [item for item in self._refusals.refused if item.former]:
             generation = refused[-1].generations[-1]
             kept = self._refusals.kept
+            first_step = (
+                "If the change did not cause the crashes, run systemctl reload smartgw on that "
+                "gateway to apply it."
+                if refused[-1].reason == NackReason.CRASHED
+                else "Run smartgw gateways for details."
+            )
             facts = {
                 "why": f"{settings.gateway} rejected generation {generation}: "
                 f"{refused[-1].reason}.",
                 "effect": _describe_effect(kept),
-                "next": "Run smartgw gateways for details. "
-                f"To undo the change: smartgw rollback {generation}",
+                "next": f"{first_step} To undo the change: smartgw rollback {generation}",
             }
             is_outage = any(item.is_unavailable for item in kept)
             yield Finding(
