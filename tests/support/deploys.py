@@ -1,27 +1,34 @@
-"""The files and commands of the deploy guide, with releases of a Django app."""
+"""The files and commands of the deploy guide, with releases of a Django and an Express app."""
 
+import json
+import re
 import shutil
 from dataclasses import dataclass
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Literal, Self
 
 from tests.support.framework_apps import FOLDER
 from tests.support.guides import Command, Guide, Operator
 from tests.support.internet import SystemdMachine
-from tests.support.third_party import install
+from tests.support.servers import find_binary
+from tests.support.third_party import install, npm_install
 
 PAGE = "guides/deploy-without-downtime.md"
-Fault = Literal["crash", "hang", "errors", "page_errors"]
-"""How a release is broken. With `page_errors`, only its health check works."""
+Fault = Literal["crash", "hang", "errors", "page_hang", "page_errors", "wrong_hosts"]
+"""How a release is broken. With the last three, it passes its health check."""
+Server = Literal["django_threads", "django_sync", "express"]
 
 _UNIT = "/etc/systemd/system/shop@.service"
 _PACKAGES = "opt/django"
-_THREADS = 32
-"""The workload's unruly visitors alone occupy more threads than the guide's example has."""
-_GUNICORN = f"""\
-#!/bin/sh
-PYTHONPATH=/{_PACKAGES} exec /usr/bin/python3 -m gunicorn "$@" --threads {_THREADS}
-"""
+_COLD_SECONDS = 4
+"""How long a cold release takes to start, and again for its first page. A health check has 3."""
+_GUNICORN = f'PYTHONPATH=/{_PACKAGES} exec /usr/bin/python3 -m gunicorn "$@" --graceful-timeout 1'
+"""The short timeout stops a hung release quickly, and cuts off what a deploy did not wait for."""
+_WORKERS = {
+    # The workload's unruly visitors alone occupy more threads than the guide's example has.
+    "django_threads": "--threads 32",
+    "django_sync": "--workers 2 --threads 1 --worker-class sync",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,23 +69,59 @@ def install_django(machine: SystemdMachine) -> None:
     machine.run(f"chmod -R a+rX /{_PACKAGES}")
 
 
-def add_release(machine: SystemdMachine, path: str, fault: Fault | None = None) -> None:
+def install_express(machine: SystemdMachine) -> None:
+    """Install Node.js and the packages that all releases share, and change the unit's command."""
+    folder = machine.root / "srv/shop"
+    folder.mkdir(parents=True)
+    version = json.loads((FOLDER / "package.json").read_text())["dependencies"]["express"]
+    npm_install(folder, f"express@{version}", "ws@8.18.3")
+    shutil.copy(find_binary("node"), folder / "node")
+    machine.run("chmod -R a+rX /srv/shop")
+    unit = machine.root / _UNIT.removeprefix("/")
+    command = "ExecStart=/srv/%p/node express_workload.js %i"
+    unit.write_text(re.sub("ExecStart=.*", command, unit.read_text()))
+
+
+def add_release(
+    machine: SystemdMachine,
+    path: str,
+    fault: Fault | None = None,
+    *,
+    server: Server = "django_threads",
+    cold: bool = False,
+) -> None:
     """Create a release with the documented settings, which responds with its directory's name."""
     folder = machine.root / path.removeprefix("/")
-    (folder / "venv/bin").mkdir(parents=True)
-    (folder / "venv/bin/gunicorn").write_text(_GUNICORN)
+    folder.mkdir(parents=True)
+    cold_seconds = _COLD_SECONDS if cold else 0
+    if server == "express":
+        shutil.copy(FOLDER / "express_workload.js", folder)
+        release = {"name": folder.name, "fault": fault, "coldSeconds": cold_seconds}
+        (folder / "release.json").write_text(json.dumps(release))
+    else:
+        _write_django(folder, _WORKERS[server], fault, cold_seconds)
+    # The rest of /srv may contain this checkout, which the machine mounts read-only.
+    machine.run(f"chmod a+rX /srv {PurePath(path).parent} && chmod -R a+rX {path}")
+
+
+def _write_django(folder: Path, workers: str, fault: Fault | None, cold_seconds: int) -> None:
+    gunicorn = folder / "venv/bin/gunicorn"
+    gunicorn.parent.mkdir(parents=True)
+    gunicorn.write_text(f"#!/bin/sh\n{_GUNICORN} {workers}\n")
+    gunicorn.chmod(0o755)
     for name in ("django_app.py", "django_workload.py"):
         shutil.copy(FOLDER / name, folder)
     documented = (FOLDER / "django_settings.py").read_text()
+    hosts = '".apps.example.com", "shop.example.org"'
+    if fault == "wrong_hosts":
+        hosts = '"staging.example.net"'
     settings = [
-        documented.replace('".smart-app.localhost"', '".apps.example.com", "shop.example.org"'),
+        documented.replace('".smart-app.localhost"', hosts),
         'ROOT_URLCONF = "django_workload"',
-        f"RELEASE = {PurePath(path).name!r}",
+        f"RELEASE = {folder.name!r}",
         f"FAULT = {fault!r}",
+        f"COLD_SECONDS = {cold_seconds}",
+        "import time; time.sleep(COLD_SECONDS)",
         "raise SystemExit(1)" if fault == "crash" else "",
     ]
     (folder / "django_settings.py").write_text("\n".join(settings))
-    # The rest of /srv may contain this checkout, which the machine mounts read-only.
-    releases = PurePath(path).parent
-    machine.run(f"chmod +x {path}/venv/bin/gunicorn && chmod a+rX /srv {releases}")
-    machine.run(f"chmod -R a+rX {path}")

@@ -1,8 +1,10 @@
 """The routes of tests/support/workload/app.py for Django, except WebSockets, which WSGI lacks.
 
-The setting RELEASE is the response body, and FAULT says how the release is broken.
+The setting RELEASE is the response body, and FAULT says how the release is broken. Each worker
+needs COLD_SECONDS for its first page.
 """
 
+import functools
 import itertools
 import threading
 import time
@@ -13,22 +15,30 @@ from django.urls import path
 from django.views.decorators.csrf import csrf_exempt
 
 
+@functools.cache
+def warm_up():
+    time.sleep(settings.COLD_SECONDS)
+
+
 def route(name, view):
     @csrf_exempt
     def faulty_view(request):
-        if settings.FAULT == "hang":
+        is_page = name != "healthz"
+        if settings.FAULT == "hang" or (settings.FAULT == "page_hang" and is_page):
             threading.Event().wait()
-        if settings.FAULT == "errors" or (settings.FAULT == "page_errors" and name != "healthz"):
+        if settings.FAULT == "errors" or (settings.FAULT == "page_errors" and is_page):
             return HttpResponse(status=500)
+        if is_page:
+            warm_up()
         return view(request)
 
     return path(name, faulty_view)
 
 
 def reply(request):
-    request.read()
+    received = len(request.read())
     time.sleep(float(request.GET.get("seconds", 0)))
-    return HttpResponse(settings.RELEASE)
+    return HttpResponse(settings.RELEASE, headers={"X-Received": received})
 
 
 def events(request):
