@@ -10,8 +10,6 @@ from typing import Final
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppConnection, AppPool
 
-SMALL_BODY_BYTES: Final = 1_024
-"""A body up to this size fits in one packet, so it does not trickle in."""
 MAX_UPLOAD_BYTES: Final = 16 << 20
 BUDGET_BYTES: Final = 64 << 20
 RESTART_WAIT_SECONDS: Final = 10.0
@@ -30,7 +28,7 @@ class UploadBudget:
 
     def begin(self, pool: AppPool, request: RequestHead, head: bytes) -> "Upload | None":
         """Return the upload that collects a request's body, or None if the body is streamed."""
-        if not SMALL_BODY_BYTES < request.length <= MAX_UPLOAD_BYTES:
+        if not 0 < request.length <= MAX_UPLOAD_BYTES:
             return None
         # A prompt refusal lets the gateway try another host.
         if not pool.up or request.upgrade or _GRPC.search(head):

@@ -661,13 +661,15 @@ def test_early_response(ending: str) -> None:
                 assert_answers_challenge(client)
 
 
+STREAMED_PUT = b"PUT / HTTP/1.1\r\nHost: s\r\nContent-Type: application/grpc-web\r\n"
+"""The start of a request whose body the sidecar does not collect."""
+
+
 def test_early_response_to_expect() -> None:
     """The connection closes, because a rejected client may or may not send the body."""
     script = per_request(lambda connection, _: connection.reply(b"", "417 No"))
     with app_with_sidecar(script) as (_, running), running.connect() as client:
-        client.send(
-            b"PUT / HTTP/1.1\r\nHost: s\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n"
-        )
+        client.send(STREAMED_PUT + b"Expect: 100-continue\r\nContent-Length: 9\r\n\r\n")
         answer = client.read_response()
         assert (answer.status, answer.header("connection")) == (417, "close")
         assert client.closed()
@@ -685,7 +687,7 @@ def test_response_before_the_request_is_complete() -> None:
         connection.request()
 
     with app_with_sidecar(script) as (app, running), running.connect() as client:
-        client.send(b"PUT /1 HTTP/1.1\r\nHost: s\r\nContent-Length: 4\r\n\r\nab")
+        client.send(STREAMED_PUT + b"Content-Length: 4\r\n\r\nab")
         assert client.read_response().body == b"first"
         client.send(b"cd", GET)
         assert client.read_response().body == b"second"

@@ -50,6 +50,15 @@ def test_the_app_gets_an_upload_only_when_it_is_complete(expects: bool) -> None:
             assert client.read_response().status == 200
 
 
+def test_a_small_body_that_stalls_is_collected_too() -> None:
+    with serving() as (app, _, client, used):
+        client.send(head(4) + b"ab")
+        wait_until(lambda: used() == 2)
+        assert app.requests == []
+        client.send(b"cd")
+        assert client.read_response().body == b"abcd"
+
+
 def test_declared_sizes_cost_nothing_and_an_abandoned_upload_reaches_no_app() -> None:
     with serving() as (app, running, _, used), contextlib.ExitStack() as visitors:
         for _ in range(20):
