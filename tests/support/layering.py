@@ -89,11 +89,11 @@ DOES_IO = _patterns("""
         race version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
+    smartgw_hosts.deploy: app_check checks comparison control reads
     smartgw_hosts.http: http2_scheduler http2_session reader relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
-    smartgw_hosts.sidecar: app_check comparison control deploy http loopback model_servers
-    smartgw_hosts.sidecar: provider raw reads replies server uploads upstream
+    smartgw_hosts.sidecar: http loopback model_servers provider raw replies server uploads upstream
     smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins
 """)
 # Modules that match DOES_IO but must stay pure.

@@ -10,13 +10,13 @@ from typing import Any
 from smartgw.cli.host.options import Options
 from smartgw.client.durations import parse_duration
 from smartgw.client.parser import Argument, Command, address, argument, check_host
+from smartgw_hosts.deploy.checks import DEPLOY_TIMEOUT
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.protocol.addresses import Address, quote_url
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id, check_cluster_id
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
-from smartgw_hosts.sidecar.deploy import DEPLOY_TIMEOUT
 from smartgw_hosts.sidecar.model_servers import read_server
 from smartgw_hosts.sidecar.options import (
     AppAddress,

@@ -20,6 +20,7 @@ from smartgw.client.client import ApiEndpoint, Unreachable, send_api_request
 from smartgw.client.output import width, with_label, wrap_line
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import FIRST_CHALLENGE_SECONDS, HostAgent
+from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.joining.client import describe_failure
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.nats_client.client import NatsUnavailable
@@ -28,7 +29,6 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.protocol.refusals import ChallengeRefusal
-from smartgw_hosts.sidecar.app_check import CheckResult, check_app
 from smartgw_hosts.sidecar.model_servers import ANY_DEPLOYMENT
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider

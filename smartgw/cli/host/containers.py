@@ -15,8 +15,8 @@ from smartgw.cli.host.install import install
 from smartgw.cli.host.options import Host, Options
 from smartgw.client.errors import CommandError
 from smartgw_hosts.containers.model import Inventory, LabelProblem, Source
+from smartgw_hosts.deploy.app_check import CheckResult
 from smartgw_hosts.protocol.enrollment import allows
-from smartgw_hosts.sidecar.app_check import CheckResult
 from smartgw_hosts.tasks import cancel_and_wait
 
 if TYPE_CHECKING:

@@ -32,9 +32,9 @@ from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
+from smartgw_hosts.deploy.checks import wait_for_app
 from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.messages import CheckInResponse
-from smartgw_hosts.sidecar.deploy import wait_for_app
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.pins import KeyNotPinned
 

@@ -1,4 +1,4 @@
-"""Has a new version of an app judged before a deploy. See `smartgw_hosts.sidecar.control`."""
+"""Has a new version of an app judged before a deploy. See `smartgw_hosts.deploy.control`."""
 
 import asyncio
 import json
@@ -14,8 +14,8 @@ from smartgw.cli.host.unit import read_options
 from smartgw.cli.host.upstream import pool_from, upstream_options
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
-from smartgw_hosts.sidecar.control import Request, socket_path
-from smartgw_hosts.sidecar.deploy import BrokenVersion, Checks, verify
+from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
+from smartgw_hosts.deploy.control import Request, socket_path
 
 _SPARE_SECONDS: Final = 60.0
 """How much longer than its own timeouts the service may stay silent."""

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
+from smartgw_hosts.deploy.checks import DEPLOY_TIMEOUT
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import PublicKey
-from smartgw_hosts.sidecar.deploy import DEPLOY_TIMEOUT
 from smartgw_hosts.sidecar.options import AppAddress
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT

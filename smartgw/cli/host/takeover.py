@@ -24,7 +24,7 @@ from smartgw.cli.host.processes import Process
 from smartgw.cli.host.unit import TAKEOVER_VARIABLE, TOKEN_FILE_NAME
 from smartgw.cli.host.upstream import pool_from
 from smartgw_hosts import system
-from smartgw_hosts.sidecar.control import accepting_deploys
+from smartgw_hosts.deploy.control import accepting_deploys
 from smartgw_hosts.sidecar.upstream import AppPool
 
 _POLL_SECONDS: Final = 0.01

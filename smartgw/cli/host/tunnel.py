@@ -18,8 +18,8 @@ from smartgw.cli.host.token import watch_file
 from smartgw.client.errors import CommandError
 from smartgw.client.process import cancel_on_signal
 from smartgw_hosts import keyfile, system
+from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.joining.identity import beside, pin_file_for
-from smartgw_hosts.sidecar.app_check import CheckResult, check_app
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.tunnel.handshake import HandshakeReason

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from smartgw_certs.local import new_local_ca
-from smartgw_hosts.sidecar.app_check import check_app
+from smartgw_hosts.deploy.app_check import check_app
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from tests.support.api_keys import register

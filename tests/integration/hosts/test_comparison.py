@@ -8,8 +8,8 @@ import h2.events
 import pytest
 from aiohttp import web
 
-from smartgw_hosts.sidecar import comparison
-from smartgw_hosts.sidecar.deploy import BrokenVersion, Checks, verify
+from smartgw_hosts.deploy import comparison
+from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar

@@ -20,10 +20,10 @@ import uvloop
 
 from smartgw.cli import main
 from smartgw_certs.local import new_local_ca
+from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget
 from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.sidecar import upstream
-from smartgw_hosts.sidecar.app_check import CheckResult, check_app
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider
 from smartgw_hosts.tasks import cancel_and_wait

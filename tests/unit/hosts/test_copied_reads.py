@@ -2,8 +2,8 @@
 
 import pytest
 
+from smartgw_hosts.deploy.comparison import may_repeat
 from smartgw_hosts.http.heads import parse_request
-from smartgw_hosts.sidecar.comparison import may_repeat
 from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
 
 

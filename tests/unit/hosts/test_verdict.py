@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw_hosts.sidecar.verdict import (
+from smartgw_hosts.deploy.verdict import (
     NO_RESPONSE,
     STREAM_RESET,
     Answer,

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import urlsplit
 
+from smartgw_hosts.deploy.reads import get_home_page, send_read
+from smartgw_hosts.deploy.verdict import Answer, ComparedRead, is_decided, is_file
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.sidecar.reads import get_home_page, send_read
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.sidecar.verdict import Answer, ComparedRead, is_decided, is_file
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 MAX_PAGES: Final = 10

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw_hosts import system
-from smartgw_hosts.sidecar.deploy import BrokenVersion, Checks, verify
+from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from smartgw_hosts.sidecar.app_check import CheckResult, check_app
-from smartgw_hosts.sidecar.comparison import compare
+from smartgw_hosts.deploy.app_check import CheckResult, check_app
+from smartgw_hosts.deploy.comparison import compare
+from smartgw_hosts.deploy.verdict import decide
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.sidecar.verdict import decide
 
 DEPLOY_TIMEOUT: Final = 60.0
 _CHECK_SECONDS: Final = 0.25

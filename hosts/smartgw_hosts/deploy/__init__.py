@@ -1,0 +1,1 @@
+"""The side of a deploy that runs in the host: it checks a new version beside the old one."""
