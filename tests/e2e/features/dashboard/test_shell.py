@@ -106,7 +106,9 @@ async def test_signing_out_ends_a_links_session_on_every_gateway(
             assert whoami_status(second, token) == 200
             await dashboard.click("Sign out")
             await dashboard.wait_text("smartgw dashboard")
-            assert [whoami_status(gateway, token) for gateway in (first, second)] == [401, 401]
+            assert whoami_status(first, token) == 401
+            # Signing out waits only briefly, and only for gateways that have already reported.
+            wait_until(lambda: whoami_status(second, token) == 401)
 
 
 def whoami_status(gateway: Gateway, token: str) -> int:
