@@ -296,6 +296,7 @@ class WaitingExchange:
     app_id, request = "app", SimpleNamespace(method=b"GET", length=0)
     request_done = True
     upstream = None
+    upgrade = None
 
 
 @pytest.mark.parametrize(
