@@ -70,7 +70,8 @@ async def test_visitors_reach_the_app_and_come_back_after_a_crash(
     add_routes(app)
     async with test_utils.TestServer(app) as server:
         assert server.port is not None
-        with Sidecar(cluster, cluster.new_host_id(), [app_id], server.port, raw=False) as sidecar:
+        # A raw host collects no upload, so the app sees each one while it is in progress.
+        with Sidecar(cluster, cluster.new_host_id(), [app_id], server.port, raw=True) as sidecar:
             await asyncio.to_thread(check)
             sidecar.kill()
             gateway.stop()

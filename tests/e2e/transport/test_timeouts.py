@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from smartgw_hosts.sidecar.uploads import MAX_UPLOAD_BYTES
 from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.tunnel_hosts import MakeAnyHost
 from tests.support.upstreams import (
@@ -74,7 +75,10 @@ def test_first_byte_timeout(gateway: Gateway) -> None:
         assert client.closed()
 
 
-@pytest.mark.parametrize("framing", ["Content-Length: 100", "Transfer-Encoding: chunked"])
+# Hosts stream both of these bodies, so the app has the request when it stalls.
+@pytest.mark.parametrize(
+    "framing", [f"Content-Length: {MAX_UPLOAD_BYTES + 1}", "Transfer-Encoding: chunked"]
+)
 def test_stalled_request_body_times_out(
     gateway: Gateway, make_any_host: MakeAnyHost, framing: str
 ) -> None:
