@@ -26,7 +26,9 @@ from smartgw.state.kinds import (
     encode,
     kind_at,
     kind_for,
+    prefix_of,
 )
+from smartgw.state.lookups import BY_TENANT, Keys, Lookup, LookupBuilder, LookupTables
 
 T = TypeVar("T")
 CanDecrypt = Callable[[str], bool]
@@ -195,6 +197,7 @@ class ConfigState:
         generation_offset: The amount added to `revision` to get `generation`.
         restored_at: The Unix time of the last restore that this state includes, or 0.
         indexes: The derived tables. See `index` and `listed`.
+        lookups: The tables behind `find`.
     """
 
     records: PersistentMap[str, Entry] = field(default_factory=PersistentMap)
@@ -208,6 +211,7 @@ class ConfigState:
     generation_offset: int = field(default=0, kw_only=True)
     restored_at: float = field(default=0.0, kw_only=True)
     indexes: Mapping[object, PersistentMap[str, Any]] = field(default_factory=dict, kw_only=True)
+    lookups: LookupTables = field(default_factory=LookupTables, kw_only=True, repr=False)
     checksum_cache: _ChecksumCache = field(default_factory=_ChecksumCache, kw_only=True, repr=False)
 
     @property
@@ -292,6 +296,18 @@ class ConfigState:
         """Return a table that `LinkedKind.index` hooks maintain."""
         return self.indexes.get(index, _EMPTY)
 
+    def find(self, model: type[T], lookup: Lookup, name: str) -> Iterator[T]:
+        """Yield the records of a class that a lookup lists under a name, in arbitrary order.
+
+        For example, `find(App, BY_TENANT, "acme")`. The cost depends only on the result.
+        """
+        keys = self.find_keys(prefix_of(model), lookup, name)
+        return (record for key in keys if (record := self.get(key, model)) is not None)
+
+    def find_keys(self, prefix: str, lookup: Lookup, name: str) -> Keys:
+        """Like `find`, but return the keys of one kind's records. Counting them is O(1)."""
+        return self.lookups.keys(lookup, prefix, name)
+
     def listed(self, prefix: str) -> PersistentMap[str, None]:
         """Return the keys of the records that `Kind.listed` selects for one kind."""
         return self.indexes.get(prefix, _EMPTY)
@@ -353,6 +369,7 @@ class Draft:
         self._records: MapBuilder[str, Entry] = base.records.edit()
         self._claims: MapBuilder[str, str | tuple[str, ...]] = base.claims.edit()
         self._indexes: dict[object, MapBuilder[str, Any]] = {}
+        self._lookups = LookupBuilder(base.lookups)
         self._total = base.total
         self._newer = base.newer
         self._unreadable: set[str] | frozenset[str] = base.unreadable
@@ -422,6 +439,7 @@ class Draft:
                 **self._base.indexes,
                 **{index: table.done() for index, table in self._indexes.items()},
             },
+            lookups=self._lookups.done(),
             checksum_cache=self._base.checksum_cache,
         )
         for (group, affected), causes in self._deferred.items():
@@ -496,6 +514,13 @@ class Draft:
                 self.index(index).put(key, None)
             elif hook is not None and before is not None:
                 self.index(index).drop(key)
+        for lookup, names_of in {BY_TENANT: kind.tenants, **kind.lookups}.items():
+            self._lookups.move(
+                (lookup, kind.prefix),
+                key,
+                old=() if before is None else names_of(before),
+                new=() if after is None else names_of(after),
+            )
         if kind.listed is not None:
             was_listed = before is not None and kind.listed(before)
             if was_listed != (after is not None and kind.listed(after)):

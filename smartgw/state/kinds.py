@@ -5,15 +5,16 @@ that all gateways parse them the same way.
 """
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
 from smartgw.base.codec import Codec, NewerVersion
 from smartgw.base.creator import Creator
 from smartgw.base.reserved_names import Reserved
+from smartgw.state.lookups import Lookup
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_BYTES: Final = 60_000
@@ -97,8 +98,10 @@ class Kind(Generic[R]):
         quota: The name of the tenant quota that the records count against, or None.
         path: Given a key, returns the record's name in change documents, or None to use the key
             with slashes as separators.
-        listed: Returns whether `ConfigState.listed` includes a record. Use it for the few records
-            that writes need to find, so that no write has to scan the whole state.
+        lookups: For each lookup, returns the names under which `ConfigState.find` finds a record.
+            `BY_TENANT` follows `tenants` unless it is given here.
+        listed: Returns whether `ConfigState.listed` includes a record. Use it for work that visits
+            all such records, and `lookups` for questions about one tenant or app.
         ends_with_tenant: Whether deleting a tenant deletes its `listed` records, so that the next
             tenant of that name does not inherit them.
         claims: Returns the record's names that must be unique across the state.
@@ -133,6 +136,9 @@ class Kind(Generic[R]):
     parent: Callable[[str], str | None] = lambda _: None
     quota: str | None = None
     path: Callable[[str], str | None] = lambda _: None
+    lookups: Mapping[Lookup, Callable[[R], Collection[str]]] = field(
+        default_factory=dict, compare=False
+    )
     listed: Callable[[R], bool] | None = None
     ends_with_tenant: bool = False
     claims: Callable[[R], tuple[str, ...]] | None = None
@@ -206,6 +212,11 @@ def kind_for(record: Record) -> Kind[Any]:
         all_kinds()
         raise TypeError(f"{type(record).__name__} is not the model of any Feature.kinds")
     return kind
+
+
+def prefix_of(model: type) -> str:
+    """Return the key prefix of the records of a class, or "" if no feature declares it."""
+    return _BY_MODEL.get(model, _UNKNOWN).prefix
 
 
 def key_of(record: Record) -> str:

@@ -88,6 +88,7 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import HasFile, Record
+from smartgw.state.lookups import BY_APP
 from smartgw.state.placements import PLACED, PLACEMENTS
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -373,6 +374,7 @@ KINDS: Final = (
         read=RULES_PART_CODEC.load,
         write=RULES_PART_CODEC.dump,
         parent=app_key_of_rules,
+        lookups={BY_APP: lambda part: (part.app_id,)},
         listed=lambda _: True,
         index=_index_part,
         is_part=True,

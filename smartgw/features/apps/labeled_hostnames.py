@@ -16,6 +16,7 @@ from smartgw.features.apps.records import APPS, LABELED_HOSTNAMES, app_of_key
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.kinds import claims_of
+from smartgw.state.lookups import BY_APP
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,7 @@ KIND: Final = LinkedKind(
     key=attrgetter("key"),
     describe=lambda name: f"labeled hostname {bytes.fromhex(name.partition('.')[0]).decode()}",
     parent=lambda key: f"{APPS}.{key.rpartition('.')[2]}",
+    lookups={BY_APP: lambda held: (held.app_id,)},
     listed=lambda _: True,
     index=_index,
     claims=lambda record: (record.hostname,),

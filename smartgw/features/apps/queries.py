@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -48,6 +48,9 @@ from smartgw.state.config_state import (
     record_of,
 )
 from smartgw.state.kinds import HasFile, Record, kind_at, kind_of
+from smartgw.state.lookups import BY_APP, BY_TENANT
+
+T = TypeVar("T")
 
 
 class TenantConfig(NamedTuple):
@@ -95,6 +98,12 @@ def app_tenant(desired: ConfigState, app_id: str) -> str | None:
     """Return the tenant of an app, or None if it is not registered."""
     app = get_app(desired, app_id)
     return None if app is None else app.effective_tenant
+
+
+def of_tenant_apps(desired: ConfigState, model: type[T], tenant: str) -> Iterator[T]:
+    """Yield the records that are found `BY_APP` for any of a tenant's apps, such as its domains."""
+    for app in desired.find(App, BY_TENANT, tenant):
+        yield from desired.find(model, BY_APP, app.app_id)
 
 
 def is_unconfigured(desired: ConfigState, app_id: str) -> bool:

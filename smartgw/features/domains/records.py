@@ -30,6 +30,7 @@ from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, record_of
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import Kind, claims_of
+from smartgw.state.lookups import BY_APP
 
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
@@ -210,6 +211,7 @@ KINDS: Final = (
         effects=_claim_effects,
         claims=lambda claim: claim.claims,
         claimant=app_of_claim,
+        lookups={BY_APP: lambda claim: (claim.app_id,)},
         listed=lambda _: True,
         quota="domains",
         path=lambda key: (

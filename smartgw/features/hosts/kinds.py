@@ -45,6 +45,7 @@ from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, St
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.kinds import Credential, Kind
+from smartgw.state.lookups import BY_APP, BY_TENANT
 from smartgw_hosts.protocol.enrollment import Enrollment
 
 
@@ -156,6 +157,10 @@ TOKEN_KIND: Final = LinkedKind(
     index=_index,
     references=token_policy_keys,
     is_restored=lambda key: not key.startswith(token_key(ID_PREFIXES["gateway"])),
+    lookups={
+        BY_APP: attrgetter("apps"),
+        BY_TENANT: lambda token: (token.suspended_for,) if token.suspended_for else (),
+    },
     listed=lambda token: not token.suspended_for,
 )
 KINDS: Final = (
@@ -172,6 +177,7 @@ KINDS: Final = (
         history="kept",
         credential=_enrollment_credential,
         keep_closed=keep_enrollment,
+        lookups={BY_APP: attrgetter("apps")},
         listed=lambda _: True,
     ),
     TOKEN_KIND,

@@ -19,12 +19,13 @@ from smartgw.control.api.models import (
     Writable,
     checked_by,
 )
-from smartgw.features.apps.queries import app_tenant
+from smartgw.features.apps.queries import app_tenant, of_tenant_apps
 from smartgw.features.hosts.tokens import (
     EnrollmentToken,
     canonical_hostname_pattern,
 )
 from smartgw.state.config_state import ConfigState, Index
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
@@ -63,6 +64,18 @@ def app_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
     return (token for token in state.listed_records(TOKENS, EnrollmentToken) if token.app_id)
 
 
+def tokens_of_app(state: ConfigState, app_id: str) -> Iterator[EnrollmentToken]:
+    """Yield an app's own join tokens, except for suspended ones."""
+    tokens = state.find(EnrollmentToken, BY_APP, app_id)
+    return (token for token in tokens if token.app_id and not token.suspended_for)
+
+
+def tokens_of_tenant(state: ConfigState, tenant: str) -> Iterator[EnrollmentToken]:
+    """Yield the join tokens of a tenant's apps, except for suspended ones."""
+    tokens = of_tenant_apps(state, EnrollmentToken, tenant)
+    return (token for token in tokens if token.app_id and not token.suspended_for)
+
+
 def token_tenant(state: ConfigState, token: EnrollmentToken) -> str | None:
     """Return the tenant that owns a token, or None for a token of the platform."""
     return None if token.app_id is None else token.suspended_for or app_tenant(state, token.app_id)
@@ -72,8 +85,7 @@ def reserved_hosts(state: ConfigState, tenant: str, now: float) -> int:
     """Return how many hosts a tenant's tokens have enrolled or can still enroll at `now`."""
     return sum(
         len(token.hosts) if token.expires <= now else token.uses - len(token.revoked)
-        for token in app_tokens(state)
-        if token_tenant(state, token) == tenant
+        for token in tokens_of_tenant(state, tenant)
     )
 
 

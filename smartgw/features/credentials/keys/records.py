@@ -15,6 +15,7 @@ from smartgw.routing.access_config import UnitBudgets
 from smartgw.state.config_state import LinkedKind
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential
+from smartgw.state.lookups import BY_APP
 
 KEYS: Final = "keys"
 """The prefix of API key records in the shared state."""
@@ -172,6 +173,7 @@ KINDS: Final = (
         credential=_credential,
         quota="api_keys",
         effects=key_effects,
+        lookups={BY_APP: lambda key: key.apps},
         listed=lambda key: key.revoked is None,
     ),
 )
