@@ -39,6 +39,7 @@ from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.service import advance, build_canary, finish, reauthorize
 from smartgw.features.rollouts.writes import check_pins, pending_changes
 from smartgw.features.tenants.feature import tenant_checks
+from smartgw.features.tenants.ledger import Ledger
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.app_config import AppState
 from smartgw.routing.snapshot import VirtualHost
@@ -82,7 +83,7 @@ class TenantWrites:
         self._trust = EnrollmentRegistry("c1")
         gateway.on_change = self._apply_update
         self.store.checks += (
-            *tenant_checks(lambda: (), self._trust, lambda _: True, pending_changes),
+            *tenant_checks(lambda: (), self._trust, lambda _: True, pending_changes, Ledger()),
             check_pins,
         )
         view: Any = SimpleNamespace(

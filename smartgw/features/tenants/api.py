@@ -52,7 +52,7 @@ from smartgw.control.tenants.records import TENANTS, Tenant, tenant_in, tenant_k
 from smartgw.features.hosts.records import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.deletion import credentials_of, records_of, without_access
-from smartgw.features.tenants.entitlements import Ledger, PendingChanges
+from smartgw.features.tenants.ledger import Ledger, PendingChanges
 from smartgw.features.tenants.records import TENANT_CODEC
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw.state.effects import Effect, name_some
@@ -238,6 +238,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         self,
         context: Context,
         admission: TenantAdmission,
+        ledger: Ledger,
         containers: Counter[str],
         pending_changes: PendingChanges,
         count_rollouts: Callable[[ConfigState, str], int],
@@ -247,7 +248,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         self._containers = containers
         self._context = context
         self._admission = admission
-        self._ledger = Ledger()
+        self._ledger = ledger
         self._records = Records(context, kind=TENANTS, name="tenant", shown=_tenant_json)
 
     @endpoint(

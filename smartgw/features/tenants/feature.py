@@ -1,9 +1,11 @@
 """Connects the tenants feature to the gateway."""
 
-from collections import Counter
+import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property
+from itertools import islice
+from typing import Final
 
+from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -13,7 +15,7 @@ from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_tenant, apps_of_keys
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.records import app_tokens, token_tenant
+from smartgw.features.hosts.records import token_tenant, tokens_of_tenant
 from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
@@ -21,13 +23,18 @@ from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
 from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
-from smartgw.features.tenants.entitlements import Entitlements, PendingChanges
+from smartgw.features.tenants.entitlements import Entitlements
+from smartgw.features.tenants.ledger import Ledger, PendingChanges
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.grants import host_grant
-from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeCheck, authorship
+from smartgw.state.config_state import ConfigState, StateChange, StateDiff
+from smartgw.state.interface import ChangeCheck, PreparationStep, authorship
 from smartgw.state.kinds import HasFile, Record, kind_at
+from smartgw_hosts.tasks import cancel_and_wait
+
+_STEPS_AT_ONCE: Final = 64
+"""The ledger takes in up to this many changed records without a background task."""
 
 
 class StoredTenancy(Tenancy):
@@ -50,15 +57,9 @@ class StoredTenancy(Tenancy):
             if tenant == DEFAULT_TENANT and record.override(Quota.HOSTS) is None:
                 self._limits[tenant] = None
             else:
-                self._limits[tenant] = max(0, record.limit(Quota.HOSTS) - self._joined[tenant])
+                joined = sum(len(token.hosts) for token in tokens_of_tenant(self._state, tenant))
+                self._limits[tenant] = max(0, record.limit(Quota.HOSTS) - joined)
         return self._limits[tenant]
-
-    @cached_property
-    def _joined(self) -> Counter[str | None]:
-        joined = Counter[str | None]()
-        for token in app_tokens(self._state):
-            joined[token_tenant(self._state, token)] += len(token.hosts)
-        return joined
 
 
 class TenantsFeature(Feature):
@@ -87,6 +88,9 @@ class TenantsFeature(Feature):
         self._hosts = hosts
         self._pending_changes = pending_changes
         self._count_rollouts = count_rollouts
+        self.ledger = Ledger()
+        self._counting: asyncio.Task[None] | None = None
+        self._has_counted = False
         self.admission = TenantAdmission(
             lambda: context.store,
             gateway_tenants=lambda caller: context.extensions.remote_gateways.tenants_of(caller),
@@ -100,6 +104,7 @@ class TenantsFeature(Feature):
         tenants = TenantsApi(
             self.context,
             self.admission,
+            self.ledger,
             self._hosts.dialed.table.active,
             self._pending_changes,
             self._count_rollouts,
@@ -114,9 +119,42 @@ class TenantsFeature(Feature):
                 self._hosts.trust,
                 context.applier.has_file,
                 self._pending_changes,
+                self.ledger,
             )
             # These run first, so that a forbidden change is refused before it is examined further.
             context.store.checks[:0] = checks
+            context.store.preparations.append(self._preparation)
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        if (store := self.context.store) is None or self._is_counting:
+            return
+        if len([*islice(self.ledger.catch_up(store.state), _STEPS_AT_ONCE)]) == _STEPS_AT_ONCE:
+            self._counting = asyncio.create_task(self._count(), name="quota ledger")
+        elif store.state.records:
+            self._has_counted = True
+
+    def missing(self) -> Sequence[str]:
+        is_first_count = self._is_counting and not self._has_counted
+        return ("state: still adding up the tenants' usage",) if is_first_count else ()
+
+    async def stop(self) -> None:
+        await cancel_and_wait(self._counting)
+
+    @property
+    def _is_counting(self) -> bool:
+        return self._counting is not None and not self._counting.done()
+
+    async def _count(self) -> None:
+        """Bring the ledger up to date in slices, including the changes that arrive meanwhile."""
+        counted = None
+        while (store := self.context.store) is not None and store.state is not counted:
+            counted = store.state
+            await slices.run(self.ledger.catch_up(counted))
+            self._has_counted = True
+
+    def _preparation(self, state: ConfigState, _: StateChange) -> PreparationStep | None:
+        """Make a write wait for the ledger, which its check would otherwise finish in one step."""
+        return (lambda: slices.run(self.ledger.catch_up(state))) if self._is_counting else None
 
 
 def tenant_checks(
@@ -124,6 +162,7 @@ def tenant_checks(
     trust: EnrollmentRegistry,
     has_file: HasFile,
     pending: PendingChanges,
+    ledger: Ledger,
 ) -> tuple[ChangeCheck, ...]:
     """Return the tenant checks that run on every write."""
 
@@ -135,7 +174,7 @@ def tenant_checks(
     return (
         check_tenant_suspension,
         SelfService(hosted, has_file).check,
-        Entitlements(pending).check,
+        Entitlements(pending, ledger).check,
         check_tenant_deletion,
         check_tenant_reuse,
         record_affected_tenants,

@@ -21,9 +21,10 @@ from smartgw.control.tenants.refusals import QuotaExceeded
 from smartgw.features.apps.records import Policy, RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.tenants import entitlements as usage
+from smartgw.features.tenants import ledger as usage
 from smartgw.features.tenants.admission import TenantAdmission
-from smartgw.features.tenants.entitlements import Entitlements, Ledger
+from smartgw.features.tenants.entitlements import Entitlements
+from smartgw.features.tenants.ledger import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused
@@ -96,7 +97,7 @@ def exceeded_quota(
 ) -> str | None:
     """Return the quota that a change exceeds."""
     desired = ConfigState().with_change(keyed(before))[0]
-    entitlements = Entitlements(pending=lambda *_: [keyed(pending or [])])
+    entitlements = Entitlements(pending=lambda *_: [keyed(pending or [])], ledger=Ledger())
     context = copy_context()
     context.run(AUTHORSHIP.set, Authorship("ann", "request", "c1/gateway", permissions=permissions))
     try:
@@ -243,6 +244,9 @@ def test_the_incremental_account_equals_a_fresh_one() -> None:
         )
         desired = desired.with_change({key_of(record): record if rng.random() < 0.8 else None})[0]
         name = rng.choice(tenants)
+        if rng.random() < 0.5:
+            next(ledger.catch_up(desired), None)  # a later query interrupts the background work
+            continue
         assert ledger.usage(desired, name) == Ledger().usage(desired, name)
 
 

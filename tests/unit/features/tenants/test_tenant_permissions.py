@@ -25,6 +25,7 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.checks import SelfService
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.feature import record_affected_tenants
+from smartgw.features.tenants.ledger import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState
@@ -296,12 +297,12 @@ ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
 @pytest.mark.parametrize("name", ENTITLEMENTS)
 def test_entitlements(name: str) -> None:
     before, change, expected = ENTITLEMENTS[name]
-    entitlements = Entitlements(pending=lambda *_: ())
+    entitlements = Entitlements(pending=lambda *_: (), ledger=Ledger())
     assert outcome(lambda: entitlements.check(state(before), change)) == expected
 
 
 def test_the_cached_app_count_follows_the_state() -> None:
-    entitlements = Entitlements(pending=lambda *_: ())
+    entitlements = Entitlements(pending=lambda *_: (), ledger=Ledger())
     desired = state(tenant(apps=2) | app())
     assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
     desired = desired.with_change(app("second"))[0]
@@ -311,7 +312,7 @@ def test_the_cached_app_count_follows_the_state() -> None:
 
 
 def test_apps_in_staged_rollouts_count_toward_the_limit() -> None:
-    entitlements = Entitlements(pending=lambda *_: [app("staged")])
+    entitlements = Entitlements(pending=lambda *_: [app("staged")], ledger=Ledger())
     assert outcome(lambda: entitlements.check(state(tenant(apps=1)), app())) == "not_entitled"
 
 

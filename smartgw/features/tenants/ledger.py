@@ -1,0 +1,356 @@
+"""Tracks each tenant's resource usage.
+
+The cost of a record is the amount that it counts toward each quota. When a record changes, its old
+cost is subtracted from the tenant's account and its new cost is added.
+"""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from smartgw.base.creator import OPERATOR
+from smartgw.base.secrets import Secret, find_secret_references
+from smartgw.control.tenants.quotas import Quota
+from smartgw.features.apps.domain_keys import DOMAINS
+from smartgw.features.apps.expansion import UnusablePolicy
+from smartgw.features.apps.queries import (
+    apps_with_policies,
+    expand_policies,
+)
+from smartgw.features.apps.records import (
+    App,
+    Policy,
+    RulesHead,
+    RulesPart,
+    app_key,
+    rules_key,
+    rules_part_key,
+)
+from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.routing.app_config import AppState
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.kinds import Record, encode, kind_for
+from smartgw.state.lookups import BY_APP
+
+_FLAT_BYTES: Final = 1_000
+"""Fixed size charged for a domain claim or remote gateway, since gateways update these records."""
+_MAX_SUMMARIES: Final = 1_024
+_MAX_CACHED_ITEMS: Final = 64
+_DONE: Final = object()
+
+PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
+"""Returns the uncommitted changes in a tenant's rollouts."""
+
+
+class _Window(NamedTuple):
+    """Account key for the number of `rate_limit` entries with this window length."""
+
+    seconds: int
+
+
+class _SecretSize(NamedTuple):
+    """Account key for the size of a secret in bytes."""
+
+    name: str
+
+
+class _Reference(NamedTuple):
+    """Account key for the number of references to a secret in an app's rules."""
+
+    app_id: str
+    name: str
+
+
+_Item = Quota | _Window | _SecretSize | _Reference
+Account = Counter[_Item]
+
+
+class Growth(NamedTuple):
+    """The usage of a quota before and after a change."""
+
+    quota: Quota
+    before: int
+    after: int
+
+
+@dataclass(frozen=True, slots=True)
+class _View:
+    """A view of the state with a change applied, which is cheaper than `with_change`."""
+
+    desired: ConfigState
+    change: StateChange
+
+    def record(self, key: str) -> Record | None:
+        return self.change[key] if key in self.change else self.desired.record(key)
+
+    def owners(self, record: Record | None) -> tuple[str, ...]:
+        if record is None or (kind := kind_for(record)).quota is None:
+            return ()
+        parent = kind.parent(kind.key(record))
+        return kind.tenants(record) if parent is None else self.owners(self.record(parent))
+
+    def document(self, app_id: str) -> bytes:
+        """Return an app's rules as workers load them, so that each use of a policy counts."""
+        head, app = self.record(rules_key(app_id)), self.record(app_key(app_id))
+        document = b"{}"
+        if isinstance(head, RulesHead):
+            parts = (self.record(rules_part_key(app_id, name)) for name in head.parts)
+            document = head.content + b"".join(
+                part.content for part in parts if isinstance(part, RulesPart)
+            )
+        if isinstance(app, App):
+            with suppress(UnusablePolicy):
+                return expand_policies(app, document, self.record) or b""
+        return document
+
+
+def tenants_touched(desired: ConfigState, change: StateChange) -> set[str]:
+    """Return the tenants whose usage a change can affect."""
+    views = (_View(desired, {}), _View(desired, change))
+    return {name for view in views for key in change for name in view.owners(view.record(key))}
+
+
+class Ledger:
+    """The usage accounts of all tenants.
+
+    A query first brings the accounts up to the state that it is given, at a cost proportional to
+    the difference. A gateway keeps that difference small by running `catch_up` in slices.
+    """
+
+    def __init__(self) -> None:
+        self._desired = ConfigState()
+        self._unfinished: Iterator[None] = iter(())
+        self._accounts: defaultdict[str, Account] = defaultdict(Counter)
+        self._summaries: dict[bytes, Account] = {}
+
+    def catch_up(self, desired: ConfigState) -> Iterator[None]:
+        """Bring the accounts up to a state, one record in each step.
+
+        A query between two steps finishes the work, and may leave the accounts at its own state.
+        """
+        started = False
+        while True:
+            if next(self._unfinished, _DONE) is not _DONE:
+                yield
+            elif started or desired is self._desired:
+                return
+            else:
+                started, self._unfinished = True, self._steps(desired)
+
+    def usage(
+        self, desired: ConfigState, tenant: str, pending: Iterable[StateChange] = ()
+    ) -> Counter[Quota]:
+        """Return a tenant's usage, including the usage reserved by `pending` rollout changes."""
+        self._update(desired)
+        account = self._account_of(tenant) + self._reserved(tenant, pending)
+        usage = Counter({item: n for item, n in account.items() if isinstance(item, Quota)})
+        expanded = _expanded(account)
+        usage[Quota.RULES_BYTES] += expanded.total()
+        usage[Quota.APP_SECRET_BYTES] = max(expanded.values(), default=0)
+        usage[Quota.LIMIT_WINDOWS] = _windows(account)
+        return usage
+
+    def growth(
+        self,
+        desired: ConfigState,
+        tenant: str,
+        change: StateChange,
+        pending: Iterable[StateChange] = (),
+    ) -> list[Growth]:
+        """Return the quotas for which a change increases usage. `pending` is as in `usage`."""
+        self._update(desired)
+        delta = self._delta(tenant, change)
+        if not +delta:
+            return []
+        # A change that completes a rollout must not be counted twice.
+        others = ({key: item[key] for key in item.keys() - change.keys()} for item in pending)
+        before = self._account_of(tenant) + self._reserved(tenant, others)
+        after = before + delta
+        increases = [
+            Growth(quota, before[quota], after[quota])
+            for quota in Quota
+            if quota is not Quota.RULES_BYTES
+        ]
+        old = _expanded(before)
+        new = _expanded(after)
+        increases += (Growth(Quota.APP_SECRET_BYTES, old[app_id], new[app_id]) for app_id in new)
+        increases.append(
+            Growth(
+                Quota.RULES_BYTES,
+                before=before[Quota.RULES_BYTES] + old.total(),
+                after=after[Quota.RULES_BYTES] + new.total(),
+            )
+        )
+        increases.append(Growth(Quota.LIMIT_WINDOWS, _windows(before), _windows(after)))
+        return [item for item in increases if item.after > item.before]
+
+    def _account_of(self, tenant: str) -> Account:
+        return self._accounts.get(tenant) or Counter()
+
+    def _update(self, desired: ConfigState) -> None:
+        for _ in self.catch_up(desired):
+            pass
+
+    def _steps(self, desired: ConfigState) -> Iterator[None]:
+        old = _View(self._desired, {})
+        new = _View(desired, {})
+        changed = desired.records.changed_keys(self._desired.records)
+        for key in self._affected(old, new, changed):
+            for view, sign in ((old, -1), (new, 1)):
+                record = view.record(key)
+                for tenant in view.owners(record):
+                    self._apply_cost(tenant, self._cost(view, record), sign)
+            yield
+        self._desired = desired
+
+    def _delta(self, tenant: str, change: StateChange) -> Account:
+        """Return the effect of a change on a tenant's account. Amounts may be negative."""
+        old = _View(self._desired, {})
+        new = _View(self._desired, change)
+        delta: Account = Counter()
+        for key in self._affected(old, new, change):
+            for view, apply in ((old, delta.subtract), (new, delta.update)):
+                record = view.record(key)
+                if tenant in view.owners(record):
+                    apply(self._cost(view, record))
+        return delta
+
+    def _reserved(self, tenant: str, pending: Iterable[StateChange]) -> Account:
+        """Return the usage reserved by rollouts.
+
+        Reductions are ignored, because a rollout may still be aborted.
+        """
+        return sum((+self._delta(tenant, change) for change in pending), Counter())
+
+    def _apply_cost(self, tenant: str, cost: Account, sign: int) -> None:
+        account = self._accounts[tenant]
+        for item, amount in cost.items():
+            account[item] += sign * amount
+            if not account[item]:
+                del account[item]
+        if not account:
+            del self._accounts[tenant]
+
+    def _affected(self, old: _View, new: _View, changed: Iterable[str]) -> Iterator[str]:
+        """Yield each key once whose record may have another cost or owner in the new state."""
+        if not old.desired.records:
+            yield from changed
+            return
+        seen: set[str] = set()
+        for cause in changed:
+            for key in (cause, *_dependents(old, new, cause)):
+                if key not in seen:
+                    seen.add(key)
+                    yield key
+
+    def _cost(self, view: _View, record: Record | None) -> Account:
+        """Return a record's cost. Suspending an app and revoking or rotating a key are free."""
+        cost: Account = Counter()
+        if isinstance(record, RulesHead):
+            return self._cached_rules_cost(record.app_id, view.document(record.app_id))
+        if record is not None and (quota := kind_for(record).quota) is not None:
+            cost[Quota(quota)] = 1
+            cost[Quota.STORED_BYTES] = _FLAT_BYTES
+        match record:
+            case App():
+                is_active = record.state is AppState.ACTIVE
+                active = record if is_active else replace(record, state=AppState.ACTIVE)
+                cost[Quota.STORED_BYTES] = len(encode(active))
+                if record.policy is not None and view.record(rules_key(record.app_id)) is None:
+                    cost += self._cached_rules_cost(record.app_id, view.document(record.app_id))
+            case Policy():
+                cost[Quota.STORED_BYTES] = len(record.content)
+            case ApiKey():
+                settings = replace(record, before=None, revoked=None, creator=OPERATOR)
+                cost[Quota.STORED_BYTES] = len(encode(settings))
+            case Secret():
+                cost[Quota.STORED_BYTES] = len(encode(record))
+                cost[_SecretSize(record.name)] = record.size
+        return cost
+
+    def _cached_rules_cost(self, app_id: str, document: bytes) -> Account:
+        """Return the cost of a rules document, cached so that it is parsed only once."""
+        digest = blake2b(b"%b\0%b" % (app_id.encode(), document), digest_size=16).digest()
+        cost = self._summaries.get(digest)
+        if cost is None:
+            cost = _rules_cost(app_id, document)
+            if len(cost) <= _MAX_CACHED_ITEMS:
+                if len(self._summaries) >= _MAX_SUMMARIES:
+                    del self._summaries[next(iter(self._summaries))]
+                self._summaries[digest] = cost
+        return cost
+
+
+def _dependents(old: _View, new: _View, key: str) -> Iterator[str]:
+    """Yield the keys of the other records whose cost or owner a changed record can affect."""
+    before = old.record(key)
+    after = new.record(key)
+    record = after or before
+    if isinstance(record, RulesPart):
+        yield rules_key(record.app_id)
+    elif isinstance(record, App) and old.owners(before) != new.owners(after):
+        yield rules_key(record.app_id)
+        yield from old.desired.find_keys(DOMAINS, BY_APP, record.app_id)
+    elif isinstance(before, App) and isinstance(after, App):
+        if before.policy != after.policy:
+            yield rules_key(after.app_id)
+    elif isinstance(record, RulesHead):
+        yield app_key(record.app_id)  # an app without rules is charged for its policy
+    elif isinstance(record, Policy):
+        for app_id in apps_with_policies(old.desired, (key,)):
+            yield from (app_key(app_id), rules_key(app_id))
+
+
+def _rules_cost(app_id: str, document: bytes) -> Account:
+    cost: Account = Counter(_Reference(app_id, name) for name in find_secret_references(document))
+    cost[Quota.STORED_BYTES] = len(document)
+    cost[Quota.RULES_BYTES] = len(document)
+    if not any(name in document for name in (b'"check"', b'"rate_limit"', b'"regex"')):
+        return cost
+    try:
+        rules = json.loads(document)
+        upstreams = (rules.get("upstreams") or {}).values()
+        checked = sum(
+            len(upstream.get("urls") or ()) for upstream in upstreams if upstream.get("check")
+        )
+        limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
+        windows = [_Window(int(settings["window"])) for settings in limits.values()]
+        regexes = set(_regexes(rules))
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        return cost  # gateways never load unreadable rules
+    cost[Quota.CHECKED_URLS] = checked
+    cost[Quota.LIMIT_ENTRIES] = len(limits)
+    cost[Quota.REGEXES] = len(regexes)
+    cost.update(windows)
+    return cost
+
+
+def _regexes(rules: dict[str, Any]) -> Iterator[str]:
+    for route in rules.get("routes") or ():
+        for match in route.get("match") or ():
+            tables = [match.get(name) or {} for name in ("headers", "cookies", "query")]
+            for owner in (match, *(value for table in tables for value in table.values())):
+                if isinstance(owner, dict) and "regex" in owner:
+                    yield owner["regex"]
+
+
+def _limit_entries(rules: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for owner in (rules, *(rules.get("routes") or ())):
+        yield from (entry for entry in owner.get("plugins") or () if "rate_limit" in entry)
+
+
+def _expanded(account: Account) -> Counter[str]:
+    """Return the total size in bytes of the secrets referenced by each app's rules."""
+    expanded: Counter[str] = Counter()
+    for item, count in account.items():
+        if isinstance(item, _Reference):
+            expanded[item.app_id] += count * account[_SecretSize(item.name)]
+    return expanded
+
+
+def _windows(account: Account) -> int:
+    return sum(isinstance(item, _Window) for item in account)
