@@ -6,7 +6,7 @@ dnspython parses the tokens and the rdata.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import dns.exception
@@ -69,9 +69,11 @@ _MAX_WIDTH = 127  # digits in a $GENERATE number, as in BIND
 _CLASSES = re.compile(r"(?:IN|CH|HS|CS|NONE|ANY|CLASS\d{1,5})\Z", re.IGNORECASE)
 _SUPPORTED_CLASSES = {"IN", "CLASS1"}
 _RANGE = re.compile(r"(\d{1,10})-(\d{1,10})(?:/(\d{1,10}))?")
+_GENERATE_LINE = re.compile(rf"^\$GENERATE[ \t(]+{_RANGE.pattern}", re.IGNORECASE | re.MULTILINE)
 _COUNTER = re.compile(
     r"\\(?P<escaped>.)|\$(?:(?P<dollar>\$)|"
-    r"\{(?P<offset>[+-]?\d{1,10})(?:,(?P<width>\d{1,3})(?:,(?P<base>[doxX]))?)?\})?",
+    r"\{(?P<offset>[+-]?\d{1,10})(?:,(?P<width>\d{1,3})(?:,(?P<base>[doxX]))?)?\}|"
+    r"(?P<malformed>\{))?",
     re.DOTALL,
 )
 _TOP_LEVEL_DOMAIN = re.compile(r"\.(?:[a-z]{2}|com|net|org|info|biz|app|dev|cloud)\Z")
@@ -96,13 +98,19 @@ class MasterRefused(ValueError):
         self.rule = rule
 
 
-def read(text: str, origin: bytes | None = None) -> Zone:
+OnProgress = Callable[[int, int], None]
+"""Receives the number of records so far and the bytes of their names and data. May raise."""
+
+
+def read(text: str, origin: bytes | None = None, on_progress: OnProgress | None = None) -> Zone:
     """Parse a master file into a zone. Raises `MasterRefused`.
 
     Args:
         origin: the apex in wire format. None uses the owner of the SOA, which must be first.
+        on_progress: called after each record, so that the caller can stop the work.
     """
-    reader = _Reader(text, origin)
+    _check_generated_total(text)
+    reader = _Reader(text, origin, on_progress)
     changes = reader.changes()
     if reader.zone is None:
         raise MasterRefused(0, "the file has no record", ZoneRule.SOA_MISSING)
@@ -116,6 +124,20 @@ def read(text: str, origin: bytes | None = None) -> Zone:
         if not _exists(zone, wire.lower()):
             raise MasterRefused(line, _missing_dot(name, wire))
     return zone
+
+
+def _check_generated_total(text: str) -> None:
+    """Refuse too many generated records before spending seconds on the first ones."""
+    total = 0
+    for match in _GENERATE_LINE.finditer(text):
+        start, stop, step = (int(part or 1) for part in match.groups())
+        total += len(range(start, stop + 1, step)) if step else 0
+        if total > MAX_GENERATED_RECORDS:
+            raise _too_many_generated(line=text.count("\n", 0, match.start()) + 1)
+
+
+def _too_many_generated(line: int) -> MasterRefused:
+    return MasterRefused(line, f"$GENERATE makes more than {MAX_GENERATED_RECORDS} records")
 
 
 def _exists(zone: Zone, key: bytes) -> bool:
@@ -234,8 +256,9 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
 class _Reader:
     """Parses one file. For the arguments, see `read`."""
 
-    def __init__(self, text: str, origin: bytes | None) -> None:
+    def __init__(self, text: str, origin: bytes | None, on_progress: OnProgress | None) -> None:
         self.tok = _Tokenizer(text)
+        self.on_progress = on_progress
         self.from_cloudflare = any(marker in text for marker in _CLOUDFLARE_MARKERS)
         self.zone = origin
         self.origin = None if origin is None else name_of(origin)
@@ -243,7 +266,7 @@ class _Reader:
         self.default_ttl: int | None = None
         self.last_ttl: int | None = None
         self.generated = self.generated_text = 0
-        self.records = 0
+        self.records = self.size = 0
         self.line = 0
         # Keyed by owner, and stored directly as changes to save memory in large zones.
         self.sets: dict[bytes, tuple[Change, ...]] = {}
@@ -363,6 +386,9 @@ class _Reader:
 
     def _add(self, owner: bytes, ttl: int | None, rdtype: int, rdata: bytes) -> None:
         self._admit(owner, rdtype)
+        self.size += len(owner) + len(rdata)
+        if self.on_progress is not None:
+            self.on_progress(self.records, self.size)
         if ttl is None:
             ttl = self.default_ttl if self.default_ttl is not None else self.last_ttl
         if ttl is None and rdtype == SOA:
@@ -436,7 +462,7 @@ class _Reader:
         self.tok.get_eol()
         self.generated += (stop - start) // step + 1
         if self.generated > MAX_GENERATED_RECORDS:
-            raise self._error(f"$GENERATE makes more than {MAX_GENERATED_RECORDS} records")
+            raise _too_many_generated(self.line)
         if max(len(owner.value), len(rdata)) > _MAX_TEMPLATE_CHARS:
             raise self._error(f"$GENERATE has a part of more than {_MAX_TEMPLATE_CHARS} characters")
         for number in range(start, stop + 1, step):
@@ -457,6 +483,11 @@ class _Reader:
                 return "$" if match["escaped"] == "$" else match[0]
             if match["dollar"]:
                 return "$"
+            if match["malformed"]:
+                raise self._error(
+                    "$GENERATE has an invalid modifier; write ${offset,width,base}, with a width "
+                    f"of at most {_MAX_WIDTH} and a base of d, o, x or X"
+                )
             width = int(match["width"] or 0)
             if width > _MAX_WIDTH:
                 raise self._error(f"$GENERATE has a number wider than {_MAX_WIDTH} digits")

@@ -140,6 +140,9 @@ def test_dig_axfr_output_can_be_imported() -> None:
         ("$GENERATE 2-1 a$ A 192.0.2.1\n", 3, "no range"),
         ("$GENERATE -1-1 a$ A 192.0.2.1\n", 3, "no range"),
         ("$GENERATE 1-1 a${0,128} A 192.0.2.1\n", 3, "wider than 127"),
+        ("$GENERATE 1-10 h${0,900000000,d} A 192.0.2.1\n", 3, "invalid modifier"),
+        ("$GENERATE 1-10 h${0,2,q} A 192.0.2.1\n", 3, "invalid modifier"),
+        ("$GENERATE 1-10 h$ TXT ${0\n", 3, "invalid modifier"),
         ("$GENERATE 0-300 a$ A 192.0.2.$\n", 3, "invalid A rdata"),
         ("$GENERATE 1-2 a TXT x\n$GENERATE 1-2 $.y. A 192.0.2.1\n", 4, "1.y. is not in"),
     ],
@@ -159,6 +162,14 @@ def test_generate_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(master, "MAX_GENERATED_CHARS", 1_000)
     with pytest.raises(MasterRefused, match=r"line 4: .*makes more than 1000 characters"):
         read(HEAD + "$GENERATE 1-9 a$ TXT x\n$GENERATE 1-9 b$ TXT ${0,127}\n")
+
+
+def test_too_many_generated_records_are_refused_before_any_is_made() -> None:
+    lines = "".join(f"$GENERATE 1-65000 h{number}-$ A 192.0.2.1\n" for number in range(100))
+    progress = []
+    with pytest.raises(MasterRefused, match=r"line 4: .*more than 65536 records"):
+        master.read(HEAD + lines, on_progress=lambda records, _: progress.append(records))
+    assert progress == []
 
 
 def test_the_types_of_a_name_are_bounded() -> None:
