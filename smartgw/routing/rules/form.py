@@ -2,14 +2,17 @@
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from smartgw.routing.rules.document import RulesViolation
+from smartgw.routing.rules.document import RulesRefused, RulesViolation
 from smartgw.routing.rules.paths import VARIABLE, PathPattern, has_dots
 
 _MAX_DISPLAY_LENGTH: Final = 60
+_MAX_ERRORS: Final = 200
+_MAX_ERROR_LENGTH: Final = 1_000
+"""Limits a message, and each name in a pointer, because many errors can repeat one long text."""
 
 
 class FieldReader:
@@ -38,11 +41,14 @@ class FieldReader:
         self.add_error(self.pointer_of(name) if name else self.pointer, message)
 
     def add_error(self, pointer: str, message: str) -> None:
-        """Record an error at any JSON pointer."""
-        self.errors.append(RulesViolation(pointer, message))
+        """Record an error at any JSON pointer. Raises RulesRefused once there are too many."""
+        if len(self.errors) >= _MAX_ERRORS:
+            raise RulesRefused(*self.errors)
+        self.errors.append(RulesViolation(pointer, message[:_MAX_ERROR_LENGTH]))
 
     def pointer_of(self, name: str) -> str:
         """Return the JSON pointer of a field (RFC 6901)."""
+        name = name[:_MAX_ERROR_LENGTH]
         return f"{self.pointer}/{name.replace('~', '~0').replace('/', '~1')}"
 
     def end(self) -> None:
@@ -148,7 +154,7 @@ _NOT_PLAIN = re.compile(r"[?#*(\[^$|\\\x00-\x1f\x7f]")
 def read_pattern(form: FieldReader, field_name: str, text: str) -> PathPattern:
     """Parse a `path` or `prefix` pattern, recording errors in `form`."""
     segments: list[bytes] = []
-    names: list[str] = []
+    names: dict[str, None] = {}
     error = _pattern_error(text)
     parts = text[1:].split("/")
     exact = field_name == "path"
@@ -169,7 +175,7 @@ def read_pattern(form: FieldReader, field_name: str, text: str) -> PathPattern:
             )
         for name in variables:
             error = error or _variable_error(name, names)
-        names += variables
+        names |= dict.fromkeys(variables)
         segments.append(VARIABLE.join(map(unquote_to_bytes, literals)))
     if has_dots(tuple(segments)):
         error = error or "has a dot segment; use the normalized path"
@@ -200,7 +206,7 @@ def _pattern_error(text: str) -> str:
     return f"has {character!r}; use {escape_hint}"
 
 
-def _variable_error(name: str, others: list[str]) -> str:
+def _variable_error(name: str, others: Container[str]) -> str:
     if not _VARIABLE_NAME.match(name):
         return f"{{{name}}} is not a valid variable; use a name such as {{id}}"
     if name in RESERVED_VARIABLES:

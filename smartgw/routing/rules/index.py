@@ -11,7 +11,14 @@ from typing import Final
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.routing.rules.document import Glob, Route, RouteMatch, glob_matches
 from smartgw.routing.rules.networks import Networks
-from smartgw.routing.rules.paths import VARIABLE, Segments, decoded, folded, regex_input
+from smartgw.routing.rules.paths import (
+    VARIABLE,
+    PathPattern,
+    Segments,
+    decoded,
+    folded,
+    regex_input,
+)
 from smartgw.routing.rules.regex import Regex
 from smartgw_hosts.http.syntax import normalize_header_name
 
@@ -344,33 +351,65 @@ class _AffixGroup:
 class _Branch:
     """A trie node for the matches whose paths begin with the same segments.
 
+    Most branches have one child or none, so they share empty tables until they need their own.
+
     Attributes:
-        literals: child branches by literal segment.
+        first_segment, first: the first literal segment, and its child branch.
+        literals: the other child branches by literal segment.
         bare: the child for a segment that consists only of a variable.
         variables: children for other variable segments, by prefix and suffix length.
         exact, prefixes: the matches whose path ends here, by hostname.
     """
 
-    __slots__ = ("bare", "exact", "literals", "prefixes", "variables")
+    __slots__ = ("bare", "exact", "first", "first_segment", "literals", "prefixes", "variables")
 
     def __init__(self) -> None:
-        self.literals: dict[bytes, _Branch] = {}
+        self.first_segment = b""
+        self.first: _Branch | None = None
+        self.literals: dict[bytes, _Branch] = _NO_LITERALS
         self.bare: _Branch | None = None
-        self.variables: dict[tuple[int, int], _AffixGroup] = {}
-        self.exact: dict[bytes, list[MatchRow]] = {}
-        self.prefixes: dict[bytes, list[MatchRow]] = {}
+        self.variables: dict[tuple[int, int], _AffixGroup] = _NO_VARIABLES
+        self.exact: dict[bytes, list[MatchRow]] = _NO_ROWS
+        self.prefixes: dict[bytes, list[MatchRow]] = _NO_ROWS
 
     def child(self, segment: bytes) -> "_Branch":
         """Return the child branch for a pattern segment, creating it if necessary."""
         before, variable, after = segment.partition(VARIABLE)
         if not variable:
-            return self.literals.setdefault(segment, _Branch())
+            return self._literal_child(segment)
         if not before and not after:
             self.bare = self.bare or _Branch()
             return self.bare
         sizes = len(before), len(after)
+        if not len(self.variables):
+            self.variables = {}
         group = self.variables.setdefault(sizes, _AffixGroup(*sizes))
         return group.branches.setdefault(before + after, _Branch())
+
+    def _literal_child(self, segment: bytes) -> "_Branch":
+        first = self.first
+        if first is None:
+            first = _Branch()
+            self.first = first
+            self.first_segment = segment
+        if segment == self.first_segment:
+            return first
+        if not len(self.literals):
+            self.literals = {}
+        return self.literals.setdefault(segment, _Branch())
+
+    def ends(self, exact: bool) -> dict[bytes, list[MatchRow]]:
+        """Return `exact` or `prefixes`, for adding a row."""
+        if exact and not len(self.exact):
+            self.exact = {}
+        if not exact and not len(self.prefixes):
+            self.prefixes = {}
+        return self.exact if exact else self.prefixes
+
+
+_NO_LITERALS: Final[dict[bytes, _Branch]] = {}
+_NO_VARIABLES: Final[dict[tuple[int, int], _AffixGroup]] = {}
+_NO_ROWS: Final[dict[bytes, list[MatchRow]]] = {}
 
 
 class RouteIndex:
@@ -379,14 +418,25 @@ class RouteIndex:
     def __init__(self, rows: Iterable[MatchRow], *, fold: bool) -> None:
         self._root = _Branch()
         self.by_regex: dict[Regex, dict[bytes, list[MatchRow]]] = {}
+        # A match can have thousands of rows, so its path is followed only once.
+        ends_of_matches: dict[int, dict[bytes, list[MatchRow]]] = {}
         for row in rows:
-            path, branch = row.match.path, self._root
-            for segment in folded(path.segments) if fold else path.segments:
-                branch = branch.child(segment)
-            ends = branch.exact if path.exact else branch.prefixes
-            if path.regex is not None:
-                ends = self.by_regex.setdefault(path.regex.caseless if fold else path.regex, {})
-            ends.setdefault(row.host, []).append(row)
+            ends = ends_of_matches.get(id(row.match))
+            if ends is None:
+                ends = self._ends(row.match.path, fold)
+                ends_of_matches[id(row.match)] = ends
+            if row.host in ends:
+                ends[row.host].append(row)
+            else:
+                ends[row.host] = [row]
+
+    def _ends(self, path: PathPattern, fold: bool) -> dict[bytes, list[MatchRow]]:
+        if path.regex is not None:
+            return self.by_regex.setdefault(path.regex.caseless if fold else path.regex, {})
+        branch = self._root
+        for segment in folded(path.segments) if fold else path.segments:
+            branch = branch.child(segment)
+        return branch.ends(path.exact)
 
     def find_regex_rows(
         self, path: Segments, values: RequestValues
@@ -417,7 +467,9 @@ class RouteIndex:
                     found.append(branch.prefixes)
                 if branch.bare is not None and size:
                     following.append(branch.bare)
-                child = branch.literals.get(segment)
+                child = branch.first
+                if child is not None and segment != branch.first_segment:
+                    child = branch.literals.get(segment)
                 if child is not None:
                     following.append(child)
                 if not len(branch.variables):
@@ -455,7 +507,9 @@ def ranked_rows(routes: Iterable[Route], guards: dict[str, frozenset[str]]) -> l
 
     `guards` has the guards of each route, by its name.
     """
-    rows = sorted(_rows(routes, guards), key=_rank)
+    rows = list(_rows(routes, guards))
+    path_ranks = _path_ranks(rows)
+    rows.sort(key=lambda row: _rank(row, path_ranks[id(row.match)]))
     for position, row in enumerate(rows):
         row.position = position
     return rows
@@ -479,18 +533,35 @@ def _clients_of(match: RouteMatch) -> Networks | None:
     return networks
 
 
-_Rank = tuple[int, list[tuple[int, int]], tuple[int, int], tuple[int, int], bool, int, int, bool]
+_LITERAL_RANK: Final = -(1 << 30)
+_Rank = tuple[int, int, tuple[int, int], tuple[int, int], bool, int, int, bool]
 
 
-def _rank(row: MatchRow) -> _Rank:
+def _path_ranks(rows: list[MatchRow]) -> dict[int, int]:
+    """Return the precedence of each match's path, by the match's `id`. The lowest comes first."""
+    paths = {id(row.match): row.match.path for row in rows}
+    keys = {match_id: _path_key(path) for match_id, path in paths.items()}
+    ranks = {key: rank for rank, key in enumerate(sorted(set(keys.values())))}
+    return {match_id: ranks[key] for match_id, key in keys.items()}
+
+
+def _path_key(path: PathPattern) -> tuple[int, ...]:
+    if path.regex is not None:
+        return ()
+    # All literal segments rank equally, because two different literals never match the same path.
+    # Around a variable, more literal text ranks higher.
+    ranks = [-len(each) if VARIABLE in each else _LITERAL_RANK for each in path.segments]
+    ranks.append(0 if path.exact else 1)
+    return tuple(ranks)
+
+
+def _rank(row: MatchRow, path_rank: int) -> _Rank:
     """Return a row's sort key. Document order breaks ties."""
     match = row.match
-    path = [_segment_rank(segment) for segment in match.path.segments]
-    path.append((2, 0) if match.path.exact else (3, 0))
     named = len(match.headers) + len(match.cookies)
     return (
         -row.route.priority,
-        path if match.path.regex is None else [],
+        path_rank,
         _name_rank(row.host),
         _name_rank(row.sni),
         not match.clients,
@@ -498,11 +569,6 @@ def _rank(row: MatchRow) -> _Rank:
         -len(match.query),
         not match.methods,
     )
-
-
-def _segment_rank(segment: bytes) -> tuple[int, int]:
-    # All literal segments rank equally, because two different literals never match the same path.
-    return (1, 1 - len(segment)) if VARIABLE in segment else (0, 0)
 
 
 def _name_rank(name: bytes) -> tuple[int, int]:

@@ -91,16 +91,15 @@ class Protection:
         self._shared = _guards(table.rules.plugins)
         self._own = {route.name: _guards(route.plugins) for route in routes}
         self._closed = {route.name: why for route in routes if (why := self._refusal(route))}
-        self._servers = {route.name: self._servers_of(route) for route in routes}
+        by_targets = {route.to: route for route in routes}
+        servers = {to: self._servers_of(route) for to, route in by_targets.items()}
+        self._servers = {route.name: servers[route.to] for route in routes}
         # A route that only refuses stands in front of the servers that get all other requests.
-        others = self._hosts.union(
-            *(self._servers[row.route.name] for row in table.rows if _is_catch_all(row.match))
-        )
+        catch_alls = [route for route in routes if any(map(_is_catch_all, route.matches))]
+        others = self._hosts.union(*(self._servers[route.name] for route in catch_alls))
         self._servers |= dict.fromkeys(self._closed, others)
         # Without a route for everybody else, a match on the address or a secret is a guard too.
-        has_open_default = any(
-            _is_catch_all(row.match) and row.route.name not in self._closed for row in table.rows
-        )
+        has_open_default = any(route.name not in self._closed for route in catch_alls)
         selective = [row for row in table.rows if not has_open_default and _is_selective(row.match)]
         self._selective = RouteIndex(selective, fold=True) if selective else None
         guarded = {name for name, guards in self._own.items() if guards}
@@ -119,8 +118,8 @@ class Protection:
             if (may_all_rewrite or route.strip_path or any(each.rewrites for each in route.plugins))
             and self._has_guards_for(self._servers[route.name])
         }
-        paths = [row.match.path for row in table.rows if row.route.name in guarded]
-        ends = {folded(path.segments)[-1] for path in paths if path.segments}
+        paths = [match.path for route in routes if route.name in guarded for match in route.matches]
+        ends = {folded(path.segments[-1:])[0] for path in paths if path.segments}
         if table.rules.literal_paths:
             paths, ends = [], set()
         self._stems = ends - {b"", VARIABLE}

@@ -220,7 +220,7 @@ class Readers:
 
 
 def read_rules(value: object, readers: Readers) -> Rules:
-    """Parse rules from a JSON value. Raises `RulesRefused` with every error found."""
+    """Parse rules from a JSON value. Raises `RulesRefused` with the errors found."""
     faults: list[RulesViolation] = []
     form = FieldReader(value, "", faults)
     upstream_fields = form.form("upstreams")
@@ -270,7 +270,8 @@ def read_plugins(
         try:
             found.append(read(entry, pointer, variables))
         except RulesRefused as error:
-            form.errors += error.faults
+            for fault in error.faults:
+                form.add_error(fault.pointer, fault.message)
             continue
         if found[-1].upstream and found[-1].upstream not in upstreams:
             form.add_error(pointer, 'upstream must be in `to` of a route with split = "requests"')
@@ -516,7 +517,7 @@ def _methods(form: FieldReader) -> frozenset[bytes]:
         found.add(name.encode())
     if form.flag("implicit_head", default=True) and b"GET" in found:
         found.add(b"HEAD")
-    return frozenset(found)
+    return frozenset(found) if found else _MATCH_ALL.methods
 
 
 def _check_name(form: FieldReader, pointer: str, name: object) -> None:

@@ -44,6 +44,8 @@ from smartgw.routing.rules.paths import (
 from smartgw.routing.rules.weights import remaining_hosts
 
 _ANY_HOST: Final = [b""]
+_NO_VARIABLES: Final[dict[str, bytes]] = {}
+_NO_GUARDS: Final[frozenset[str]] = frozenset()
 _RowsByHost = dict[bytes, list[MatchRow]]
 """The rows that match a path, by hostname."""
 _STEP_COST: Final = 4
@@ -199,7 +201,8 @@ class RouteTable:
         self.rows = tuple(ranked_rows(rules.routes, self._guards))
         # Precomputed results for routes without path variables.
         self._found = [
-            FoundRoute(row.route, row.match, {}, len(row.match.path.segments)) for row in self.rows
+            FoundRoute(row.route, row.match, _NO_VARIABLES, len(row.match.path.segments))
+            for row in self.rows
         ]
         self._hosts = any(row.host for row in self.rows)
         self._snis = any(row.sni for row in self.rows)
@@ -260,7 +263,9 @@ class RouteTable:
     def _guards_of(self, route: Route) -> frozenset[str]:
         """Return a route's guards, in a form that can be compared between routes."""
         guards = [plugin.text for plugin in route.plugins if plugin.guard]
-        return frozenset([*guards, "status"] if self.is_blocked(route) else guards)
+        if self.is_blocked(route):
+            guards.append("status")
+        return frozenset(guards) if guards else _NO_GUARDS
 
     def find(
         self,
