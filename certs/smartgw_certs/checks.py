@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
-from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes, PublicKeyTypes
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID
 
 from smartgw_certs.selection import Certificate
@@ -132,7 +132,8 @@ def _load(
     ignore_validity: bool,
 ) -> Certificate:
     certificates = x509.load_pem_x509_certificates(chain)[:_MAX_CHAIN_LENGTH]
-    leaf = _find_leaf(certificates, _public_key(key))
+    private_key = _private_key(key)
+    leaf = _find_leaf(certificates, _to_der(private_key.public_key()))
     begin, end = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
     if not ignore_validity and now > end:
         _reject(
@@ -152,7 +153,12 @@ def _load(
             candidate.public_bytes(serialization.Encoding.PEM)
             for candidate in _build_chain(leaf, certificates)
         ),
-        key=key,
+        # OpenSSL reads fewer forms than `cryptography`, which accepts an indented key.
+        key=private_key.private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.NoEncryption(),
+        ),
         uploaded=uploaded,
     )
     missing = sorted(name for name in names or () if not certificate.covers(name))
@@ -174,7 +180,7 @@ def _reject(reason: RejectionReason, detail: str) -> NoReturn:
     raise CertificateRefused(reason, detail) from None
 
 
-def _public_key(pem: bytes) -> bytes:
+def _private_key(pem: bytes) -> PrivateKeyTypes:
     try:
         # The library's RSA validation runs primality tests, which can take up to a second.
         key = serialization.load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
@@ -184,7 +190,7 @@ def _public_key(pem: bytes) -> bytes:
         _reject(RejectionReason.UNREADABLE, "no valid PEM private key was found")
     if isinstance(key, RSAPrivateKey) and not _is_consistent(key):
         _reject(RejectionReason.UNREADABLE, "the RSA private key is corrupt")
-    return _to_der(key.public_key())
+    return key
 
 
 def _is_consistent(key: RSAPrivateKey) -> bool:

@@ -4,6 +4,7 @@ The file contains `smartgw-seed:` followed by the seed in base64url. A file that
 its owner can access is rejected, because the key may have leaked.
 """
 
+import errno
 import os
 import stat
 from pathlib import Path
@@ -13,9 +14,9 @@ from nacl.utils import random
 from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, open_atomic, write_atomic
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity, decode64, encode64
+from smartgw_hosts.text import read_text
 
 _PREFIX = "smartgw-seed:"
-_MAX_FILE_BYTES = 256
 
 
 class KeyFileError(Exception):
@@ -85,23 +86,26 @@ def make_folder(path: str | Path) -> None:
 
 def load(path: str | Path) -> Identity:
     """Read a key file. Raises KeyFileError if it is invalid or others can read it."""
+    reason: str | None = f"expected one line: {_PREFIX} and 43 base64url characters"
     try:
         with open(path, "rb", opener=system.open_nonblocking) as file:
             # Check the open file rather than the path, to avoid a race.
             _check_mode(path, os.fstat(file.fileno()).st_mode)
-            content = file.read(_MAX_FILE_BYTES)
+            content = read_text(file)
     except OSError as error:
-        raise KeyFileError(
-            f"{path}: cannot be read ({error.strerror})",
-            "create a key with `smartgw debug keypairs create`",
-        ) from None
+        if error.errno not in (errno.EILSEQ, errno.EFBIG):
+            raise KeyFileError(
+                f"{path}: cannot be read ({error.strerror})",
+                "create a key with `smartgw debug keypairs create`",
+            ) from None
+        content, reason = "", error.strerror
     try:
-        return Identity.from_seed(_parse_seed(content.decode("ascii")))
+        return Identity.from_seed(_parse_seed(content))
     except ValueError:
         # Raise outside the handler, because the cause or context could reveal part of the seed.
         pass
     raise MalformedKeyFile(
-        f"{path}: not a key file (expected one line: {_PREFIX} and 43 base64url characters)",
+        f"{path}: not a key file ({reason})",
         "restore it, or create a new key with `smartgw debug keypairs create` and enroll the new "
         "key",
     )
@@ -120,7 +124,7 @@ def _check_mode(path: str | Path, mode: int) -> None:
 
 
 def _parse_seed(content: str) -> bytes:
-    line = content.removesuffix("\n")
+    line = content.strip()
     if not line.startswith(_PREFIX):
         raise ValueError("no prefix")
     return decode64(line.removeprefix(_PREFIX))

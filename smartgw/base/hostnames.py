@@ -6,16 +6,19 @@ use. Origins are serialized as in RFC 6454 6.2.
 
 import ipaddress
 import re
-import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.protocol.ids import safe_repr
+from smartgw_hosts.spelling import a_label
 
 HOSTNAME_BYTES: Final = 253
 MACHINE_API_HOSTNAME: Final = "api.smartgw.invalid"
 """The Host of API requests between machines, which stays the same when the domain is replaced."""
+ONLY_THE_HOSTNAME: Final = (
+    "enter only the hostname, such as shop.example.com, without https://, a port or a path"
+)
 MAX_LABEL, MAX_HOSTNAME, MAX_ORIGIN = 256, 300, 400
 """Maximum lengths in characters before conversion, because Unicode normalization can take seconds
 on long input.
@@ -91,7 +94,9 @@ def canonical_hostname(text: str) -> str:
         ValueError: The hostname is invalid. The message explains how to fix it.
     """
     _check_length(text, MAX_HOSTNAME)
-    name = text.removesuffix(".")
+    if "/" in text or ":" in text:
+        raise ValueError(f"{safe_repr(text)}: {ONLY_THE_HOSTNAME}")
+    name = text.strip().removesuffix(".")
     if name.startswith("*."):
         raise ValueError(
             f"{safe_repr(text)}: wildcards are not allowed; register each hostname separately"
@@ -175,24 +180,18 @@ def _canonical_origin_host(host: str, text: str) -> str:
 
 
 def _a_label(text: str) -> str:
-    import idna  # A bare installation lacks it, and its commands must still load.
-
-    # IDNA 2008 does not map case (RFC 5891 4.2.1). Any other input that would need mapping is
-    # rejected, so that the registered name is exactly what the user entered.
-    label = unicodedata.normalize("NFC", text.lower())
     try:
-        encoded: str = idna.alabel(label).decode("ascii")
-        round_trip = idna.ulabel(encoded)
-    except (idna.IDNAError, UnicodeError) as error:
-        raise ValueError(f"{safe_repr(text)}: not a valid IDNA 2008 name ({error})") from None
-    if round_trip != label or not is_label(encoded):
+        encoded = a_label(text)
+    except ValueError as error:
+        raise ValueError(f"{safe_repr(text)}: {error}") from None
+    if not is_label(encoded):
         raise ValueError(f"{safe_repr(text)}: does not round-trip through IDNA encoding")
     return encoded
 
 
 def _check_a_label(label: str) -> None:
     """Raise ValueError for an invalid A-label."""
-    import idna
+    import idna  # A bare installation lacks it, and its commands must still load.
 
     try:
         round_trip = idna.alabel(idna.ulabel(label)).decode("ascii")
@@ -225,6 +224,7 @@ def canonical_pattern(text: str) -> str:
     Raises:
         ValueError: The pattern is invalid. The message explains how to fix it.
     """
+    text = text.strip()
     if text == ANY_HOSTNAME:
         return text
     if "*" in text.removeprefix(WILDCARD):

@@ -42,7 +42,13 @@ class SourceLines:
 
     def line_of(self, pointer: str) -> int | None:
         """Return the line of a JSON pointer, or of its closest ancestor if the key is missing."""
-        path = tuple(part.replace("~1", "/").replace("~0", "~") for part in pointer.split("/")[1:])
+        parts = pointer.split("/")[1:]
+        return self.line_of_path(
+            tuple(each.replace("~1", "/").replace("~0", "~") for each in parts)
+        )
+
+    def line_of_path(self, path: _Path) -> int | None:
+        """Like `line_of`, for a sequence of keys and list indexes."""
         while path and path not in self._lines:
             path = path[:-1]
         return self._lines.get(path)

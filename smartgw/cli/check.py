@@ -31,7 +31,8 @@ from smartgw.settings.load import ConfigError, ConfigProblem
 from smartgw.settings.scope import split_settings
 from smartgw.telemetry.problem import Subject, SubjectKind, render_finding
 from smartgw_hosts import keyfile
-from smartgw_hosts.ownership.clusters import MAX_BYTES, ListRefused, parse
+from smartgw_hosts.ownership.clusters import ListRefused, parse
+from smartgw_hosts.text import read_text
 
 EXAMPLES = """\
 Validates the same settings that `smartgw serve` would load: the file, overridden by SMARTGW_*
@@ -86,15 +87,15 @@ def _check_clusters(settings: Settings) -> tuple[list[str], tuple[ConfigProblem,
     if peers.file is None or seed is None:
         return [], ()
     try:
-        with peers.file.open("rb") as file:
-            cluster_list = parse(file.read(MAX_BYTES + 1), strict=True)
-    except OSError as error:
+        cluster_list = parse(read_text(peers.file).encode(), strict=True)
+    except FileNotFoundError as error:
         return [
             f"  clusters   {peers.file}: {error.strerror}; running standalone until the file exists"
         ], ()
-    except ListRefused as error:
+    except (OSError, ListRefused) as error:
+        fault = getattr(error, "strerror", None) or str(error)
         return [], (
-            ConfigProblem(str(peers.file), "", None, str(error), "see docs/features/clusters.md"),
+            ConfigProblem(str(peers.file), "", None, fault, "see docs/features/clusters.md"),
         )
     view = ClusterView(
         Mode.FRESH if cluster_list.voters else Mode.UNKNOWN, settings.cluster, cluster_list

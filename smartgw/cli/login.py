@@ -18,10 +18,12 @@ from smartgw.client.contexts import (
     editing_contexts,
     load_contexts,
 )
-from smartgw.client.credentials import MAX_TOKEN_LENGTH, read_token_file, validate_token
+from smartgw.client.credentials import read_token_file, validate_token
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import listing, print_result
 from smartgw.client.parser import JSON, Command, argument, argument_type
+from smartgw_hosts.text import read_text
 
 
 def _login(args: argparse.Namespace) -> int:
@@ -65,7 +67,7 @@ def _read_token(path: Path | None) -> str:
     if path is not None:
         return read_token_file(path)
     if not sys.stdin.isatty():
-        return validate_token("standard input", sys.stdin.readline(MAX_TOKEN_LENGTH + 1).strip())
+        return validate_token("standard input", read_file("-", one_line=True).strip())
     text = ""
     with suppress(EOFError):
         text = getpass.getpass("API token: ")
@@ -74,7 +76,7 @@ def _read_token(path: Path | None) -> str:
 
 def _read_ca(path: Path) -> str:
     try:
-        pem = path.read_text(encoding="ascii")
+        pem = read_text(path).encode("ascii", "ignore").decode()  # Comments can be any text.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
     except (ssl.SSLError, ValueError):
         raise CommandError(f"--ca {path}: does not contain a PEM certificate") from None

@@ -31,7 +31,9 @@ from smartgw.client.operator_proof import NONCE_HEADER
 from smartgw.client.output import print_error, print_result, report
 from smartgw.client.parser import JSON, Argument, Command, Handler, argument
 from smartgw.client.suggest import did_you_mean
+from smartgw.client.terminal import confirm
 from smartgw_hosts import system
+from smartgw_hosts.protocol.addresses import split_url
 
 DEFAULT_ENDPOINT = "127.0.0.1:9080"
 ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
@@ -63,10 +65,6 @@ _LIST_ENDPOINTS = {
 """For each 404 reason, what lists the valid names: path, list field, ID field and command."""
 _RELAYED_PATHS = re.compile(r"/api/v3/(?:status|explain|hosts/[^/?]+)(?:\?.*)?")
 """Matches the operations that a gateway can relay to another gateway."""
-_ADDRESS = re.compile(
-    r"(?:(?P<scheme>https?)://)?(?P<host>[\w.-]+|\[[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{1,5}))?/?",
-    re.ASCII | re.IGNORECASE,
-)
 _SELECTION_HELP = f"""\
 The command connects to --context or --endpoint, ${ENDPOINT_VARIABLE}, ${CONTEXT_VARIABLE}, the demo
 running in --dir, the current context (see `smartgw login`), or the gateway on this machine, in that
@@ -399,12 +397,11 @@ def _connect(
     endpoint: ApiEndpoint, timeout: float
 ) -> tuple[http.client.HTTPConnection, ConnectionAddresses]:
     """Open a direct connection to the gateway, bypassing any HTTP proxy."""
-    match = _ADDRESS.fullmatch(endpoint.address)
-    if match is None or int(match["port"] or 80) not in range(1, 65_536):
+    address = endpoint.address
+    url = split_url(address if "://" in address else f"http://{address}", allow_zone=True)
+    if url is None or url.path not in ("", "/") or not url.has_valid_port:
         raise ValueError("expected HOST:PORT or an http:// or https:// URL")
-    tls = (match["scheme"] or "").lower() == "https"
-    host = match["host"].strip("[]")
-    port = int(match["port"] or (443 if tls else 80))
+    tls, host, port = url.scheme == "https", url.host, url.port
     sock = endpoint.connect(timeout) if endpoint.connect else _open_socket(host, port, timeout)
     try:
         addresses = ConnectionAddresses(sock.getsockname()[0], *sock.getpeername()[:2])
@@ -448,14 +445,6 @@ def response_body(answer: ApiResponse, expected: Sequence[int] = (200,)) -> Any:
     if answer.detail("reason") == "needs_force":
         raise CommandError("nothing was changed; to accept these effects, add --force")
     raise CommandError(answer.error, reason=answer.detail("reason") or "")
-
-
-def _is_confirmed() -> bool:
-    """Ask whether to continue. Without a terminal, the answer is no."""
-    if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        return False
-    print("Continue? [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 # ---- the client ----
@@ -536,7 +525,11 @@ class ApiClient:
         """Delete a resource. If that needs confirmation, ask on the terminal unless forced."""
         forced_path = f"{path}{'&' if '?' in path else '?'}force=true"
         answer = self.request("DELETE", forced_path if force else path)
-        if answer.detail("reason") == "needs_force" and _is_confirmed():
+        if (
+            answer.detail("reason") == "needs_force"
+            and sys.stderr.isatty()
+            and confirm("Continue?")
+        ):
             answer = self.request("DELETE", forced_path)
         return answer
 

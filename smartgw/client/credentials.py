@@ -26,6 +26,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME, proof
 from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.text import read_text
 
 TOKEN_VARIABLE = "SMARTGW_TOKEN"
 TOKEN_FILE_VARIABLE = "SMARTGW_TOKEN_FILE"
@@ -100,11 +101,9 @@ def explicit_token(args: argparse.Namespace) -> str | None:
 def read_token_file(path: Path) -> str:
     """Return the token in a file. Raises CommandError."""
     try:
-        with open(path, encoding="ascii") as file:
-            return validate_token(str(path), file.read(MAX_TOKEN_LENGTH + 1).strip())
-    except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not an ASCII text file"
-        raise CommandError(f"{path}: cannot read the token: {reason}") from None
+        return validate_token(str(path), read_text(path).strip())
+    except OSError as error:
+        raise CommandError(f"{path}: cannot read the token: {error.strerror}") from None
 
 
 def validate_token(source: str, token: str) -> str:

@@ -12,12 +12,14 @@ import stat
 import sys
 import tomllib
 from functools import cache
+from io import BytesIO
 from pathlib import Path
 
 from smartgw.base.build import native
 from smartgw.client import credentials
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
+from smartgw_hosts.text import read_text
 
 CONFIG_VARIABLE = "SMARTGW_CONFIG"
 LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
@@ -206,9 +208,8 @@ def _system_addresses(default: str) -> set[str]:
 
 def _configured_address(path: Path, default: str) -> str:
     """Read `listen.internal` from a configuration file. Raises OSError or ValueError."""
-    settings = tomllib.loads(
-        credentials.read_trusted_file(path, _MAX_FILE_BYTES, allow_other_owner=True).decode()
-    )
+    content = credentials.read_trusted_file(path, _MAX_FILE_BYTES, allow_other_owner=True)
+    settings = tomllib.loads(read_text(BytesIO(content)))
     listen = settings.get("listen")
     address = listen.get("internal") if isinstance(listen, dict) else None
     return connectable(address) if isinstance(address, str) else default

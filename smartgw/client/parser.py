@@ -19,6 +19,7 @@ from smartgw.client.output import WIDTH, print_error
 from smartgw.client.suggest import did_you_mean, nearest
 from smartgw_hosts.protocol.addresses import Address, AddressRefused, parse_address, quote_url
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
+from smartgw_hosts.spelling import parse_boolean
 
 _LEADING_OPTIONS = ("--context", "--endpoint", "--token-file", "--token", "--dir", "--json")
 COMMON_OPTIONS = (*_LEADING_OPTIONS, "--help")
@@ -84,6 +85,8 @@ def argument(*flags: str, **settings: Any) -> Argument:
     Arguments with the same `one_of` value are mutually exclusive. A `note` is a paragraph for the
     end of the help.
     """
+    if settings.get("choices") == ("yes", "no"):
+        settings["type"] = yes_or_no
     return flags, settings
 
 
@@ -100,6 +103,11 @@ def argument_type(check: Callable[[str], T]) -> Callable[[str], T]:
             raise argparse.ArgumentTypeError(str(error)) from None
 
     return convert
+
+
+def yes_or_no(text: str) -> str:
+    """An argparse type for the choices `yes` and `no`, which accepts their other spellings."""
+    return "yes" if argument_type(parse_boolean)(text) else "no"
 
 
 def address(text: str) -> Address:

@@ -11,6 +11,7 @@ from smartgw.base.certificate_keys import peer_public_key
 from smartgw.client.errors import CommandError
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.pinned_tls import pinned_client_context
+from smartgw_hosts.text import read_text
 
 
 def require_tls(address: str) -> None:
@@ -36,7 +37,7 @@ def connect_pinned(address: tuple[str, int], pin_file: Path, timeout: float) -> 
         CommandError: The file is unusable, or the server is unreachable or has another key.
     """
     try:
-        pins = JoinToken.parse(pin_file.read_text().strip()).pins
+        pins = JoinToken.parse(read_text(pin_file)).pins
     except (OSError, ValueError) as error:
         raise CommandError(f"--pin-file: cannot read a join token in {pin_file}: {error}") from None
     name = f"{address[0]} port {address[1]}"

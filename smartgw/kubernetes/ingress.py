@@ -348,7 +348,10 @@ class _Translator:
             self._read_tls(ingress)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             # The API server validates objects, but files can contain anything.
-            ingress.rejections.append(("Invalid", f"not a valid v1 Ingress: {error!r}"))
+            cause = f"the field {error} is missing" if isinstance(error, KeyError) else repr(error)
+            advice = "rewrite it for networking.k8s.io/v1, where a backend has service.name"
+            hint = f"; {advice}" if error.args == ("service",) else ""
+            ingress.rejections.append(("Invalid", f"not a valid v1 Ingress: {cause}{hint}"))
         return ingress
 
     def _read_policy(self, ingress: _Ingress) -> None:

@@ -14,6 +14,7 @@ from smartgw.features.gateways.records import CHANGEABLE_PORTS, Ports
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.settings.load import ConfigProblem
 from smartgw.settings.values import split_host_port
+from smartgw_hosts.text import read_text
 
 _SETTINGS: Final = {
     "http": ("listen", "http"),
@@ -67,7 +68,7 @@ def port_problems(
 
 def _configured_ports(directory: MachineDirectory) -> dict[str, int]:
     """Return the port of the first address of each listener that other machines connect to."""
-    tables = tomllib.loads(directory.config.read_text(encoding="utf-8"))
+    tables = tomllib.loads(read_text(directory.config))
     ports = {}
     for name, (table, key) in _SETTINGS.items():
         if value := tables.get(table, {}).get(key):

@@ -4,6 +4,7 @@ Each error has its location, cause and suggested fix. Possible secrets are never
 """
 
 import difflib
+import errno
 import json
 import os
 import re
@@ -12,7 +13,9 @@ import stat
 import tomllib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, get_args
 
@@ -22,6 +25,7 @@ from pydantic_core import ErrorDetails, PydanticCustomError
 
 from smartgw.base.redaction import hide_secrets
 from smartgw.base.secrets import Reveal
+from smartgw.base.source_lines import SourceLines
 from smartgw.settings.gateway import Settings
 from smartgw.settings.scope import flatten, nest, setting_scopes
 from smartgw.settings.values import (
@@ -32,6 +36,8 @@ from smartgw.settings.values import (
     refuse,
     shown,
 )
+from smartgw_hosts.spelling import parse_boolean
+from smartgw_hosts.text import read_text
 
 PREFIX = "SMARTGW_"
 FILE_VARIABLE = "SMARTGW_CONFIG"
@@ -43,7 +49,6 @@ OTHER_VARIABLES = re.compile(
     r"|NATS_SERVER|VALKEY_SERVER|CHROMIUM|HOST_(?!NET)[A-Z0-9_]+)"
 )
 SHARED_SOURCE = "shared settings"
-MAX_FILE_BYTES = 1 << 20
 DOCS_HINT = "docs/reference/settings.md lists the settings"
 
 
@@ -128,7 +133,7 @@ def load(
         found = error.errors(include_url=False)
     else:
         found = []
-    lines: dict[Place, int] = {}
+    source_lines = cache(partial(SourceLines, text))
 
     def problem(place: Place, fault: str, fix: str) -> ConfigProblem:
         key = _names(place)
@@ -138,9 +143,7 @@ def load(
                 return ConfigProblem(
                     source=origins[key[:length]], key=dotted, line=None, fault=fault, fix=fix
                 )
-        lines.update(() if lines else _lines(text))
-        heads = (place[:length] for length in range(len(place), 0, -1))
-        line = next((lines[head] for head in heads if head in lines), None)
+        line = source_lines().line_of_path(tuple(map(str, place)))
         return ConfigProblem(
             source=str(path) if path else "environment",
             key=dotted,
@@ -251,32 +254,24 @@ def _text(path: Path) -> str:
         )
 
     try:
-        if path.is_dir():
-            raise refused("is a directory", f"name a file: {path / 'smartgw.toml'}")
-        with path.open("rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
+        return read_text(path)
+    except IsADirectoryError:
+        raise refused("is a directory", f"name a file: {path / 'smartgw.toml'}") from None
     except FileNotFoundError:
         raise refused("does not exist", "pass an existing file to --config") from None
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "its name contains a NUL byte"
-        raise refused(f"cannot be read: {reason}", readable_hint()) from None
-    if len(data) > MAX_FILE_BYTES:
-        raise refused("is larger than 1 MiB", "check that this is the configuration file")
-    try:
-        return data.decode("utf-8")
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(
-            [
-                ConfigProblem(
-                    source=str(path),
-                    key="",
-                    line=line,
-                    fault="is not UTF-8",
-                    fix="save the file as UTF-8 text",
-                )
-            ]
-        ) from None
+    except OSError as error:
+        raise refused(*_unreadable(error)) from None
+    except ValueError:
+        raise refused("cannot be read: its name contains a NUL byte", readable_hint()) from None
+
+
+def _unreadable(error: OSError) -> tuple[str, str]:
+    """Return the message and suggested fix for an error of `read_text`."""
+    if error.errno == errno.EILSEQ:
+        return "is not UTF-8 text", "save it as UTF-8"
+    if error.errno == errno.EFBIG:
+        return f"is {error.strerror}", "check that this is the right file"
+    return f"cannot be read: {error.strerror}", readable_hint()
 
 
 def _parsed(path: Path, text: str) -> dict[str, Any]:
@@ -333,7 +328,7 @@ def _override(
         for part in key[:-1]:
             table = table.setdefault(part, {})
         if isinstance(table, dict):
-            table[key[-1]] = _from_variable(fields, key, env[name])
+            table[key[-1]] = _from_variable(fields, key, env[name].strip())
             origins[key] = name
 
 
@@ -350,7 +345,9 @@ def _from_variable(fields: Fields, key: Key, text: str) -> object:
     while inner := get_args(kind):  # unwrap Optional and Literal
         kind = inner[0]
     if kind is bool:
-        return {"true": True, "false": False}.get(text, text)
+        with suppress(ValueError):
+            return parse_boolean(text)
+        return text
     if kind in (int, float) or isinstance(kind, int):
         try:
             return float(text) if kind is float else int(text)
@@ -378,6 +375,9 @@ def _file_errors(
         except PydanticCustomError as error:
             context = error.context or {}
             yield place, context["fault"], context["fix"]
+        except OSError as error:
+            fault, fix = _unreadable(error)
+            yield place, f"{shown(path)} {fault}", fix
 
 
 def _check_path(path: str, rule: FileRule) -> None:
@@ -476,30 +476,8 @@ def _names(place: Place) -> Key:
     return tuple(part for part in place if isinstance(part, str))
 
 
-def _lines(text: str) -> dict[Place, int]:
-    """Return the line of each key and table. This is a simple search, not a TOML parser."""
-    found: dict[Place, int] = {}
-    table: Place = ()
-    key: Place
-    counts: dict[Key, int] = {}
-    for number, line in enumerate(text.splitlines(), 1):
-        if match := re.match(r"\s*\[\[([^\]]+)\]\]", line):
-            name = _split(match[1])
-            key = table = (*name, counts.setdefault(name, 0))
-            counts[name] += 1
-            found.setdefault(name, number)
-        elif match := re.match(r"\s*\[([^\]]+)\]", line):
-            key = table = _split(match[1])
-        elif match := re.match(r"\s*((?:[\w-]+|\"[^\"]*\"|'[^']*'|\s*\.\s*)+?)\s*=", line):
-            key = (*table, *_split(match[1]))
-        else:
-            continue
-        found.setdefault(key, number)
-    return found
-
-
 def _split(dotted: str) -> Key:
-    return tuple(part.strip(" \t\"'") for part in dotted.split("."))
+    return tuple(dotted.split("."))
 
 
 # Error messages.

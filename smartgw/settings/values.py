@@ -18,6 +18,7 @@ from smartgw.base.client_ip import unmapped_network
 from smartgw.base.secrets import split_secret_reference
 from smartgw.settings.cdn_networks import CDN_NETWORKS
 from smartgw_hosts import keyfile
+from smartgw_hosts.protocol.addresses import HttpUrl, split_url
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 from smartgw_hosts.resolver import is_address
 
@@ -322,26 +323,20 @@ def _https_hint(url: str) -> str:
     return "use https://" if may_contain_credentials(url) else f'write "https{url[4:]}"'
 
 
+def _url(value: str, example: str) -> HttpUrl:
+    url = split_url(value)
+    if url is None or len(value) > 2000:
+        refuse(f"{shown(value)} is not a URL", f'use a value like "{example}"')
+    return url
+
+
 def _keys_url(value: str) -> str:
-    match = re.fullmatch(r"(https?)://([^/?#\s@]+)(/[!-~]*)?", value)
-    host = match[2].partition(":")[0] if match and not match[2].startswith("[") else ""
-    if match is None or len(value) > 2000:
-        refuse(f"{shown(value)} is not a URL", 'use a value like "https://id.example/jwks.json"')
+    # The hostname can be in Unicode, which the HTTP client converts.
+    url = _url(re.sub(r"[^\x00-\x7f\s]", "x", value), "https://id.example/jwks.json")
     # An attacker who can spoof this URL could issue service tokens.
-    local = host in ("localhost", "127.0.0.1") or match[2].startswith("[::1]")
-    if match[1] == "http" and not local:
+    if url.scheme == "http" and url.host not in ("localhost", "127.0.0.1", "::1"):
         refuse(f"{shown(value)} uses unencrypted HTTP", _https_hint(value))
     return value
-
-
-_URL = re.compile(r"(https?)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]+)(?::[0-9]{1,5})?(?:/[!-~]*)?")
-
-
-def _url(value: str, example: str) -> re.Match[str]:
-    match = _URL.fullmatch(value)
-    if match is None or len(value) > 2000:
-        refuse(f"{shown(value)} is not a URL", f'use a value like "{example}"')
-    return match
 
 
 def _collector_url(value: str) -> str:
@@ -354,13 +349,13 @@ def _collector_url(value: str) -> str:
 
 
 def _validator_url(value: str) -> str:
-    match = _url(value, "https://api.smart-app.example")
+    url = _url(value, "https://api.smart-app.example")
     try:
-        near = ip_address(match[2].strip("[]")).is_private
+        near = ip_address(url.host).is_private
     except ValueError:
-        near = match[2] == "localhost"
+        near = url.host == "localhost"
     # An attacker who can spoof a validator controls the cluster list and its keys.
-    if match[1] == "http" and not near:
+    if url.scheme == "http" and not near:
         fix = f"{_https_hint(value)}; http is allowed only for private addresses"
         refuse(f"{shown(value)} uses unencrypted HTTP", fix)
     return value
@@ -416,11 +411,12 @@ def _certificates(value: str) -> str:
     fix = "pass a file that contains only the CA's certificates, as in KEY=@ca.pem"
     if "PRIVATE KEY" in value:
         refuse("contains a private key", fix)
+    pem = value.encode("ascii", "ignore").decode()  # Comments can be any text.
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=value)
-    except (OSError, TypeError, ValueError):
-        refuse("is not the ASCII text of PEM certificates", fix)
-    return value
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (OSError, ValueError):
+        refuse("contains no PEM certificates", fix)
+    return pem
 
 
 SECRET_FILE = FileRule(mode=0o600)

@@ -4,7 +4,6 @@ This is a separate module because workers do not use NATS, and start about a thi
 importing the client library.
 """
 
-import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator
 
@@ -14,6 +13,7 @@ from smartgw.state.problems import BUCKET_LOST, NATS_DOWN
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.nats_client.client import DialError, NatsClient
 from smartgw_hosts.nats_client.credentials import NatsCredentials
+from smartgw_hosts.text import read_text, trusting
 
 _RECOVERY_SECONDS = 15.0
 
@@ -28,12 +28,12 @@ def create_nats_client(
     return NatsClient(
         settings.nats.servers,
         name=f"smartgw {settings.cluster} {settings.gateway} {purpose}",
-        nkey_seed=None if seed is None else seed.read_text().strip(),
+        nkey_seed=None if seed is None else read_text(seed).strip(),
         # These files are read for each connection, so that they can change without a restart.
-        credentials=(lambda: NatsCredentials.parse(credentials.read_text()))
+        credentials=(lambda: NatsCredentials.parse(read_text(credentials)))
         if credentials
         else None,
-        tls=(lambda: ssl.create_default_context(cafile=ca)) if ca else None,
+        tls=(lambda: trusting(ca)) if ca else None,
         on_state=on_state,
         before_batch=before,
         # A machine's own server listens on loopback for as long as no other machine needs it.

@@ -11,6 +11,7 @@ from smartgw_hosts.containers.model import BackendTls, Labels
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_path, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header
+from smartgw_hosts.spelling import a_label, parse_boolean
 
 PREFIX: Final = "smartgw."
 APP_LABEL: Final = "smartgw.app"
@@ -59,7 +60,7 @@ def parse_labels(
         if name not in known or (group and name == CONSENT_LABEL):
             raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(name, known)}")
         try:
-            value = _PARSERS[name](text)
+            value = _PARSERS[name](text.strip())
         except ValueError as error:
             raise LabelError(f"label {label} is {safe_repr(text)}, but {error}") from None
         groups.setdefault(group, {})[name.removeprefix(PREFIX).replace("-", "_")] = value
@@ -183,20 +184,22 @@ def _weight(text: str) -> int:
     return int(text)
 
 
-def _boolean(text: str) -> bool:
-    if text.lower() not in ("true", "false"):
-        raise ValueError("must be true or false")
-    return text.lower() == "true"
-
-
 def _hostnames(text: str) -> tuple[str, ...]:
-    names = tuple(dict.fromkeys(text.replace(",", " ").split()))
+    names = tuple(dict.fromkeys(map(_in_ascii, text.replace(",", " ").split())))
     if not 1 <= len(names) <= MAX_HOSTNAMES or not all(map(_is_hostname, names)):
         raise ValueError(
-            f"must be 1 to {MAX_HOSTNAMES} hostnames separated by commas, "
-            "such as shop.example.com,www.example.com"
+            f"must be 1 to {MAX_HOSTNAMES} hostnames separated by commas, without https://, a port "
+            "or a path, such as shop.example.com,www.example.com"
         )
-    return tuple(dict.fromkeys(name.lower() for name in names))
+    return names
+
+
+def _in_ascii(name: str) -> str:
+    parts = name[:300].removesuffix(".").split(".")
+    try:
+        return ".".join(part.lower() if part.isascii() else a_label(part) for part in parts)
+    except ValueError as error:
+        raise ValueError(f"has a hostname that is invalid: {error}") from None
 
 
 def _is_hostname(name: str) -> bool:
@@ -222,9 +225,9 @@ _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     "smartgw.version": _version,
     "smartgw.weight": _weight,
     "smartgw.path": _paths,
-    "smartgw.strip-path": _boolean,
-    "smartgw.https": _boolean,
-    "smartgw.http2": _boolean,
+    "smartgw.strip-path": parse_boolean,
+    "smartgw.https": parse_boolean,
+    "smartgw.http2": parse_boolean,
     "smartgw.health-path": read_check_path,
     "smartgw.host-header": read_host_header,
     "smartgw.hostnames": _hostnames,

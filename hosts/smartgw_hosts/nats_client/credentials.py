@@ -52,6 +52,14 @@ class NKey:
     kind: Literal["O", "A", "U"]
     seed: bytes = field(repr=False)
 
+    @classmethod
+    def find_user(cls, text: str) -> Self:
+        """Return the user's key whose seed is a line of `text`. Raises ValueError."""
+        match = _USER_SEED.search(text)
+        if (seed := _decode(match[0]) if match else None) is None:
+            raise ValueError("expected a NATS user seed (SU...)")
+        return cls("U", seed[2:])
+
     @property
     def public_key(self) -> str:
         return encode_public_key(self.kind, bytes(SigningKey(self.seed).verify_key))
@@ -76,12 +84,9 @@ class NatsCredentials:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a `.creds` file. Raises ValueError with a message that never includes `text`."""
-        jwt = _JWT.search(text)
-        encoded_seed = _USER_SEED.search(text)
-        seed = _decode(encoded_seed[0]) if encoded_seed else None
-        if jwt is None or seed is None:
+        if (jwt := _JWT.search(text)) is None:
             raise ValueError("expected NATS credentials with a user JWT and a user seed (SU...)")
-        return cls(jwt[0], NKey("U", seed[2:]))
+        return cls(jwt[0], NKey.find_user(text))
 
     @property
     def text(self) -> str:

@@ -15,7 +15,7 @@ from ipaddress import IPv6Address, ip_address
 from typing import Any, Final
 
 from smartgw_hosts.cache import MIB, Cache
-from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.protocol.addresses import format_authority, split_url
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 from smartgw_hosts.protocol.ids import ANY_CLUSTER, ID_PATTERN, safe_repr
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -66,8 +66,7 @@ MAX_KEYS = 2
 
 _ID = re.compile(ID_PATTERN)
 _AGE = re.compile(r"[0-9]{1,9}")
-_URL = re.compile(r"(https?)://(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9.-]{1,253})(?::([0-9]{1,5}))?/?")
-_PORTS = {"http": 80, "https": 443}
+
 _LIST_FIELDS = ("directory_hash", "affinity", "failover", "clusters")
 _CLUSTER_FIELDS = ("id", "gateways", "keys", "state")
 
@@ -290,16 +289,15 @@ def _cluster(location: str, entry: object, strict: bool) -> DirectoryCluster:
 
 
 def _gateway(location: str, url: str) -> GatewayAddress:
-    match = _URL.fullmatch(url)
-    if match is None:
+    parts = split_url(url)
+    if parts is None or parts.path not in ("", "/") or len(parts.host) > 253:
         raise _malformed(
             f"{location}: {safe_repr(url)} is not https://host:port or http://host:port"
         )
-    scheme, host = match[1], match[2].lower()
-    port = int(match[3]) if match[3] else _PORTS[scheme]
+    scheme, host, port, _ = parts
     try:
-        if host.startswith("["):
-            host = str(IPv6Address(host[1:-1]))
+        if ":" in host:
+            host = str(IPv6Address(host))
         elif _is_number(_labels(host)[-1]):
             # A hostname never ends in a number (RFC 1123 2.1), so this must be a canonical IPv4
             # address.
@@ -308,7 +306,7 @@ def _gateway(location: str, url: str) -> GatewayAddress:
             raise ValueError
     except ValueError:
         raise _malformed(f"{location}: {safe_repr(url)} has an invalid host") from None
-    if not 0 < port < 65_536:
+    if not parts.has_valid_port:
         raise _malformed(f"{location}: {safe_repr(url)} has an invalid port; use 1 to 65535")
     return GatewayAddress(f"{scheme}://{format_authority(host, port)}", host, port)
 

@@ -26,12 +26,37 @@ _FORBIDDEN = (
     (re.compile(r"\?"), "has a query"),
     (re.compile(r"#"), "has a fragment"),
     (re.compile(r"\\"), "has a backslash"),
+    (re.compile(r"//\[[^:]*\]"), "has an invalid IPv6 address in brackets"),
+    (re.compile(r":0[0-9]*/?\Z"), "has a port that must be 1 to 65535, without leading zeros"),
 )
-_ADDRESS_PATTERN = re.compile(
-    r"(?P<scheme>https?)://"
-    r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9_-]+(?:\.[a-z0-9_-]+)*))"
-    r"(?::(?P<port>[1-9][0-9]{0,4}))?/?"
+_URL = re.compile(
+    r"(https?)://(?:\[([0-9a-f:.]+)(%[\w.-]+)?\]|([\w.-]+))(?::([0-9]{1,5}))?(/[!-~]*)?",
+    re.ASCII | re.IGNORECASE,
 )
+
+
+class HttpUrl(NamedTuple):
+    """The parts of a URL. `host` is in lower case, without brackets. `path` includes the query."""
+
+    scheme: str
+    host: str
+    port: int
+    path: str
+
+    @property
+    def has_valid_port(self) -> bool:
+        return 0 < self.port <= 65535
+
+
+def split_url(text: str, *, allow_zone: bool = False) -> HttpUrl | None:
+    """Split `http(s)://host[:port][/path]`, or return None. Callers add their own restrictions."""
+    if (match := _URL.fullmatch(text)) is None:
+        return None
+    scheme, ipv6, zone, name, port, path = match.groups("")
+    if (zone and not allow_zone) or (ipv6 and ":" not in ipv6):
+        return None
+    scheme = scheme.lower()
+    return HttpUrl(scheme, (ipv6 or name).lower() + zone, int(port or _DEFAULT_PORTS[scheme]), path)
 
 
 class AddressRefused(ValueError):
@@ -126,14 +151,12 @@ def _parse(text: str) -> Address:
     for pattern, reason in _FORBIDDEN:
         if pattern.search(text):
             raise AddressRefused(reason)
-    match = _ADDRESS_PATTERN.fullmatch(text.lower())
-    if match is None:
+    url = split_url(text)
+    if url is None or url.path not in ("", "/") or "" in url.host.split("."):
         raise AddressRefused("must be http://host:port or https://host:port and nothing else")
-    scheme = match["scheme"]
-    port = int(match["port"]) if match["port"] else _DEFAULT_PORTS[scheme]
-    if port > 65535:
+    if not url.has_valid_port:
         raise AddressRefused("has a port above 65535")
-    return Address(scheme, _ipv6(match["ipv6"]) if match["ipv6"] else _name(match["name"]), port)
+    return Address(url.scheme, _ipv6(url.host) if ":" in url.host else _name(url.host), url.port)
 
 
 def endpoints(

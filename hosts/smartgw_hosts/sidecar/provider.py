@@ -16,6 +16,7 @@ from smartgw_hosts.protocol.addresses import Address, has_api_version
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
 from smartgw_hosts.sidecar.loopback import LoopbackAddresses
 from smartgw_hosts.sidecar.options import AppAddress
+from smartgw_hosts.text import read_text, trusting
 
 CHECK_TIMEOUT: Final = 3.0
 """The default timeout for the health check's response head, in seconds."""
@@ -78,15 +79,11 @@ class HeaderFile:
         # Omit the path, because the user may have passed the key instead of a path.
         label = f"the file for {self.name.decode()}"
         try:
-            with self._path.open("rb") as file:
-                content = file.read(_MAX_VALUE_BYTES + 1)
+            value = read_text(self._path, _MAX_VALUE_BYTES).strip().encode()
         except OSError as error:
             raise ValueError(f"{label} cannot be read ({error.strerror})") from None
-        value = content.strip()
-        if len(content) > _MAX_VALUE_BYTES or not _VALUE.fullmatch(value):
-            raise ValueError(
-                f"{label} must contain one line of ASCII, at most {_MAX_VALUE_BYTES} bytes"
-            )
+        if not _VALUE.fullmatch(value):
+            raise ValueError(f"{label} must contain one line of ASCII")
         if self.name.lower() == b"authorization" and b" " not in value:
             value = b"Bearer " + value
         return b"%b: %b" % (self.name, value)
@@ -138,7 +135,7 @@ class Provider:
         if self.pinned_keys:
             self._context = unverified_tls()
         elif ca_file is not None:
-            self._context = ssl.create_default_context(cafile=ca_file)
+            self._context = trusting(ca_file)
         self._set_address(address)
 
     def _set_address(self, address: Address) -> None:

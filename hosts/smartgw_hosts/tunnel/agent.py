@@ -40,6 +40,7 @@ from smartgw_hosts.tasks import (
     spawn,
     wait_at_most,
 )
+from smartgw_hosts.text import read_text
 from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
 from smartgw_hosts.tunnel.handshake import Greeting, HandshakeReason, encode_handshake
@@ -556,7 +557,7 @@ class TunnelClient(ABC):
         )
         token = self._token
         if isinstance(token, Path):
-            token = token.read_text().strip()
+            token = read_text(token).strip()
         return encode_handshake(
             message, greeting, self._identity, token, self._pins.stored, standby=standby
         )

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import logging
-import ssl
 import sys
 import time
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from smartgw.cli.host.options import Host
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
 UNKNOWN: Final = ""
@@ -77,11 +77,7 @@ def _say(host: Host, text: str) -> None:
 
 
 def _client(host: Host) -> CheckInClient:
-    tls = (
-        ssl.create_default_context(cafile=host.options.gateway_ca)
-        if host.options.gateway_ca
-        else None
-    )
+    tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
     return CheckInClient(_token(host), host_id=host.id, key_file=host.key, tls=tls, read_only=True)
 
 

@@ -27,6 +27,7 @@ from smartgw_hosts.sidecar.options import (
     read_pinned_key,
 )
 from smartgw_hosts.sidecar.provider import CHECK_TIMEOUT, parse_header_file
+from smartgw_hosts.spelling import parse_boolean
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, check_shutdown_timeout
 
 EXAMPLES = """\
@@ -107,18 +108,18 @@ def parse(args: argparse.Namespace) -> Options:
     options = Options(**{name: values[name] for name in names if values.get(name) is not None})
     for flags, settings in _OPTIONS:
         name = flags[0].removeprefix("--")
-        text = os.environ.get(env_name(name))
+        # An environment file from Windows leaves a carriage return in each value.
+        text = os.environ.get(env_name(name), "").strip()
         if not text or name in dict(options.given):
             continue
         if (flags, settings) not in args.accepted:
             options.usage_error(f"{env_name(name)} does not apply to this command; unset it")
-        if "parse" not in settings and text.lower() not in ("1", "true", "yes", "on"):
-            continue
         separator = None if name == "namespace" else ","  # A grant itself contains commas.
         is_list = settings.get("repeat")
         parts = [part.strip() for part in text.split(separator)] if is_list else [text]
         try:
-            options = _with_option(options, name, settings, parts)
+            if "parse" in settings or parse_boolean(text):
+                options = _with_option(options, name, settings, parts)
         except ValueError as error:
             options.usage_error(f"{env_name(name)}: {error}")
     return options
@@ -177,12 +178,6 @@ def _weight(text: str) -> int:
 
 def _shutdown_timeout(text: str) -> float:
     return check_shutdown_timeout(parse_duration(text, low="0s"))
-
-
-def _yes_or_no(text: str) -> bool:
-    if text not in ("yes", "no"):
-        raise ValueError(f"{text[:80]!a} must be yes or no")
-    return text == "yes"
 
 
 def _nats_url(text: str) -> str:
@@ -329,7 +324,7 @@ _APP = (
     _option(
         "cache-salt",
         "yes|no",
-        _yes_or_no,
+        parse_boolean,
         "whether model calls include the tenant's cache_salt field (default: yes)",
     ),
     _option(

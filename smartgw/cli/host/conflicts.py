@@ -76,8 +76,7 @@ def confirm_exposure(
         f'{options.to} is already served as the app "{app}", which {state}. '
         f'The app "{exposed[0]}" {verb} open it to anyone'
     )
-    answer = None if options.json else terminal.ask(f"{warning}.\nPublish it anyway? [y/N] ")
-    if (answer or "").lower() not in ("y", "yes"):
+    if options.json or not terminal.confirm(f"{warning}.\nPublish it anyway?"):
         raise CommandError(
             f"{warning}, so nothing was published. Run the command again with the port of "
             f'"{exposed[0]}", or add --force if this is intended'

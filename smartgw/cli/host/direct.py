@@ -3,11 +3,9 @@
 import asyncio
 import logging
 import socket
-import ssl
 import time
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from smartgw.cli.host import service, token, tunnel
@@ -27,6 +25,7 @@ from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.text import read_text, trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
 _POLL_INTERVAL = 0.2
@@ -222,7 +221,7 @@ def _create_agent(host: Host, direct: Direct) -> HostAgent:
         ValueError: A file is invalid.
     """
     key = host.key
-    gateway_tls = tls_context_for(host.options.gateway_ca) if host.options.gateway_ca else None
+    gateway_tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
     description: dict[str, Any] = {
         "weight": host.options.weight,
         "region": host.options.region,
@@ -247,8 +246,8 @@ def _create_agent(host: Host, direct: Direct) -> HostAgent:
         address=direct.announce,
         apps=host.apps,
         nats_servers=direct.nats,
-        nkey_seed=host.options.nats_nkey.read_text() if host.options.nats_nkey else None,
-        tls=tls_context_for(host.options.nats_ca) if host.options.nats_ca else None,
+        nkey_seed=read_text(host.options.nats_nkey) if host.options.nats_nkey else None,
+        tls=trusting(host.options.nats_ca) if host.options.nats_ca else None,
         boot_file=key.with_name(f"{key.name}.boot"),
         pin=host.options.pin,
         pin_file=pin_file_for(key),
@@ -258,10 +257,3 @@ def _create_agent(host: Host, direct: Direct) -> HostAgent:
         handle_signals=False,
         **description,
     )
-
-
-def tls_context_for(ca: Path) -> ssl.SSLContext:
-    try:
-        return ssl.create_default_context(cafile=ca)
-    except ssl.SSLError:
-        raise ValueError(f"{ca}: contains no PEM certificates") from None

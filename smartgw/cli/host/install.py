@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import ssl
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -35,6 +34,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.deploy.checks import wait_for_app
 from smartgw_hosts.joining.client import CheckInClient, describe_failure
 from smartgw_hosts.joining.messages import CheckInResponse
+from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.pins import KeyNotPinned
 
@@ -244,11 +244,7 @@ def _has_served(properties: list[str]) -> bool:
 async def _enroll(host: Host) -> CheckInResponse:
     """Check in as the service will."""
     assert host.join is not None
-    tls = (
-        ssl.create_default_context(cafile=host.options.gateway_ca)
-        if host.options.gateway_ca
-        else None
-    )
+    tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
     client = CheckInClient(host.join, host_id=host.id, key_file=host.key, tls=tls)
     nats_user = client.nats_key.public_key if token.listens(host.options) else None
     try:

@@ -21,6 +21,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import adopt_identity, ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
+from smartgw_hosts.text import read_text
 
 _FILE_POLL_SECONDS: Final = 1.0
 _ADDRESS_POLL_SECONDS = 5.0
@@ -44,7 +45,7 @@ def read_file(options: Options, path: Path) -> JoinToken:
             signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
             while not path.exists():
                 time.sleep(_FILE_POLL_SECONDS)
-        return JoinToken.parse(path.read_text(errors="replace"))
+        return JoinToken.parse(read_text(path))
     except OSError as error:
         raise CommandError(f"--join-file: cannot read {path} ({error.strerror})") from None
     except ValueError as error:
@@ -56,7 +57,7 @@ async def watch_file(path: Path, token: JoinToken) -> None:
     while True:
         await asyncio.sleep(_FILE_POLL_SECONDS)
         with suppress(OSError, ValueError):
-            if JoinToken.parse(await asyncio.to_thread(path.read_text)).secret != token.secret:
+            if JoinToken.parse(await asyncio.to_thread(read_text, path)).secret != token.secret:
                 _log.info("%s contains a new token; joining again", path)
                 raise Replaced
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import ssl
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -22,6 +21,7 @@ from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
 
@@ -59,11 +59,7 @@ def command_errors() -> Iterator[None]:
 
 def tunnel_options(host: Host) -> "TunnelOptions":
     """Return how to reach the gateways. Raises OSError, ValueError or keyfile.KeyFileError."""
-    tls = (
-        ssl.create_default_context(cafile=host.options.gateway_ca)
-        if host.options.gateway_ca
-        else None
-    )
+    tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
     tunnel, cluster = _connection(host), host.options.cluster
     return {
         "gateways": tunnel.urls,

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import shutil
-import ssl
 import sys
 from typing import Final
 
@@ -19,6 +18,7 @@ from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 
@@ -78,7 +78,7 @@ def _revoke(service: Service) -> str | None:
             JoinToken.parse(service.token.read_text()),
             host_id=service.host_id,
             key_file=service.key,
-            tls=ssl.create_default_context(cafile=ca_file) if ca_file else None,
+            tls=trusting(ca_file) if ca_file else None,
         )
         asyncio.run(client.leave())
     except TunnelRefused as error:

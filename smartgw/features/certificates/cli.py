@@ -1,6 +1,7 @@
 """`smartgw certs`: manages ordered, uploaded and file certificates."""
 
 import argparse
+import errno
 import shlex
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -12,10 +13,12 @@ from smartgw.base.hostnames import canonical_hostname
 from smartgw.client.client import LONG_TIMEOUT, ApiClient, action, connect, segment
 from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 from smartgw.features.certificates.advice import retry_command
+from smartgw_hosts.text import read_text
 
 EXAMPLES = """\
 Gateways order and renew certificates automatically from the CAs listed in acme.directories.
@@ -130,9 +133,7 @@ def _run_dns_provider(args: argparse.Namespace) -> int:
 def read_dns_credentials(path: Path) -> dict[str, str]:
     """Read a DNS provider's options from a TOML file. Raises CommandError."""
     try:
-        fields = tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise CommandError(f"cannot read {path}: {error.strerror}") from None
+        fields = tomllib.loads(read_file(path))
     except ValueError:
         fields = {}  # the parser's message could quote a secret
     if not fields or not all(isinstance(value, str) for value in fields.values()):
@@ -159,9 +160,10 @@ def root_path(name: str) -> str:
 
 def _read_pem(path: Path) -> str:
     try:
-        return path.read_text(encoding="ascii")
-    except (OSError, ValueError) as error:
-        raise CommandError(f"cannot read {path}: {error}") from None
+        return read_text(path)
+    except OSError as error:
+        hint = ", or convert DER and PKCS #12 to PEM format" if error.errno == errno.EILSEQ else ""
+        raise CommandError(f"cannot read {path}: {error.strerror}{hint}") from None
 
 
 def _reason(certificate: Item) -> object:

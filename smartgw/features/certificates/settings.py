@@ -21,19 +21,23 @@ from smartgw.settings.values import (
     refuse,
     shown,
 )
+from smartgw_hosts.text import NOT_UTF8, read_text
 
 
 def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
     # Imported lazily, because the libraries use 7 MiB and most gateways have no certificate files.
     from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate
 
+    chain = read_text(Path(path)).encode()
     try:
-        key = Path(str(table.get("key"))).read_bytes()
-        load_certificate(Path(path).read_bytes(), key, now=0, ignore_validity=True)
+        key = read_text(Path(str(table.get("key")))).encode()
+        load_certificate(chain, key, now=0, ignore_validity=True)
     except CertificateRefused as refused:
         refuse(f"{shown(path)}: {refused}", REJECTION_HINTS[refused.reason])
-    except (OSError, ValueError):
-        pass  # reported for the key's own setting
+    except (OSError, ValueError) as error:
+        # The key's own setting reports a missing file.
+        if getattr(error, "strerror", None) == NOT_UTF8:
+            refuse("its key is not UTF-8 text", "save the key in PEM format, as UTF-8")
 
 
 def _check_ca(value: str) -> str:

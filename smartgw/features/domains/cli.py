@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, get_args
 
+from smartgw.base.hostnames import canonical_pattern
 from smartgw.client.client import (
     LONG_TIMEOUT,
     ApiClient,
@@ -127,10 +128,10 @@ def _check(api: ApiClient, path: str) -> ApiResponse:
 
 def _app_of(api: ApiClient, domain: str) -> str:
     """Return the app that claims a domain, if there is exactly one."""
-    name = ".".join(
-        label if label.isascii() else f"xn--{label.encode('punycode').decode()}"
-        for label in domain.lower().removesuffix(".").split(".")
-    )
+    try:
+        name = canonical_pattern(domain)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
     claims = [claim for claim in DOMAINS.items(api, match=name) if claim["domain"] == name]
     live = [claim for claim in claims if claim["state"] not in ("released", "expired")] or claims
     if not live:

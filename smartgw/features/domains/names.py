@@ -7,7 +7,13 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
-from smartgw.base.hostnames import HOSTNAME_BYTES, MAX_HOSTNAME, WILDCARD, canonical_label
+from smartgw.base.hostnames import (
+    HOSTNAME_BYTES,
+    MAX_HOSTNAME,
+    ONLY_THE_HOSTNAME,
+    WILDCARD,
+    canonical_label,
+)
 from smartgw.base.reserved_names import Reserved
 
 SPECIAL_USE: Final = frozenset(
@@ -48,16 +54,14 @@ def canonical_domain(text: str, reserved: Reserved, is_public_suffix: Callable[[
         raise NameRefused(
             DomainNameError.BAD_NAME, f"the domain is longer than {MAX_HOSTNAME} characters"
         )
+    text = text.strip()
     if _parses_as_address(text):
         raise NameRefused(
             DomainNameError.IP_ADDRESS,
             f"{text!a} is an IP address, or browsers would parse it as one",
         )
     if "/" in text or ":" in text:
-        raise NameRefused(
-            DomainNameError.BAD_NAME,
-            "enter only the hostname, such as shop.example.com, without https://, a port or a path",
-        )
+        raise NameRefused(DomainNameError.BAD_NAME, ONLY_THE_HOSTNAME)
     wildcard = WILDCARD if text.startswith(WILDCARD) else ""
     name = _labels(text.removeprefix(wildcard).removesuffix("."))
     if len(wildcard + name) > HOSTNAME_BYTES:

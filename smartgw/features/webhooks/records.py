@@ -3,29 +3,26 @@
 import re
 from dataclasses import dataclass, replace
 from typing import Annotated, Final
-from urllib.parse import urlsplit
 
 from smartgw.control.api.models import Id, checked_by
 from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.state.credentials import StoredCreator
 from smartgw.state.kinds import Credential, Kind
+from smartgw_hosts.protocol.addresses import split_url
 
 # Strict, so that the HTTP client cannot find a different host than the address checks do.
-_URL: Final = re.compile(
-    r"https?://([a-z0-9][a-z0-9_.-]*|\[[0-9a-f:]+\])(:[1-9][0-9]*)?(/[\w.~%/:@+=,-]*)?", re.ASCII
-)
+_PATH: Final = re.compile(r"[\w.~%/:@+=,-]*", re.ASCII)
 
 
 def origin_of(url: str) -> UpstreamUrl:
     """Return the scheme, host and port of a webhook's URL. Raises ValueError."""
-    if not _URL.fullmatch(url):
+    parts = split_url(url)
+    if parts is None or not parts.has_valid_port or not _PATH.fullmatch(parts.path):
         raise ValueError(
-            "must be a URL such as https://example.com/hooks, with a lowercase hostname and no "
-            "password or query; the signature authenticates each request"
+            "must be a URL such as https://example.com/hooks, without a password or query; the "
+            "signature authenticates each request"
         )
-    parts = urlsplit(url)
-    https = parts.scheme == "https"
-    return UpstreamUrl(https, parts.hostname or "", parts.port or (443 if https else 80))
+    return UpstreamUrl(parts.scheme == "https", parts.host, parts.port)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,13 +2,12 @@
 
 import argparse
 import json
-import sys
 from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
 
@@ -21,6 +20,7 @@ examples:
   kubectl get ing,ingressclass,deploy,ds,svc,ep,cm -A -o json | smartgw debug import ingress -
   smartgw debug import ingress ingress-nginx.yaml shop.yaml --json
 """
+_MAX_EXPORT_BYTES = 512 << 20
 
 
 def run(args: argparse.Namespace) -> int:
@@ -53,10 +53,7 @@ def _values_text(values: dict[str, Any]) -> str:
 
 
 def _documents(name: str) -> list[Any]:
-    try:
-        text = sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8")
-    except (OSError, UnicodeError) as error:
-        raise CommandError(f"cannot read {name}: {error}") from None
+    text = read_file(name, _MAX_EXPORT_BYTES)
     try:
         return [json.loads(text)]
     except (ValueError, RecursionError):
@@ -70,8 +67,18 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
         message = "reading YAML requires the `kubernetes` extra; install it, or use kubectl -o json"
         raise CommandError(message) from None
 
-    class Loader(yaml.SafeLoader):  # type: ignore[misc]
-        """Ignores tags that it does not know, as kubectl does."""
+    # libyaml's parser accepts tabs between tokens, as kubectl does.
+    class Loader(yaml.composer.Composer, yaml.CSafeLoader):  # type: ignore[misc]
+        """Ignores unknown tags, and lets an anchor be defined again, as kubectl does."""
+
+        def __init__(self, text: str) -> None:
+            yaml.CSafeLoader.__init__(self, text)
+            yaml.composer.Composer.__init__(self)
+
+        def compose_node(self, parent: Any, index: Any) -> Any:
+            if not self.check_event(yaml.AliasEvent):
+                self.anchors.pop(self.peek_event().anchor, None)
+            return super().compose_node(parent, index)
 
     Loader.add_multi_constructor("", _untagged)
     try:

@@ -22,6 +22,7 @@ from smartgw.settings.load import check_shared_key
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import value_type
 from smartgw_hosts import keyfile
+from smartgw_hosts.text import read_text, trusting
 
 
 def new_installation(domain: str) -> Installation:
@@ -79,12 +80,10 @@ def _read_ca(path: Path | None) -> str | None:
     if path is None:
         return None
     try:
-        ssl.create_default_context(cafile=path)
-        text = path.read_text(errors="replace")
-    except ssl.SSLError:
-        raise CommandError(f"--acme-ca: {path} contains no PEM certificates") from None
+        trusting(path)
+        text = read_text(path)
     except OSError as error:
-        raise CommandError(f"--acme-ca: cannot read {path}: {error.strerror}") from None
+        raise CommandError(f"--acme-ca: {path}: {error.strerror}") from None
     bodies = (part.partition(ssl.PEM_FOOTER)[0] for part in text.split(ssl.PEM_HEADER)[1:])
     pem = "".join(f"{ssl.PEM_HEADER}{body}{ssl.PEM_FOOTER}\n" for body in bodies)
     if len(pem) > 32_768:  # it must fit into a record

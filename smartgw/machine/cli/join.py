@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import JSON, Command, argument, argument_type, check_cluster
 from smartgw.features.gateways.changes import machine_ports
@@ -78,7 +79,6 @@ examples:
   smartgw join --token-file token.txt
   ssh gw-1 smartgw invite gateway | smartgw join -
 """
-_MAX_TOKEN_BYTES: Final = 16_384
 _PROPAGATION_SECONDS: Final = 2.0
 """The time within which a change takes effect on every gateway."""
 _REPLICA_SECONDS: Final = 60.0
@@ -197,14 +197,9 @@ def _wait_for_replicas(
 def _read_invitation(args: argparse.Namespace) -> Invitation:
     if args.token_file is None and args.invitation is None:
         args.usage_error("pass the token that `smartgw invite gateway` printed")
+    is_file = args.token_file is not None or args.invitation == "-"
     try:
-        if args.token_file is not None:
-            with args.token_file.open() as file:
-                return Invitation.find(file.read(_MAX_TOKEN_BYTES))
-        from_stdin = args.invitation == "-"
-        return Invitation.find(sys.stdin.read(_MAX_TOKEN_BYTES) if from_stdin else args.invitation)
-    except OSError as error:
-        raise CommandError(f"{args.token_file}: {error.strerror}") from None
+        return Invitation.find(read_file(args.token_file or "-") if is_file else args.invitation)
     except ValueError as error:
         raise CommandError(str(error)) from None
 

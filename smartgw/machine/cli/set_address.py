@@ -39,6 +39,7 @@ from smartgw.machine.supervisor.preflight import (
     resolve_wildcard,
 )
 from smartgw.machine.supervisor.start import check_config
+from smartgw_hosts.text import read_text
 
 
 def set_address(args: argparse.Namespace) -> int:
@@ -272,7 +273,7 @@ def _next_steps(
             "another gateway.\nA host that can reach neither needs a new invitation."
         )
     if applied:
-        text = directory.config.read_text(encoding="utf-8")
+        text = read_text(directory.config)
         for address in {old.address, old.public_address} - {new.address, new.public_address}:
             is_ip = not is_name(address) and not _is_loopback(address)
             if is_ip and re.search(rf"\b{re.escape(address)}\b", text):

@@ -13,6 +13,7 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, SealedBox
 
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import print_error
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -108,7 +109,7 @@ class TokenRequester:
 
 
 def _read_invitation(args: argparse.Namespace) -> Invitation:
-    invitation = Invitation.find(args.join_file.read_text())
+    invitation = Invitation.find(read_file(args.join_file))
     # The cluster's controller would connect to a hostname that the gateways do not serve.
     if invitation.hostname not in (f"api.{args.domain}", f"api.{NO_DOMAIN}"):
         raise CommandError(

@@ -28,6 +28,7 @@ from smartgw.settings.scope import setting_scopes
 from smartgw.settings.values import split_host_port
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.addresses import check_public_ip, format_authority
+from smartgw_hosts.text import read_text
 
 Tables = dict[str, dict[str, Any]]
 """Settings by table. The top-level settings are in the table with an empty name."""
@@ -145,7 +146,7 @@ def write_initial_settings(
 ) -> None:
     """Save the shared settings for the supervisor to store. Raises CommandError or OSError."""
     present = initial_values(installation, machine, overrides)
-    own = settings_model().model_validate(tomllib.loads(directory.config.read_text()))
+    own = settings_model().model_validate(tomllib.loads(read_text(directory.config)))
     try:
         combined = combine(own, present, partial(reveal, None, ()))
     except ConfigError as error:
@@ -220,7 +221,7 @@ def update_config(directory: MachineDirectory, old: Tables, new: Tables) -> None
         OSError: The file cannot be read or written.
     """
     try:
-        document = tomlkit.parse(directory.config.read_text(encoding="utf-8"))
+        document = tomlkit.parse(read_text(directory.config))
     except (ValueError, TOMLKitError) as error:
         raise CommandError(f"cannot update the addresses in {directory.config}: {error}") from None
     for table, values in new.items():
@@ -331,6 +332,5 @@ def _lines(tables: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
         for name, value in present.items():
             if comment := _COMMENTS.get(_dotted(table, name)):
                 yield f"# {comment}"
-            # JSON strings, numbers and lists are valid TOML.
-            text = json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
+            text = tomlkit.item(str(value) if isinstance(value, Path) else value).as_string()
             yield f"{name} = {text}"

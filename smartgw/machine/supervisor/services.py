@@ -30,6 +30,7 @@ from smartgw.machine.supervisor.workers import (
 )
 from smartgw.settings.values import split_host_port
 from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.text import read_text
 
 GATEWAY: Final = "gateway"
 NATS: Final = "nats"
@@ -227,7 +228,7 @@ class GatewayService(Service):
         # If the file is invalid, the gateway fails with a better message than we could give.
         with suppress(OSError, ValueError, LookupError, TypeError):
             config = self._directory.config
-            state_dir = tomllib.loads(config.read_text(encoding="utf-8"))["state"]["dir"]
+            state_dir = tomllib.loads(read_text(config))["state"]["dir"]
             self._token_file = config.parent / state_dir / FILE_NAME
 
     def _endpoint_of(self, process: Process) -> ApiEndpoint | None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.os import resources
+from smartgw_hosts.text import read_text
 
 _VARIABLE: Final = "SMARTGW_PROCESSES__WORKERS"
 _BYTES_PER_PROCESS: Final = 448 << 20
@@ -47,7 +48,7 @@ def effective_workers(config: Path) -> int:
 def configured_workers(config: Path) -> object:
     """Return `processes.workers` from smartgw.toml, or None if it is unset or unreadable."""
     with suppress(OSError, ValueError, LookupError, TypeError):
-        return tomllib.loads(config.read_text(encoding="utf-8"))["processes"]["workers"]
+        return tomllib.loads(read_text(config))["processes"]["workers"]
     return None
 
 

@@ -20,6 +20,7 @@ from smartgw.settings.values import split_host_port
 from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.text import read_text, trusting
 
 if TYPE_CHECKING:
     from smartgw.proxy.limits.redis_client import RedisClient
@@ -248,13 +249,13 @@ def redis_target(settings: Settings) -> RedisTarget | None:
         database, tls = int(number or 0), scheme in ("valkeys", "rediss")
     password = None
     if store.password_file is not None:
-        password = store.password_file.read_text().partition("\n")[0].strip("\r")
+        password = read_text(store.password_file).partition("\n")[0]
     return RedisTarget(
         kind=store.mode,
         addresses=tuple(addresses),
         primary=store.sentinel_primary or "",
         username=store.username,
         password=password,
-        tls=ssl.create_default_context(cafile=store.tls_ca) if tls else None,
+        tls=trusting(store.tls_ca) if tls else None,
         database=database,
     )

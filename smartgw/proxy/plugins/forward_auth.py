@@ -4,7 +4,6 @@ It follows the same convention as other proxies, so it works with Authelia, Auth
 oauth2-proxy.
 """
 
-import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -35,13 +34,11 @@ from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
 from smartgw_hosts.http.syntax import normalize_header_name
+from smartgw_hosts.protocol.addresses import HttpUrl, split_url
 
 _MAX_HEADERS: Final = 50
 _METHODS: Final = ("GET", "HEAD", "POST")
 _MAX_URL: Final = 2_048
-_URL: Final = re.compile(
-    r"(https?)://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]{0,4}))?(/[!-\"$-~]*)?\Z"
-)
 _VIA_NAME: Final = b"smartgw-login"
 """The name in the Via header of auth requests, used to detect loops."""
 # Body headers (the body is not sent) and headers that the gateway sets itself. Authelia prefers
@@ -100,18 +97,13 @@ class ForwardAuthPlugin(Plugin):
 
     def __init__(self, settings: PluginSettings) -> None:
         super().__init__(settings)
-        match = _URL.match(settings.text("url", _MAX_URL))
-        if match is None or int(match[3] or 0) > 65_535:
+        url = split_url(settings.text("url", _MAX_URL))
+        if url is None or not url.has_valid_port or "#" in url.path:
             settings.refuse(
                 "url", "must be an http or https URL, such as http://login:9091/api/verify"
             )
-            scheme, host, port, path = "http", "", None, None
-        else:
-            scheme, host, port, path = match.groups()
-        default = 443 if scheme == "https" else 80
-        self.url = UpstreamUrl(
-            scheme == "https", host.strip("[]").lower(), int(port or default), path or "/"
-        )
+            url = HttpUrl("http", "", 80, "")
+        self.url = UpstreamUrl(url.scheme == "https", url.host, url.port, url.path or "/")
         self._is_service = kubernetes_service(self.url.host) is not None
         self.host_header = settings.text("host_header", _MAX_URL, "")
         if self.host_header and hostname_of(self.host_header.encode()) is None:

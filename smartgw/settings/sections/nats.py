@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -21,12 +20,12 @@ from smartgw.settings.values import (
     unique,
 )
 from smartgw_hosts.nats_client.credentials import NatsCredentials
+from smartgw_hosts.text import read_text
 
 
 def _check_nkey_seed(path: str, table: Mapping[str, Any]) -> None:
-    with suppress(OSError):
-        if re.fullmatch(rb"SU[A-Z2-7]{56}", Path(path).read_bytes()[:200].strip()):
-            return
+    if re.fullmatch(r"SU[A-Z2-7]{56}", read_text(Path(path)).strip()):
+        return
     refuse(
         f"{shown(path)} does not contain a NATS user seed",
         "write the one line that `nk -gen user` prints, beginning with SU",
@@ -37,8 +36,8 @@ def _check_nats_credentials(path: str, table: Mapping[str, Any]) -> None:
     if table.get("nkey_seed_file") is not None:
         refuse("cannot be combined with nats.nkey_seed_file", "remove one of the two settings")
     try:
-        NatsCredentials.parse(Path(path).read_text())
-    except (OSError, ValueError):
+        NatsCredentials.parse(read_text(Path(path)))
+    except ValueError:
         refuse(
             f"{shown(path)} does not contain NATS credentials",
             "use a .creds file with a user JWT and a seed, as `nsc generate creds` prints it",

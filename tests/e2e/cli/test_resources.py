@@ -1,6 +1,5 @@
 """The commands that manage resources, against a real gateway."""
 
-import io
 import json
 import shlex
 from collections.abc import Callable, Iterator
@@ -13,6 +12,7 @@ import pytest
 from smartgw.cli.main import main
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.stdin import piped
 
 Cli = Callable[..., str]
 
@@ -29,7 +29,7 @@ def cli(
     machine: InstalledMachine, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Cli:
     def run(command: str, code: int = 0, stdin: str = "value") -> str:
-        monkeypatch.setattr("sys.stdin", io.StringIO(stdin))
+        monkeypatch.setattr("sys.stdin", piped(stdin))
         capsys.readouterr()
         status = main([*shlex.split(command), "--endpoint", machine.api.gateway.address])
         out, err = capsys.readouterr()

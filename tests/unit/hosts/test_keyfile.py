@@ -79,7 +79,7 @@ def test_a_read_only_key_behind_a_link_is_fine(tmp_path: Path) -> None:
         b"smartgw-seed:" + encode64(b"s" * 31).encode() + b"\n",
         b"smartgw-seed:" + encode64(b"s" * 33).encode() + b"\n",
         b"smartgw-seed:" + encode64(b"s" * 32).encode() + b"=\n",
-        b"smartgw-seed:" + encode64(b"s" * 32).encode() + b"\n\n",
+        b"smartgw-seed:" + encode64(b"s" * 32).encode() + b"\nx\n",
         b"smartgw-seed: " + encode64(b"s" * 32).encode() + b"\n",
         encode64(b"s" * 32).encode() + b"\n",
         b"smartgw-seed:\xff\xfe",

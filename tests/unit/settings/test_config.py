@@ -286,10 +286,10 @@ def test_all_errors_are_reported_with_line_numbers(tmp_path: Path) -> None:
         (b"cluster = eu\n", 1, "is not TOML", "in quotes"),
         (b'cluster = "a"\ncluster = "b"\n', 2, "is not TOML", "each key once"),
         (b"[listen\n", 1, "is not TOML", "[section]"),
-        (b"a = 1\nb = \xff\n", 2, "is not UTF-8", "as UTF-8"),
+        (b"a = 1\nb = \xff\n", None, "is not UTF-8", "as UTF-8"),
         (b"a = " + b"[" * 100_000, None, "nested too deeply", "key = value"),
         (b"a = " + b"9" * 5000, None, "number that is too long", "key = value"),
-        (b"#" * (1 << 20) + b"#", None, "larger than 1 MiB", "the configuration file"),
+        (b"#" * (1 << 20) + b"#", None, "larger than 1 MiB", "the right file"),
     ],
 )
 def test_invalid_toml(

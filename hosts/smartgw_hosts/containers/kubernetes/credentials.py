@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.text import read_text
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_MAX_KUBECONFIG_BYTES: Final = 32 << 20
 _UNSUPPORTED: Final = (
     "exec",
     "auth-provider",
@@ -44,7 +46,7 @@ class Credentials:
 
     def headers(self) -> dict[str, str]:
         """Return the headers for one request. A token file is reread because tokens rotate."""
-        token = self.token.read_text().strip() if isinstance(self.token, Path) else self.token
+        token = read_text(self.token).strip() if isinstance(self.token, Path) else self.token
         return {"Authorization": f"Bearer {token}"} if token else {}
 
 
@@ -60,7 +62,7 @@ def load_credentials(kubeconfig: Path | None = None) -> Credentials:
         return _from_service_account()
     path = kubeconfig or Path.home() / ".kube" / "config"
     try:
-        return _from_kubeconfig(_decode(path.read_text()), path.parent)
+        return _from_kubeconfig(_decode(read_text(path, _MAX_KUBECONFIG_BYTES)), path.parent)
     except CredentialsError as error:
         raise CredentialsError(f"{path}: {error}") from None
     except ssl.SSLError as error:
@@ -128,7 +130,7 @@ def _from_kubeconfig(config: Any, folder: Path) -> Credentials:
     def read_pem(name: str) -> str:
         if data := settings.get(f"{name}-data"):
             return base64.b64decode(data).decode()
-        return Path(folder, settings[name]).read_text() if settings.get(name) else ""
+        return read_text(Path(folder, settings[name])) if settings.get(name) else ""
 
     tls = _tls_context(read_pem("certificate-authority"))
     if certificate := read_pem("client-certificate"):

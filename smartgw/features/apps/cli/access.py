@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.client import ApiClient, segment
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import report
 from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password, password_warning
 from smartgw.routing.rules.plugin_entry import check_policy_name
@@ -76,7 +77,7 @@ def read_password_hash(user: str) -> str:
             if password and getpass.getpass("Repeat the password: ") != password:
                 raise CommandError("the passwords do not match")
         else:
-            password = sys.stdin.readline().rstrip("\r\n")
+            password = read_file("-", one_line=True).rstrip("\n")
     except EOFError:
         password = ""
     if not password:

@@ -21,6 +21,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate, peek
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.file_watch import FileWatch
+from smartgw_hosts.text import read_text
 
 POLL_SECONDS: Final = 1.0
 _LOADS_PER_POLL: Final = 500
@@ -85,7 +86,7 @@ class _WatchedCertificate:
 
     def _peek(self) -> Certificate | None:
         try:
-            certificate = peek(self._certificate.read_bytes())
+            certificate = peek(read_text(self._certificate).encode())
         except OSError:
             return None
         return certificate and replace(certificate, uploaded=True, load=self.load)
@@ -95,8 +96,8 @@ class _WatchedCertificate:
         try:
             # An expired certificate is better than none, but must not replace a loaded one.
             self.current = load_certificate(
-                name.read_bytes(),
-                self._key.read_bytes(),
+                read_text(name).encode(),
+                read_text(self._key).encode(),
                 time.time(),
                 uploaded=True,
                 ignore_validity=first,

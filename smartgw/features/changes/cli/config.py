@@ -17,6 +17,7 @@ from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.changes.cli.files import NOTE, read_references
+from smartgw_hosts.spelling import parse_boolean
 
 EXAMPLES = """\
 Shared settings apply to all gateways, without a restart. Changing them needs the admin permission.
@@ -113,6 +114,9 @@ def parse_value(key: str, text: str, kind: str | None) -> object:
     """
     if kind != "text" and _ARRAY_OR_TABLE.match(text):
         return _parse_array_or_table(key, text)
+    if kind == "boolean":
+        with suppress(ValueError):
+            return parse_boolean(text)
     if kind == "list":
         return [item.strip() for item in text.split(",") if item.strip()]
     if kind != "text" or text.startswith(('"', "'")):

@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,7 +13,7 @@ from smartgw.base.source_lines import SourceLines
 from smartgw.client.client import ApiClient, ApiResponse, response_body
 from smartgw.client.edits import diff_lines
 from smartgw.client.errors import CommandError
-from smartgw.client.files import read_source
+from smartgw.client.files import MAX_DOCUMENT_BYTES, NOT_YAML, YAML_SUFFIXES, read_file, read_source
 from smartgw.client.output import plural
 from smartgw.client.parser import argument
 
@@ -47,6 +48,25 @@ PRUNING: Final = (
     ),
 )
 
+_SUFFIXES: Final = (".json", ".toml")
+_SECTIONS: Final = frozenset(
+    (
+        "apps",
+        "rules",
+        "policies",
+        "plugins",
+        "enrollments",
+        "domains",
+        "zones",
+        "tenants",
+        "settings",
+        "delete",
+        "manager",
+        "note",
+        "rollout",
+    )
+)
+_YAML_KEY: Final = re.compile(r"^([\w-]+)[ \t]*:", re.MULTILINE)
 _SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
 _MAX_LISTED_RECORDS: Final = 50
 """Maximum number of records listed after a change. JSON output is not truncated."""
@@ -120,10 +140,9 @@ class ChangeFiles:
                     f'{file}: zone {name} must have either "file" (a path) or "text"'
                 )
             try:
-                zone["text"] = (Path(file).parent / path).read_text(encoding="utf-8")
-            except (OSError, ValueError) as error:
-                reason = getattr(error, "strerror", None) or error
-                raise CommandError(f"{file}: zone {name}: cannot read {path}: {reason}") from None
+                zone["text"] = read_file(Path(file).parent / path, MAX_DOCUMENT_BYTES)
+            except CommandError as error:
+                raise CommandError(f"{file}: zone {name}: {error}") from None
 
     def _add(self, file: str, content: Mapping[str, Any]) -> None:
         for section, value in content.items():
@@ -173,11 +192,7 @@ def read_references(value: Any, folder: Path) -> Any:
         return value
     if value.startswith("@@"):
         return value[1:]
-    try:
-        return (folder / value[1:]).read_text(encoding="utf-8")
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or error
-        raise CommandError(f"cannot read {value[1:]}: {reason}") from None
+    return read_file(folder / value[1:])
 
 
 def prune_options(args: argparse.Namespace) -> dict[str, Any]:
@@ -219,18 +234,47 @@ def _post(api: ApiClient, query: str, document: object) -> ApiResponse:
 
 
 def _files(name: str) -> list[str]:
-    folder = Path(name)
-    if name == "-" or not folder.is_dir():
+    if name == "-" or not os.path.isdir(name):
         return [name]
+    # Several links can lead to one file.
     paths = sorted(
-        str(path)
-        for path in folder.rglob("*")
-        if path.suffix in (".json", ".toml")
-        and not any(part.startswith(".") for part in path.relative_to(folder).parts)
+        {os.path.realpath(path): str(path) for path in _walk(Path(name), frozenset())}.values()
     )
     if not paths:
         raise CommandError(f"{name} contains no .json or .toml files")
     return paths
+
+
+def _walk(folder: Path, parents: frozenset[Path]) -> Iterator[Path]:
+    """Yield the change files below a directory, following links and leaving out hidden names.
+
+    A file that is missed would have its records pruned, so anything doubtful is reported.
+    """
+    if (real := folder.resolve()) in parents:
+        return
+    try:
+        entries = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+    except OSError as error:
+        raise CommandError(f"{folder}: {error.strerror}") from None
+    for path in entries:
+        suffixes = [suffix.lower() for suffix in path.suffixes]
+        if os.path.isdir(path):
+            yield from _walk(path, parents | {real})
+        elif path.suffix.lower() in _SUFFIXES or not os.path.exists(path):
+            yield path  # Reading a broken link fails, and it may have led to a directory.
+        elif path.suffix.lower() in YAML_SUFFIXES and _is_yaml_change(path):
+            raise CommandError(f"{path}: {NOT_YAML}, or move it out of {folder}")
+        elif suffixes[-2:] in ([".toml", ".txt"], [".json", ".txt"]):
+            # Notepad adds the extension, and Explorer hides it.
+            raise CommandError(f"{path}: remove .txt from the name, or move it out of {folder}")
+
+
+def _is_yaml_change(path: Path) -> bool:
+    """Return whether a YAML file is meant as a change, and has not been converted to one."""
+    if any(path.with_suffix(suffix).exists() for suffix in _SUFFIXES):
+        return False
+    keys = set(_YAML_KEY.findall(read_file(path, MAX_DOCUMENT_BYTES)))
+    return bool(keys) and keys <= _SECTIONS
 
 
 def describe_change(applied: Mapping[str, Any]) -> Iterator[str]:

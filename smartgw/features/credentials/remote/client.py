@@ -1,7 +1,6 @@
 """The HTTP client that a remote gateway uses to reach its sources."""
 
 import asyncio
-import ssl
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from smartgw.state.disk.bundle import BUNDLE, GENERATION_HEADER, POLL_SECONDS
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.segments import small_segment_socket
+from smartgw_hosts.text import read_text, trusting
 
 _POLL_TIMEOUT: Final = aiohttp.ClientTimeout(total=600, connect=5, sock_read=POLL_SECONDS + 10)
 _REPORT_TIMEOUT: Final = aiohttp.ClientTimeout(total=5)
@@ -62,11 +62,11 @@ class SourceClient:
         self._urls = [*state.sources]
         self._token_file = state.token_file
         self._path = f"/api/v3/gateways/{settings.gateway}"
-        tls = ssl.create_default_context(cafile=state.tls_ca)
+        tls = trusting(state.tls_ca)
         self._prover: CertificateProver | None = None
         if state.cert_file is not None:
             try:
-                self._prover = CertificateProver(state.cert_file.read_bytes())
+                self._prover = CertificateProver(read_text(state.cert_file).encode())
             except (TypeError, ValueError) as error:  # TypeError means a password-protected key
                 raise OSError(f"state.cert_file {state.cert_file}: {error}") from None
             tls.load_cert_chain(state.cert_file)

@@ -12,6 +12,7 @@ from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, response_body, segment
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
+from smartgw.client.files import MAX_DOCUMENT_BYTES, read_file
 from smartgw.client.names import already_exists
 from smartgw.client.output import (
     print_lines,
@@ -74,9 +75,8 @@ _RECORD: Final = re.compile(r"^([^\s;$][^\s;]*)((?:[ \t]+(?:IN|\d\w*))*[ \t]+SOA
 _FILE_NAME: Final = re.compile(r"(?:db\.)?(.+?)(?:\.zone|\.db|\.dns|\.txt)?\Z")
 
 
-def infer_origin(path: Path, data: bytes) -> str:
+def infer_origin(path: Path, text: str) -> str:
     """Infer a zone file's origin from its SOA record, its first $ORIGIN or its file name."""
-    text = data.decode("utf-8-sig", "replace")
     first = _RECORD.search(text)
     owner = first[1] if first and first[2] else "@"
     if owner.endswith("."):
@@ -97,11 +97,9 @@ class ZoneFile:
 
     def __init__(self, path: Path, zone: str | None = None) -> None:
         self.path = path
-        try:
-            self.data = path.read_bytes()
-            self.zone = infer_origin(path, self.data) if zone is None else zone
-        except OSError as error:
-            raise CommandError(f"{error.filename or path}: {error.strerror}") from None
+        text = read_file(path, MAX_DOCUMENT_BYTES)
+        self.data = text.encode()
+        self.zone = infer_origin(path, text) if zone is None else zone
 
     def locate(self, error: str) -> str:
         """Prefix an API error with the file's path and the line number, if it has one."""

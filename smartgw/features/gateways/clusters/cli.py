@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect, segment
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.output import abbreviate, listing, plural, print_error, print_result, table
 from smartgw.client.parser import Command, argument, argument_type, check_cluster
 from smartgw.client.suggest import did_you_mean
@@ -188,17 +189,8 @@ def _clusters_after_change(args: argparse.Namespace, before: Sequence[str]) -> t
 def _from_file(path: Path | None) -> list[str]:
     if path is None:
         return []
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
-        if len(data) > MAX_FILE_BYTES:
-            raise CommandError(f"{path}: the file is larger than {MAX_FILE_BYTES >> 20} MiB")
-        lines = (line.removesuffix("\r") for line in data.decode().split("\n"))
-        return [line for line in lines if line]
-    except OSError as error:
-        raise CommandError(f"{path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise CommandError(f"{path}: not UTF-8; save it as UTF-8") from None
+    lines = map(str.strip, read_file(path, MAX_FILE_BYTES).split("\n"))
+    return [line for line in lines if line]
 
 
 def _text(value: str) -> str:

@@ -43,6 +43,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.text import read_text, trusting
 from smartgw_hosts.ticks import next_tick
 
 TIMEOUT = 2.0
@@ -102,8 +103,7 @@ class ListFile:
 
     def _parse_file(self) -> FetchedList | SourceFailure:
         try:
-            with open(self._path, "rb") as file:
-                return FetchedList(parse(file.read(MAX_BYTES + 1), strict=True), 0.0)
+            return FetchedList(parse(read_text(Path(self._path)).encode(), strict=True), 0.0)
         except OSError as error:
             return SourceFailure(
                 SourceFailureReason.UNREACHABLE, f"cannot be read: {error.strerror}"
@@ -306,7 +306,7 @@ class DirectoryFollower:
                 self._sources = (ListFile(settings.file),)
             else:
                 ca = settings.tls_ca
-                tls = None if ca is None else ssl.create_default_context(cafile=str(ca))
+                tls = None if ca is None else trusting(ca)
                 self._sources = tuple(Validator(url, tls) for url in settings.validators)
         if not self._sources:
             self._directory = None

@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import action, connect
 from smartgw.client.errors import CommandError
+from smartgw.client.files import read_file
 from smartgw.client.names import check_existence, check_tenants
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
@@ -57,7 +58,7 @@ def _show(args: argparse.Namespace) -> int:
 def _set(args: argparse.Namespace) -> int:
     api = connect(args)
     check_tenants(api, args.tenant)
-    value = getpass.getpass("value: ") if sys.stdin.isatty() else sys.stdin.read().rstrip("\r\n")
+    value = getpass.getpass("value: ") if sys.stdin.isatty() else read_file("-").rstrip("\n")
     if not value:
         raise CommandError("the value is empty; enter it at the prompt or pipe it to stdin")
     path = f"{SECRETS.item_path(api, args.name)}?{urlencode(query_parameters(args, _OWNER))}"

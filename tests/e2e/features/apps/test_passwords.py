@@ -1,7 +1,6 @@
 """One option puts an app behind a password, and one command manages its users."""
 
 import base64
-import io
 import json
 import os
 import re
@@ -17,6 +16,7 @@ from tests.support.container_agent import container, scripted_agent
 from tests.support.federation import Federation
 from tests.support.gateway import BROWSER_DOMAIN, Gateway, wait_until
 from tests.support.guides import documented_commands
+from tests.support.stdin import piped
 from tests.support.upstreams import Upstream, serve
 from tests.support.walkthroughs import read
 
@@ -36,7 +36,7 @@ def cli(
     """Run a command and return its output. A command that succeeds must read all of `stdin`."""
 
     def run(command: str, stdin: str = "", code: int = 0) -> str:
-        stream = io.StringIO(stdin)
+        stream = piped(stdin)
         monkeypatch.setattr("sys.stdin", stream)
         endpoint = f"--endpoint=127.0.0.1:{clusters.gateways['c1'].internal_port}"
         assert main([*shlex.split(command), endpoint]) == code, capsys.readouterr()

@@ -1,6 +1,5 @@
 """API tokens and `smartgw login` against a real gateway."""
 
-import io
 import json
 import socket
 import stat
@@ -15,6 +14,7 @@ from smartgw.cli.main import main
 from smartgw.client.contexts import contexts_file
 from tests.support.api.issuer import token as jwt
 from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.stdin import piped
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.tls import https_settings, shared_ca, write_certificate
 from tests.support.upstreams import Upstream, serve
@@ -52,7 +52,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     (tmp_path / "ca.pem").write_bytes(shared_ca().root)
 
     def run(line: str, stdin: str = "") -> tuple[int, str, str]:
-        monkeypatch.setattr("sys.stdin", io.StringIO(stdin))
+        monkeypatch.setattr("sys.stdin", piped(stdin))
         code = main(line.split())
         out, err = capsys.readouterr()
         return code, out, " ".join(err.split())

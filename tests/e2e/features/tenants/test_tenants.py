@@ -1,6 +1,5 @@
 """Tenant permissions, entitlements and secrets on a real gateway."""
 
-import io
 import json
 import re
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api.issuer import token
 from tests.support.gateway import seed_file, wait_until
 from tests.support.rollout_gateways import marked_rules
+from tests.support.stdin import piped
 from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
 from tests.support.upstreams import Connection
 
@@ -459,7 +459,7 @@ def test_secret_is_revealed_only_to_the_app(
     platform.call_ok("PUT", f"apps/{host.app}?force=true", {"tenant": "acme"})
     platform.call_ok("PUT", "secrets/stripe", {"value": "hush-of-beta"}, BETA)
     assert platform.call("PUT", path, rules).outcome == (409, "unknown_secret")
-    monkeypatch.setattr("sys.stdin", io.StringIO("hush-1\n"))
+    monkeypatch.setattr("sys.stdin", piped("hush-1\n"))
     assert smartgw(platform, "secrets create stripe --tenant acme") == 0
     response_header_rules = {"plugins": [{"headers": {"response": fields}}]}
     assert platform.call("PUT", path, response_header_rules).outcome == (400, "bad_body")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from typing import Any
 
 import pytest
@@ -11,6 +10,7 @@ from smartgw.cli import main
 from smartgw.proxy.plugins.registry import PLUGINS, read_plugin
 from smartgw.proxy.plugins.scrypt import hash_password, verify_password
 from smartgw.routing.rules.document import RulesRefused
+from tests.support.stdin import piped
 
 HASH = hash_password(b"secret", bytes(16))
 VALID_ENTRIES: list[dict[str, Any]] = [
@@ -113,7 +113,7 @@ def test_hash_password_output_is_accepted(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`smartgw secrets hash-password` and the plugin agree."""
-    monkeypatch.setattr("sys.stdin", io.StringIO("sésame\n"))
+    monkeypatch.setattr("sys.stdin", piped("sésame\n"))
     assert main.main(["secrets", "hash-password"]) == 0
     hashed = capsys.readouterr().out.strip()
     assert verify_password("sésame".encode(), hashed)
