@@ -26,6 +26,8 @@ from smartgw_hosts.tunnel.pins import KeyNotPinned, PinnedKeys
 
 CONNECT_TIMEOUT: Final = 3.0
 """Short, so that a host finds another gateway before its lease expires."""
+COMMAND_TIMEOUT: Final = 20.0
+"""For a command, which has no lease and must not fail because a gateway is busy."""
 RESPONSE_TIMEOUT: Final = 10.0
 """Allows for storing the enrollment of a new host."""
 _MAX_STALLS: Final = 3
@@ -48,6 +50,7 @@ class CheckInClient:
 
     Args:
         read_only: Do not store gateways and keys, because another client of the host does that.
+        timeout: Seconds for a gateway to accept a connection, and to greet.
 
     Raises:
         ValueError: The stored cluster keys are unreadable.
@@ -62,7 +65,9 @@ class CheckInClient:
         key_file: Path,
         tls: ssl.SSLContext | None = None,
         read_only: bool = False,
+        timeout: float = CONNECT_TIMEOUT,
     ) -> None:
+        self._timeout = timeout
         self._read_only = read_only
         self._token = token
         self._host_id = host_id
@@ -162,7 +167,7 @@ class CheckInClient:
             if session is None:
                 session = await self._greet(connection)
             message = self._message(session, apps, nats_user)
-            async with asyncio.timeout(CONNECT_TIMEOUT if reused else RESPONSE_TIMEOUT):
+            async with asyncio.timeout(max(self._timeout, 0 if reused else RESPONSE_TIMEOUT)):
                 body, nonce = await connection.check_in(connection.url, message)
             response = CheckInResponse.parse(body)
         except BaseException:
@@ -194,7 +199,7 @@ class CheckInClient:
         others = len(urls) - 1
         delays = HEAD_START_SECONDS * others + STALL_SECONDS * min(others, _MAX_STALLS)
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT + delays):
+            async with asyncio.timeout(self._timeout + delays):
                 return await self._dialer.connect(addresses, self._dial_count, failures)
         except OSError as error:
             if isinstance(error, TimeoutError):
@@ -203,7 +208,7 @@ class CheckInClient:
             return None
 
     async def _greet(self, connection: GatewayConnection) -> _Session:
-        async with asyncio.timeout(CONNECT_TIMEOUT):
+        async with asyncio.timeout(self._timeout):
             greeting = await connection.greet(connection.url)
         if self._token.cluster not in ("", greeting.cluster):
             raise OSError(f"it is in cluster {greeting.cluster}, not {self._token.cluster}")

@@ -14,6 +14,7 @@ from hashlib import blake2b
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from smartgw.base import pacing
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import (
@@ -66,7 +67,9 @@ BATCH_SIZE, BATCH_PAUSE_SECONDS = 50, 0.002
 PRESENCE_SECONDS: Final = 6 * 3_600.0
 """Seconds between a gateway's presence writes. After two missed writes it is considered gone."""
 RETRY_SECONDS: Final = 30.0
-"""Seconds until a check is retried after its result could not be stored."""
+"""Seconds until another attempt to store a check's result."""
+KEEP_RESULT_SECONDS: Final = 900.0
+"""How long a result that could not be stored is used instead of a new check."""
 MAX_STALE_ENTRIES: Final = 1_000
 """Outdated entries that the queue may hold before it is rebuilt."""
 IMMEDIATELY: Final = 0.0
@@ -77,6 +80,14 @@ MAX_SLEEP_SECONDS: Final = 60.0
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
+class _TimedResult:
+    """The result of a check that began at the Unix time `started`."""
+
+    result: CheckResult
+    started: float
+
+
 @dataclass(slots=True)
 class _ClaimSchedule:
     """The check schedule of a claim.
@@ -85,12 +96,14 @@ class _ClaimSchedule:
         record: The record that the schedule was computed from.
         due: The time of the next check.
         checked: When a check was last requested.
+        unstored: The last result, if the shared state was unavailable when it arrived.
     """
 
     record: DomainClaim
     life: ClaimLifecycle
     due: float = 0.0
     checked: float = 0.0
+    unstored: _TimedResult | None = None
 
 
 class DomainWatcher:
@@ -169,7 +182,7 @@ class DomainWatcher:
         return max(watched.due, self._clock())
 
     def check_soon(self, key: str) -> None:
-        """Check a new claim immediately, without the usual stagger."""
+        """Check a claim ahead of its app's other claims, without the usual stagger."""
         if key in self._watched:
             self._schedule(key, IMMEDIATELY)
 
@@ -193,7 +206,17 @@ class DomainWatcher:
         )
 
     async def check(self, key: str) -> None:
-        """Check a claim now, after its owner changed the DNS. Raises StateUnavailable."""
+        """Check a claim now, after its owner changed the DNS. Raises StateUnavailable.
+
+        If the caller is canceled, the claim is checked in the background instead.
+        """
+        try:
+            await self._check_requested(key)
+        except asyncio.CancelledError:
+            self.check_soon(key)
+            raise
+
+    async def _check_requested(self, key: str) -> None:
         watched = self._watched.get(key)
         if watched is not None and watched.record.state not in lifecycle.ENDED_STATES:
             watched.checked = self._clock()
@@ -405,9 +428,14 @@ class DomainWatcher:
         return self._gateway == max(live_gateways | {self._gateway}, key=partial(_rank, key))
 
     async def _run_scheduled(self, holder: str, key: str) -> None:
-        watched, due, started = self._watched.get(key), None, self._clock()
+        due = None
+        started = self._clock()
         try:
-            if watched is not None:
+            await pacing.turn()
+            watched = self._watched.get(key)
+            started = self._clock()
+            # The claim may have been checked or deleted while it waited for its turn.
+            if watched is not None and watched.due <= started:
                 watched.due = started
                 assigned = self._is_assigned(key, watched.record)
                 due = (
@@ -443,9 +471,28 @@ class DomainWatcher:
             return await self._end_claim(key)
         if not self._is_member(self._cluster):
             return self._clock() + lifecycle.HOUR
-        started = self._clock()
-        result = await self._check_claim(claim)
-        self.verdict_counts[result.finding.verdict] += 1
+        watched = self._watched.get(key)
+        check = None
+        if watched is not None:
+            check, watched.unstored = watched.unstored, None
+        now = self._clock()
+        if check is None or requested or not 0 <= now - check.started < KEEP_RESULT_SECONDS:
+            check = _TimedResult(await self._check_claim(claim), started=now)
+            self.verdict_counts[check.result.finding.verdict] += 1
+        try:
+            return await self._store_result(claim, check, requested=requested)
+        except StateUnavailable:
+            # Repeating the check would add to the load that may have caused this failure.
+            if watched is not None:
+                watched.unstored = check
+            raise
+
+    async def _store_result(
+        self, claim: DomainClaim, check: _TimedResult, *, requested: bool
+    ) -> float | None:
+        """Update a claim with a check's result. Return the time of the next check, or None."""
+        key = domain_key(claim.domain, claim.app_id)
+        result, started = check.result, check.started
         held = False
         for _ in range(MAX_WRITE_ATTEMPTS):
             stored = self._store.state.stored(key)

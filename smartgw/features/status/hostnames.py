@@ -3,6 +3,7 @@
 A hostname is evaluated again only when one of its inputs changes or a deadline passes.
 """
 
+import heapq
 import math
 import time
 from collections import Counter
@@ -50,6 +51,7 @@ from smartgw.telemetry.metrics import Family
 _RECHECK_SECONDS: Final = 60.0
 """How often a name without a valid certificate is evaluated, even if nothing reports a change."""
 _REASSESS_SECONDS: Final = 3_600.0
+_MAX_STALE_DEADLINES: Final = 1_000
 _UNPROBED: Final = Routing()
 
 
@@ -107,7 +109,8 @@ class HostnameStatuses:
         """By app ID, and then by hostname."""
         self._apps_by_hostname: dict[str, tuple[str, ...]] = {}
         self._counts = Counter[tuple[LiveState, str | None]]()
-        self._next_deadline = math.inf
+        self._deadlines: list[tuple[float, str]] = []
+        """A heap of each entry's `valid_until` and hostname, which may be outdated."""
         self._created_at = time.time()
         self._settings: tuple[object, ...] = ()
         self._has_started = False
@@ -204,15 +207,10 @@ class HostnameStatuses:
             self._settings = inputs
             self._reserved = Reserved.of(settings.base_domains, settings.hostnames)
             self._backlog.add(self._refresh_app, ("", *self._context.apps.ids()))
-        if now < self._next_deadline:
-            return
-        self._next_deadline = math.inf
-        for entries in self._entries.values():
-            for hostname, entry in entries.items():
-                if entry.valid_until <= now:
-                    self._backlog.add(self._refresh_hostname, (hostname,))
-                elif entry.valid_until < self._next_deadline:
-                    self._next_deadline = entry.valid_until
+        due = []
+        while self._deadlines and self._deadlines[0][0] <= now:
+            due.append(heapq.heappop(self._deadlines)[1])
+        self._backlog.add(self._refresh_hostname, due)
 
     async def recheck(self, hostname: str) -> None:
         """Probe a hostname now."""
@@ -315,8 +313,10 @@ class HostnameStatuses:
         entry.claim = claim
         if claim is not None:
             entry.added = claim.since
+        deadline = entry.valid_until
         reachability = self._evaluate(name, entry, None if is_configured else claim, now)
-        self._next_deadline = min(self._next_deadline, entry.valid_until)
+        if entry.valid_until not in (deadline, math.inf):
+            self._add_deadline(entry.valid_until, hostname)
         previous = entry.reachability
         self._conclude(name, entry, reachability, now)
         entry.is_provisional = not self._has_started
@@ -324,6 +324,16 @@ class HostnameStatuses:
             for listener in self.on_change:
                 listener(app_id)
         return entry
+
+    def _add_deadline(self, deadline: float, hostname: str) -> None:
+        heapq.heappush(self._deadlines, (deadline, hostname))
+        if len(self._deadlines) > 2 * self._counts.total() + _MAX_STALE_DEADLINES:
+            self._deadlines = sorted(
+                (entry.valid_until, name)
+                for entries in self._entries.values()
+                for name, entry in entries.items()
+                if entry.valid_until < math.inf
+            )
 
     def _conclude(self, name: Name, entry: _Entry, reachability: Status, now: float) -> None:
         """Combine a name's reachability with its app's status, and report the result."""
@@ -447,7 +457,7 @@ class HostnameStatuses:
             # A subdomain needs no DNS record of its own, so it can wait for its routine probe.
             is_subdomain = hostname.partition(".")[2] in settings.base_domains
             tenant = self._context.apps.tenant_of(app_id)
-            self._probes.watch(hostname, tenant, at_once=not is_subdomain)
+            self._probes.watch(hostname, tenant, at_once=not is_subdomain, is_own=not app_id)
         elif not any(
             self._entries[other][hostname].is_probed for other in self._apps_by_hostname[hostname]
         ):

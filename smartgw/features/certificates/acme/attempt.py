@@ -45,6 +45,8 @@ from smartgw_hosts.tasks import cancel_and_wait
 
 _VALIDATION_ERRORS: Final = ("connection", "dns", "unauthorized")
 """The ACME errors that describe only the domain, so that its owner may read them."""
+_KEEP_CERTIFICATE_SECONDS: Final = 86_400.0
+"""How long a certificate that could not be stored is used instead of a new order."""
 
 _log = logging.getLogger(__name__)
 
@@ -71,6 +73,8 @@ class Orderer:
         self.preflight = preflight
         self._propagation = propagation
         self._inventory = inventory
+        self._unstored: dict[tuple[str, ...], tuple[float, CertificateRecord]] = {}
+        """The certificates that were issued while NATS was unavailable, with their times."""
 
     async def order(
         self, order: OrderLease, site: Site, ca: str, account_orders: int
@@ -83,6 +87,10 @@ class Orderer:
             Conflict: Another gateway has taken over the order.
             StateUnavailable: The order's progress cannot be stored.
         """
+        if (issued := self._take_unstored(order.record)) is not None:
+            await self._store(order, issued)
+            _log.info("certificates: the new certificate for %s is active", site.names[0])
+            return None
         _log.info("certificates: ordering a certificate for %s from %s", site.names[0], ca)
         lease_task = asyncio.create_task(order.keep_alive(), name="certificate lease")
         signing = self._sign(order, site, ca, account_orders)
@@ -115,7 +123,7 @@ class Orderer:
             updated = self._failed_record(order, site, reason, decision, account_orders)
         finally:
             await cancel_and_wait(lease_task, order_task)
-        await order.write(updated)
+        await self._store(order, updated)
         if updated.reason:
             _log.warning(
                 "certificates: cannot obtain a certificate for %s: %s",
@@ -125,6 +133,29 @@ class Orderer:
         else:
             _log.info("certificates: the new certificate for %s is active", site.names[0])
         return decision
+
+    async def _store(self, order: OrderLease, record: CertificateRecord) -> None:
+        """Store an order's result. If that fails, keep a new certificate for the next attempt.
+
+        Another order would count toward the CA's rate limits again.
+        """
+        try:
+            await order.write(record)
+        except StateUnavailable:
+            if not record.reason:
+                self._unstored[record.names] = self._clock(), record
+            raise
+
+    def _take_unstored(self, current: CertificateRecord) -> CertificateRecord | None:
+        """Return the certificate that an earlier attempt could not store, if it is still needed."""
+        oldest = self._clock() - _KEEP_CERTIFICATE_SECONDS
+        self._unstored = {names: kept for names, kept in self._unstored.items() if kept[0] > oldest}
+        _, issued = self._unstored.pop(current.names, (0.0, None))
+        if issued is None or issued.not_after <= self._clock():
+            return None
+        # The write may have succeeded after all, or another gateway may have finished the order.
+        is_superseded = current.id == issued.id or current.not_before > issued.not_before
+        return None if is_superseded else issued
 
     def _failed_record(
         self,

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import replace
 from typing import Final
 
+from smartgw.base import pacing
 from smartgw.base.backlog import Backlog
 from smartgw.base.codec import NewerVersion
 from smartgw.base.encryption import DecryptionError
@@ -127,6 +128,7 @@ class RenewalWindows(BackgroundService):
             return None
         if not self._propagation.is_assigned(key) or record.not_after < self._clock():
             return RENEWAL_POLL_SECONDS
+        await pacing.turn()
         try:
             account = await self._accounts.account(record.ca)
             window, next_poll = await in_thread(lambda: account.renewal_window(id))
@@ -466,6 +468,8 @@ class OrderScheduler:
         # The name's settings may change during the attempt, so check it again soon.
         delay = PROPAGATION_SECONDS
         try:
+            if slot is not None:
+                await pacing.turn()
             if (site := self._inventory.site(name)) is not None:
                 delay = await self._runner.run(site)
             # Don't delete the certificate while the backlog may still contain a claim for this

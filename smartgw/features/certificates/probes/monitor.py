@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from smartgw.base import pacing
 from smartgw.base.os import disk
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
@@ -71,10 +72,15 @@ class ProbeMonitor:
         await cancel_and_wait(*self._tasks)
         await self._save()
 
-    def watch(self, hostname: str, tenant: str, *, at_once: bool) -> None:
-        """Probe a hostname regularly. `at_once` applies only if it has never been probed."""
+    def watch(self, hostname: str, tenant: str, *, at_once: bool, is_own: bool = False) -> None:
+        """Probe a hostname regularly.
+
+        Args:
+            at_once: Whether to probe it now, if it has never been probed.
+            is_own: Whether it is one of the gateways' own hostnames.
+        """
         is_new = hostname not in self._schedule
-        self._schedule.add(hostname, tenant, time.monotonic())
+        self._schedule.add(hostname, tenant, time.monotonic(), is_own=is_own)
         if not is_new:
             return
         if (saved := self._saved.pop(hostname, None)) is not None:
@@ -144,6 +150,7 @@ class ProbeMonitor:
 
     async def _run_scheduled(self, tenant: str, hostname: str) -> None:
         try:
+            await pacing.turn()
             await self.probe(hostname, confirm=True)
         except Exception:  # the hostname must stay on the schedule
             _log.exception("%s could not be probed", hostname)

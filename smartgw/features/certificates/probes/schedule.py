@@ -9,10 +9,14 @@ from smartgw.features.domains.scheduler import FairSlots
 from smartgw_hosts.backoff import backoff_delay
 
 MIN_INTERVAL_SECONDS: Final = 300.0
-ROUTINE_PROBES_PER_SECOND: Final = 2.0
-"""With many hostnames, the interval grows so that this rate is not exceeded on average."""
+ROUTINE_PROBES_PER_SECOND: Final = 0.1
+"""With many hostnames, the interval grows so that this rate is not exceeded on average. A probe
+costs two TLS handshakes, and an idle gateway should stay idle however many names it serves.
+"""
+RETRIES_PER_SECOND: Final = 2.0
+"""The same for failing hostnames, whose owners may be waiting for the result."""
 RETRY_SECONDS: Final = 5.0
-"""The delay after a first failure. It doubles with each failure, up to the routine interval."""
+"""The delay after a first failure. It doubles with each failure."""
 URGENT_RETRIES: Final = 6
 """How many retries skip the queue. They span a few minutes, which outlasts a brief outage."""
 MAX_CONCURRENT: Final = 16
@@ -23,6 +27,7 @@ _MAX_STALE: Final = 1_000
 class _Plan:
     tenant: str
     due: float
+    is_own: bool
     failures: int = 0
 
 
@@ -42,13 +47,16 @@ class ProbeSchedule:
         """When the next probe becomes due, or None if none is planned."""
         return self._queue[0][0] if self._queue else None
 
-    def add(self, hostname: str, tenant: str, now: float) -> None:
-        """Plan routine probes of a hostname, or update its tenant."""
+    def add(self, hostname: str, tenant: str, now: float, *, is_own: bool = False) -> None:
+        """Plan routine probes of a hostname, or update its tenant.
+
+        The interval of the gateways' own hostnames does not grow with the number of hostnames.
+        """
         if hostname in self._plans:
             self._plans[hostname].tenant = tenant
         else:
-            self._plans[hostname] = _Plan(tenant, now)
-            self._plan(hostname, now + self._interval())
+            self._plans[hostname] = plan = _Plan(tenant, now, is_own)
+            self._plan(hostname, now + self._interval(plan, ROUTINE_PROBES_PER_SECOND))
 
     def remove(self, hostname: str) -> None:
         self._plans.pop(hostname, None)
@@ -77,15 +85,17 @@ class ProbeSchedule:
         """Plan the probe after this one, and return the number of consecutive failures."""
         if (plan := self._plans.get(hostname)) is None:
             return 0
-        delay = self._interval()
         if failed:
-            delay = backoff_delay(plan.failures, RETRY_SECONDS, delay)
+            longest = self._interval(plan, RETRIES_PER_SECOND)
+            delay = backoff_delay(plan.failures, RETRY_SECONDS, longest)
+        else:
+            delay = self._interval(plan, ROUTINE_PROBES_PER_SECOND)
         plan.failures = plan.failures + 1 if failed else 0
         self._plan(hostname, now + delay)
         return plan.failures
 
-    def _interval(self) -> float:
-        interval = max(MIN_INTERVAL_SECONDS, len(self._plans) / ROUTINE_PROBES_PER_SECOND)
+    def _interval(self, plan: _Plan, rate: float) -> float:
+        interval = max(MIN_INTERVAL_SECONDS, 0 if plan.is_own else len(self._plans) / rate)
         # Jitter spreads out the hostnames that were added together.
         return interval * random.uniform(0.8, 1.2)
 

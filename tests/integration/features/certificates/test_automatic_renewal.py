@@ -51,7 +51,7 @@ from smartgw.settings.keys import load_encryptor
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import StateDiff
-from smartgw.state.interface import Conflict
+from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.nats_connection import create_nats_client
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.telemetry.problem import ProblemType, Severity
@@ -457,6 +457,28 @@ async def test_a_window_before_1970_does_not_corrupt_the_record(fleet: Fleet) ->
 
 
 # ---- failures ----
+
+
+async def test_a_certificate_that_could_not_be_stored_is_not_ordered_again(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = OrderLease.write
+    lost: list[CertificateRecord] = []
+
+    async def fail_once(lease: OrderLease, record: CertificateRecord | None = None) -> None:
+        if record and record.chain and PRIVATE_CA_NAME in record.names and not lost:
+            lost.append(record)
+            raise StateUnavailable("timed out")
+        await write(lease, record)
+
+    monkeypatch.setattr(OrderLease, "write", fail_once)
+    monkeypatch.setattr(inventory, "LEASE_TTL_SECONDS", 0.5)
+    monkeypatch.setattr(admission, "LEASE_TTL_SECONDS", 0.5)
+    gateway = await fleet.start(hostnames=[PRIVATE_CA_NAME])
+    stored = await gateway.certificate(PRIVATE_CA_NAME)
+    assert stored.id == lost[0].id
+    await gateway.orders.renew(PRIVATE_CA_NAME)
+    await gateway.certificate(PRIVATE_CA_NAME, after=stored)
 
 
 async def test_stopping_keeps_a_certificate_whose_write_is_not_acknowledged_yet(

@@ -121,6 +121,26 @@ async def test_a_claim_stays_pending_if_its_proof_cannot_be_stored() -> None:
     assert harness.watchers["eu"].status()["missing"] == 1
 
 
+@pytest.mark.parametrize(
+    ("delay", "requested", "checks"), [(60, False, 1), (60, True, 2), (HOUR, False, 2)]
+)
+async def test_a_recent_result_that_could_not_be_stored_is_not_computed_again(
+    delay: float, requested: bool, checks: int
+) -> None:
+    harness = WatcherHarness("eu")
+    harness.dns["eu"].findings["shop"] = PROVEN
+    await harness.claim()
+    await harness.stop()
+    with patch.object(harness.store, "write", side_effect=StateUnavailable("timed out")):
+        for _ in range(3):
+            with pytest.raises(StateUnavailable):
+                await harness.run_checks()
+    harness.now += delay
+    await harness.watchers["eu"].run_check(harness.get_claim(), requested=requested)
+    assert harness.get_claim().state is ClaimState.ACTIVE
+    assert harness.dns["eu"].check_count == checks
+
+
 async def test_single_cluster_cannot_change_a_claim() -> None:
     """Forged DNS answers in one of two clusters have no effect."""
     harness = WatcherHarness("eu", "us", quorum=2)

@@ -19,9 +19,21 @@ def test_all_names_are_probed_again_at_a_bounded_rate() -> None:
     schedule = ProbeSchedule()
     for number in range(5_000):
         schedule.add(f"{number}.test", "acme", now=0)
-    probed = [name for now in range(0, 10_000, 10) for name in run_due(schedule, now)]
+    seconds = 200_000
+    probed = [name for now in range(0, seconds, 100) for name in run_due(schedule, now)]
     assert len(set(probed)) == 5_000
-    assert 1.5 < len(probed) / 10_000 < 2.2
+    assert 0.075 < len(probed) / seconds < 0.12
+
+
+def test_own_and_failing_names_do_not_wait_as_long_as_the_others() -> None:
+    schedule = ProbeSchedule()
+    for number in range(500):
+        schedule.add(f"{number}.test", "acme", now=-100_000)
+    schedule.add("api.test", "default", now=-100_000, is_own=True)
+    run_due(schedule, 0)
+    for _ in range(20):
+        schedule.record("0.test", now=0, failed=True)
+    assert sorted(run_due(schedule, 400)) == ["0.test", "api.test"]
 
 
 def test_failures_back_off_and_removed_names_are_not_probed() -> None:
