@@ -28,7 +28,7 @@ from smartgw.state.kinds import (
     kind_for,
     prefix_of,
 )
-from smartgw.state.lookups import BY_TENANT, Keys, Lookup, LookupBuilder, LookupTables
+from smartgw.state.lookups import BY_CREATOR, BY_TENANT, Keys, Lookup, LookupBuilder, LookupTables
 
 T = TypeVar("T")
 CanDecrypt = Callable[[str], bool]
@@ -521,6 +521,10 @@ class Draft:
                 old=() if before is None else names_of(before),
                 new=() if after is None else names_of(after),
             )
+        if kind.credential is not None:
+            self._lookups.move(
+                (BY_CREATOR, ""), key, _creators(kind, before), _creators(kind, after)
+            )
         if kind.listed is not None:
             was_listed = before is not None and kind.listed(before)
             if was_listed != (after is not None and kind.listed(after)):
@@ -666,6 +670,12 @@ def links_at(key: str) -> LinkedKind[Any]:
 def linked_kinds() -> Iterator[LinkedKind[Any]]:
     """Yield the registered kinds that have hooks into the state."""
     return (kind for kind in all_kinds() if isinstance(kind, LinkedKind))
+
+
+def _creators(kind: Kind[Any], record: Record | None) -> tuple[str, ...]:
+    if record is None or kind.credential is None or (found := kind.credential(record)) is None:
+        return ()
+    return (*found.creator.tokens, found.creator.name.lower())
 
 
 def _decode_entry(entry: KeyValueEntry) -> Entry:

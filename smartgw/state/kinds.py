@@ -102,7 +102,7 @@ class Kind(Generic[R]):
             `BY_TENANT` follows `tenants` unless it is given here.
         listed: Returns whether `ConfigState.listed` includes a record. Use it for work that visits
             all such records, and `lookups` for questions about one tenant or app.
-        ends_with_tenant: Whether deleting a tenant deletes its `listed` records, so that the next
+        ends_with_tenant: Whether deleting a tenant deletes its records, so that the next
             tenant of that name does not inherit them.
         claims: Returns the record's names that must be unique across the state.
         claimant: Given a key, returns the ID that identifies the record in name conflict errors.

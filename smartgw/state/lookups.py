@@ -18,6 +18,10 @@ BY_TENANT: Final = Lookup()
 """By each of `Kind.tenants`. Records that inherit their tenant from an app are found `BY_APP`."""
 BY_APP: Final = Lookup()
 """By the ID of each app that a record belongs to, or names as one that it is valid for."""
+BY_LABEL: Final = Lookup()
+"""By each label, as `KEY=VALUE`."""
+BY_CREATOR: Final = Lookup()
+"""Valid credentials of any kind, under the prefix "", by `Creator.tokens` and lowercase name."""
 
 _MAX_TUPLE: Final = 1_024
 """A longer list of keys becomes a map, so that adding a key never copies all the others."""
