@@ -34,6 +34,7 @@ from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
 from smartgw.features.sign_in.feature import SignInFeature, end_link_session, end_sessions_of
 from smartgw.features.status.feature import StatusFeature
+from smartgw.features.status.outages.feature import OutagesFeature
 from smartgw.features.tenants.feature import StoredTenancy, TenantsFeature
 from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.features.webhooks.feature import WebhooksFeature
@@ -66,6 +67,7 @@ FEATURES: Sequence[type[Feature]] = (
     ProbesFeature,
     ModelsFeature,
     StatusFeature,
+    OutagesFeature,
     GatewaysFeature,
     TrafficFeature,
     WebhooksFeature,
@@ -129,6 +131,7 @@ def create_features(context: Context) -> Features:
         MovesFeature(context),
         ListenersFeature(context),
         StatusFeature(context, hosts, domains, certificates, probes),
+        OutagesFeature(context),
         GatewaysFeature(context, hosts, tunnels, certificates),
         TrafficFeature(context, hosts, domains),
         WebhooksFeature(context, models.budget_events),

@@ -263,6 +263,9 @@ SUBCOMMANDS: dict[str, Subcommand] = {
         "smartgw.cli.host.enroll:LIST", "List trusted hosts, running or not"
     ),
     "status events": Subcommand("smartgw.cli.events", "Show recent events"),
+    "status outages": Subcommand(
+        "smartgw.features.status.outages.cli", "Show when and why an app or hostname was down"
+    ),
     "config check": Subcommand(
         "smartgw.cli.check",
         "Validate a gateway's configuration file",

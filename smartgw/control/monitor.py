@@ -19,7 +19,7 @@ from smartgw.control.health.problems import LOGS_DROPPED
 from smartgw.control.services import Services
 from smartgw.control.status import GatewayHealth
 from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES, MEMORY_HOLDERS
-from smartgw.telemetry.problem import Finding, Severity
+from smartgw.telemetry.problem import Finding, Problem, Severity, SubjectKind
 from smartgw.telemetry.recent_requests import FinishedRequest, RecentRequestLog
 from smartgw.telemetry.runtime import Runtime
 from smartgw.telemetry.traffic_counts import TrafficCounts
@@ -83,6 +83,12 @@ class HealthMonitor(BackgroundService):
             await self._context.data_plane.refresh()
             self._collect_traffic()
 
+    def flush_events(self, wall_time: float) -> None:
+        """Turn the latest occurrences into events, and log them."""
+        for event in self._events.flush(wall_time):
+            if event.kind not in _LOGGED_ELSEWHERE:
+                _log.info("%s", event.text)
+
     def _report(self) -> dict[str, Any]:
         return {
             "mode": self._health.mode,
@@ -110,9 +116,7 @@ class HealthMonitor(BackgroundService):
             own_findings = self._findings(now, causes, holders)
             findings = [*self._health.findings(), *chain(*results), *own_findings]
             self._record([*context.staleness.with_deadline(findings)], wall_time)
-        for event in self._events.flush(wall_time):
-            if event.kind not in _LOGGED_ELSEWHERE:
-                _log.info("%s", event.text)
+        self.flush_events(wall_time)
         context.heartbeat.tick(now)
 
     def _collect_traffic(self) -> None:
@@ -169,13 +173,18 @@ class HealthMonitor(BackgroundService):
         started, ended = self.history.update(problems, wall_time)
         for tracked in started:
             problem = tracked.problem
-            self._events.record(EventKind.PROBLEM, problem.id, problem.message)
+            self._events.record(EventKind.PROBLEM, problem.id, problem.message, _apps_of(problem))
             level = logging.INFO if problem.severity is Severity.INFO else logging.WARNING
             text = "%s: %s %s Next: %s"
             message = problem.message + ("" if problem.message.endswith((".", "?")) else ".")
             _log.log(level, text, problem.id, message, problem.effect, problem.next)
         for tracked in ended:
-            self._events.record(EventKind.PROBLEM, tracked.problem.id, "resolved")
+            apps = _apps_of(tracked.problem)
+            self._events.record(EventKind.PROBLEM, tracked.problem.id, "resolved", apps)
             _log.info("%s: resolved after %.0f s", tracked.problem.id, wall_time - tracked.since)
         if started or ended:
             self._context.heartbeat.report_soon()
+
+
+def _apps_of(problem: Problem) -> tuple[str, ...]:
+    return (problem.subject.name,) if problem.subject.kind == SubjectKind.APP else ()

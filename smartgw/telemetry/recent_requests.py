@@ -217,6 +217,19 @@ class RecentRequestLog:
         _evict(self._failures, MAX_FAILURES)
         _evict(self._successes, MAX_SUCCESSES)
 
+    def restore(self, earlier: Iterable[FinishedRequest]) -> None:
+        """Add the requests of an earlier process."""
+        requests = [*earlier, *self]
+        self._failures = {}
+        self._successes = {}
+        self.add(requests)
+
+    def newest_failures(self, limit: int) -> list[FinishedRequest]:
+        """Return up to `limit` failures, which tenants and then their apps share equally."""
+        queues = {key: stored.copy() for key, stored in self._failures.items()}
+        _evict(queues, limit)
+        return list(chain.from_iterable(queues.values()))
+
     def expire(self, now: float) -> None:
         """Free the room of old requests, such as those of deleted tenants. `now` is monotonic."""
         if now < self._next_expiry:
@@ -242,11 +255,13 @@ class RecentRequestLog:
         reason: str = "",
         text: str = "",
         tenants: Collection[str] | None = None,
+        period: tuple[float, float] | None = None,
     ) -> list[FinishedRequest]:
         """Return up to `limit` requests, newest first.
 
         Empty filters match every request, and so does None for `tenants`. `failed` leaves out
         successes. With the monotonic time `now`, `list_priority` decides which requests fit.
+        `period` has the earliest and the latest `started`.
         """
 
         def is_match(request: FinishedRequest) -> bool:
@@ -255,6 +270,7 @@ class RecentRequestLog:
                 and host_id in ("", request.host_id)
                 and request.has_status(status)
                 and (not text or request.contains(text))
+                and (period is None or period[0] <= request.started <= period[1])
             )
 
         def is_selected(key: _Key) -> bool:
@@ -263,7 +279,7 @@ class RecentRequestLog:
             is_visible = tenants is None or (tenant != "" and tenant in tenants)
             return is_visible and app_id in ("", app) and reason in ("", kind)
 
-        request_filter = is_match if request_id or host_id or status or text else None
+        request_filter = is_match if request_id or host_id or status or text or period else None
         candidates: list[list[FinishedRequest]] = []
         for queues in (self._failures,) if failed else (self._failures, self._successes):
             candidates += await _newest_matches(queues, is_selected, request_filter, limit)

@@ -63,6 +63,7 @@ DOES_IO = _patterns("""
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins
     smartgw.features.status: apps avoided_hosts hostnames
+    smartgw.features.status.outages: evidence store
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers
     smartgw.features.webhooks: outbox queue sender sources

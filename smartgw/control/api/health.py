@@ -21,6 +21,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
+from smartgw.control.api.period import Period
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.api.services import ApiServices, problem_types
@@ -128,10 +129,15 @@ class ProblemList(Model):
     problems: list[ListedProblem]
 
 
-class EventsAfter(Model):
+class EventsAfter(Period):
     """Filters for events. By default, all retained events are listed."""
 
     after: int = Field(default=0, ge=0, description="Only events with a higher number.")
+    app: str = Field(
+        default="",
+        max_length=256,
+        description="Only events about this app or its hosts.",
+    )
     match: str = Field(
         default="", max_length=300, description="Only events that contain this text."
     )
@@ -363,7 +369,14 @@ class ProblemsApi(Endpoints, tag="gateway"):
         """
         text = query.match.lower()
         after = self._gateway.changes.events.after(query.after)
-        matches = [event for event in after if text in event.text.lower()]
+        since, until = query.bounds()
+        matches = [
+            event
+            for event in after
+            if since <= event.time <= until
+            and (not query.app or query.app in event.apps)
+            and text in event.text.lower()
+        ]
         return Reply(
             {
                 "events": [

@@ -120,14 +120,15 @@ class ChangeFeed:
         """Record and publish a change made on this gateway."""
         data = change.encode()
         self._notify(ReportedChange.model_validate_json(data), len(data))
-        self.events.record(EventKind.CHANGE, change.subject, f"{change.action} by {change.author}")
+        description = f"{change.action} by {change.author}"
+        self.events.record(EventKind.CHANGE, change.subject, description, change.apps)
         self.publish(data)
 
     def record_remote(self, change: ReportedChange, size: int) -> None:
         """Record a change made on another gateway. `size` is the message size in bytes."""
         self._notify(change, size)
         description = f"{change.action} by {change.author} at {change.gateway}"
-        self.events.record(EventKind.REPLICATED_CHANGE, change.subject, description)
+        self.events.record(EventKind.REPLICATED_CHANGE, change.subject, description, change.apps)
 
     def _notify(self, change: ReportedChange, size: int) -> None:
         for callback in self.on_change:

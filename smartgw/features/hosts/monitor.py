@@ -100,7 +100,8 @@ class HostMonitor:
             self._replace(record.host_id, before, record)
             if before is None or (before.state, before.reason) != (record.state, record.reason):
                 description = f"{record.state} ({record.reason})"
-                self._events.record(EventKind.HOST, record.host_id, description)
+                apps = record.apps or (before.apps if before else ())
+                self._events.record(EventKind.HOST, record.host_id, description, apps)
         for host_id in removed:
             if (before := self._hosts.get(host_id)) is not None:
                 self._replace(host_id, before, after=None)

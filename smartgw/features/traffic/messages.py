@@ -119,6 +119,13 @@ class RequestsQuery(Model):
     limit: int = Field(ge=1)
 
 
+class RequestsInPeriodQuery(RequestsQuery):
+    """Requests the newest requests that began in a period, in Unix seconds."""
+
+    since: float
+    until: float
+
+
 class Requests(TrafficAnswer):
     """Recent requests, newest first."""
 
@@ -163,3 +170,6 @@ MINUTE: Final = QueryType("traffic_minute", MinuteQuery, Traffic)
 DEPLOYMENTS: Final = QueryType("traffic_deployments", DeploymentsQuery, Deployments)
 SERIES: Final = QueryType("traffic_series", SeriesQuery, Series)
 REQUESTS: Final = QueryType("traffic_requests", RequestsQuery, Requests, is_live=True)
+REQUESTS_IN_PERIOD: Final = QueryType(
+    "traffic_requests_in_period", RequestsInPeriodQuery, Requests, is_live=True
+)

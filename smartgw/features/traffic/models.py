@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from smartgw.control.api.models import DEFAULT_PAGE, Model, NextCursor, PageSize, Time
+from smartgw.control.api.period import Period
 from smartgw.control.live_status import AvoidedHost, StatusView
 from smartgw.features.apps.exposure import AccessView
 from smartgw.features.apps.records import AppStateName
@@ -70,7 +71,7 @@ class TrafficHistoryQuery(Model):
     gateway: GatewayFilter = ""
 
 
-class RecentRequestQuery(Model):
+class RecentRequestQuery(Period):
     """Selects recent requests."""
 
     app: AppFilter = ""

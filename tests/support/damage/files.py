@@ -29,6 +29,7 @@ KINDS = {
     "gateway_notes": (
         "data/gateway/changes.*",
         "data/gateway/*.json",
+        "data/gateway/outages.db*",
         "data/gateway/traffic.history",
         "data/gateway/format-*",
         "data/gateway/lock",

@@ -48,6 +48,7 @@ class LocalAnswers:
         peers.serve(messages.DEPLOYMENTS, self._deployments)
         peers.serve(messages.SERIES, self._series)
         peers.serve(messages.REQUESTS, self._requests)
+        peers.serve(messages.REQUESTS_IN_PERIOD, self._requests)
 
     async def _host_page(self, query: messages.HostsQuery) -> messages.HostPage:
         period = int(time.monotonic()) // _HOSTS_MAX_AGE_SECONDS
@@ -129,6 +130,10 @@ class LocalAnswers:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FLUSH_SECONDS):
                     await self._context.monitor.flush()
+        period = None
+        if isinstance(query, messages.RequestsInPeriodQuery):
+            offset = time.time() - time.monotonic()
+            period = query.since - offset, query.until - offset
         found = await self._context.monitor.requests.find(
             query.limit,
             now=time.monotonic(),
@@ -140,6 +145,7 @@ class LocalAnswers:
             reason=query.reason,
             text=query.match,
             tenants=query.tenants,
+            period=period,
         )
         requests = []
         async for request in slices.sliced(found):

@@ -444,7 +444,14 @@ class View:
             failed=query.failed,
             limit=query.limit if self._gateway else min(query.limit, _ROWS_PER_QUERY),
         )
-        answers = (await self._query(messages.REQUESTS, peer_query)).values()
+        if query.since or query.until:
+            since, until = query.bounds()
+            in_period = messages.RequestsInPeriodQuery(
+                **peer_query.model_dump(), since=max(since, 0.0), until=min(until, 2 * self._now)
+            )
+            answers = (await self._query(messages.REQUESTS_IN_PERIOD, in_period)).values()
+        else:
+            answers = (await self._query(messages.REQUESTS, peer_query)).values()
         found = [item for answer in answers for item in answer.requests]
         # The search for one request, and the list of one gateway, show every step.
         if not (query.id or self._gateway):

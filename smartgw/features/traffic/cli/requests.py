@@ -16,16 +16,19 @@ from smartgw.client.errors import CommandError
 from smartgw.client.names import not_found
 from smartgw.client.output import print_error, sanitize
 from smartgw.client.parser import Command, argument
+from smartgw.client.period import PERIOD_OPTIONS, TIME_FORMATS, period_parameters
 from smartgw.client.traffic import milliseconds, warn_about_coverage
 
-EXAMPLES = """\
+EXAMPLES = f"""\
 Lists recent requests of any status on all gateways, with the newest last. Under load, the list is
 a sample. For details, pass a request ID to `smartgw explain`. --json prints one object per line.
+{TIME_FORMATS}
 
 examples:
   smartgw requests --app shop --follow
   smartgw requests --status 5xx
   smartgw requests --app shop --reason rate_limited
+  smartgw requests --app shop --status 5xx --at 'yesterday 3pm'
   smartgw requests --match /checkout --json
 """
 POLL_SECONDS = 1.0
@@ -104,6 +107,7 @@ def _status(text: str) -> str:
 
 def run(args: argparse.Namespace) -> int:
     params = {name: value for name in _PARAMS if (value := getattr(args, name)) is not None}
+    params |= period_parameters(args)
     api = ApiClient(select_gateway(args))
     if args.follow:
         params["limit"] = max(args.limit, _FOLLOW_LIMIT)
@@ -183,6 +187,7 @@ COMMAND = Command(
         argument(
             "--match", metavar="TEXT", help="search the URL, client address, caller and request ID"
         ),
+        *PERIOD_OPTIONS,
         argument("--follow", action="store_true", help="keep printing new requests until Ctrl-C"),
         argument(
             "--limit", type=int, default=50, metavar="N", help="number of requests (default: 50)"

@@ -19,6 +19,7 @@ import {
 } from "../ui/index.js";
 import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "./app/cards.js";
 import { budgetsCard, loadBudgets, loadModels, modelsCard } from "./app/models.js";
+import { loadOutages, outagesCard } from "./app/outages.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
 import { optional, unsorted, viewAll } from "./shared/common.js";
 import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
@@ -169,15 +170,16 @@ export default {
     const appId = route.params.app;
     const app = await getOrNull(path`traffic/apps/${appId}`);
     if (!app) return null;
-    const [problems, traffic, hosts, { requests }, configuration] = await Promise.all([
+    const [problems, traffic, hosts, { requests }, outages, configuration] = await Promise.all([
       loadProblems(),
       loadTraffic(route),
       get("hosts", { app: appId, limit: MAX_HOSTS }),
       get("requests", { app: appId, failed: "true", limit: MAX_REQUESTS }),
+      loadOutages(route),
       loadConfiguration(route.params),
     ]);
     const models = configuration.record?.catalog && (await loadModels(route));
-    return { app, problems, traffic, hosts, requests, models, ...configuration };
+    return { app, problems, traffic, hosts, requests, outages, models, ...configuration };
   },
 
   render(data) {
@@ -197,7 +199,8 @@ export default {
       ${data.models ? modelsCard(app.app_id, data.models) : nothing}
       ${data.budgets === undefined ? nothing : budgetsCard(record, data.budgets)}
       <div class="page-heading"><h2>Traffic</h2>${rangePicker()}</div>
-      ${trafficCharts(traffic)} ${hosts.found ? hostList : nothing} ${requestsCard(app, requests)}
+      ${trafficCharts(traffic)} ${hosts.found ? hostList : nothing} ${outagesCard(data.outages)}
+      ${requestsCard(app, requests)}
       <div class="two-columns">
         ${detailsCard(app, record)}
         ${record?.catalog ? nothing : routesCard(app.app_id, routes?.routes ?? [])}

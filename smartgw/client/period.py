@@ -1,0 +1,77 @@
+"""The options that select a period in the past."""
+
+import argparse
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from smartgw.client.durations import parse_duration
+from smartgw.client.errors import CommandError
+from smartgw.client.parser import argument, argument_type
+
+TIME_FORMATS: Final = """\
+A time is an age such as 2h, or a time such as 15:00, 'yesterday 3pm' or '2027-01-31 15:00'. It is
+in UTC unless it ends with an offset, as in 'yesterday 3pm -05:00'."""
+_AROUND: Final = timedelta(hours=1)
+_AGE: Final = re.compile(r"([0-9]+[smhd])(?: ago)?")
+_TIME: Final = re.compile(
+    r"(?P<day>today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})?[ t]?(?:at )?"
+    r"(?:(?P<hour>[0-9]{1,2})(?P<rest>(?::[0-9]{2}){0,2})(?:\.[0-9]+)? ?(?P<half>am|pm)?)?"
+    r" ?(?:z|utc)?(?P<offset>[+-][0-9]{2}(?::?[0-9]{2})?)?"
+)
+
+
+def parse_past_time(text: str, now: datetime | None = None) -> datetime:
+    """Parse one of the `TIME_FORMATS` into UTC. Raises ValueError."""
+    now = now or datetime.now(UTC)
+    words = " ".join(text.lower().split())
+    if age := _AGE.fullmatch(words):
+        return now - timedelta(seconds=parse_duration(age[1], low="0s"))
+    words = re.sub(r"^(.+) (today|yesterday)$", r"\2 \1", words)
+    try:
+        return _time_of_day(words, now).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise ValueError(
+            f"{text[:80]!r} is not a time such as 2h, 15:00, 'yesterday 3pm' or "
+            "2027-01-31T15:00:00Z"
+        ) from None
+
+
+def _time_of_day(words: str, now: datetime) -> datetime:
+    match = _TIME.fullmatch(words)
+    # A number alone could be an hour, or an age without its unit.
+    if match is None or not (match["day"] or match["rest"] or match["half"]):
+        raise ValueError(words)
+    hour = int(match["hour"] or 0)
+    if match["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(words)
+        hour = hour % 12 + (12 if match["half"] == "pm" else 0)
+    clock = f"{hour:02}{match['rest'] or ':00'}{match['offset'] or 'Z'}"
+    day = match["day"]
+    if day not in (None, "today", "yesterday"):
+        return datetime.fromisoformat(f"{day}T{clock}")
+    zone = datetime.fromisoformat(f"2000-01-01T{clock}").tzinfo
+    moment = datetime.fromisoformat(f"{now.astimezone(zone).date()}T{clock}")
+    is_yesterday = day == "yesterday" or (day is None and moment > now)
+    return moment - timedelta(days=1) if is_yesterday else moment
+
+
+def period_parameters(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the API's `since` and `until` for the `PERIOD_OPTIONS`."""
+    bounds = {"since": args.since, "until": args.until}
+    if args.at is not None:
+        if args.since or args.until:
+            raise CommandError("--at cannot be combined with --since or --until")
+        bounds = {"since": args.at - _AROUND, "until": args.at + _AROUND}
+    return {name: moment.isoformat() for name, moment in bounds.items() if moment is not None}
+
+
+PERIOD_OPTIONS: Final = tuple(
+    argument(flag, metavar="TIME", type=argument_type(parse_past_time), help=text)
+    for flag, text in (
+        ("--at", "only within an hour of this time"),
+        ("--since", "only from this time on"),
+        ("--until", "only up to this time"),
+    )
+)

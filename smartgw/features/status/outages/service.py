@@ -1,0 +1,368 @@
+"""Records outages as they happen, and keeps the evidence for them across restarts."""
+
+import asyncio
+import logging
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Final, TypeVar
+
+from smartgw.base import slices
+from smartgw.base.errors import Reason
+from smartgw.control.context import Context
+from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.features.apps.queries import REASSIGNED
+from smartgw.features.status.outages import evidence
+from smartgw.features.status.outages.downtime import (
+    Downtimes,
+    Ending,
+    downtime,
+    downtime_before_start,
+)
+from smartgw.features.status.outages.records import GatewayHistory, Outage, Selection
+from smartgw.features.status.outages.store import FILE_NAME, Batch, OutageStore, Previous
+from smartgw.features.status.outages.tracker import APP_REASONS, OutageTracker, Subject
+from smartgw.features.tenants.records import DELETED_TENANTS
+from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.telemetry.readiness import Phase
+from smartgw.telemetry.traffic_counts import TrafficCounts
+from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.ticks import repeat
+
+T = TypeVar("T")
+
+_TICK_SECONDS: Final = 1.0
+_ALIVE_SECONDS: Final = 5.0
+"""The start of a crash's downtime is early by at most this much."""
+_STALL_SECONDS: Final = 10.0
+_FULL_SECONDS: Final = 2.0
+"""A shorter refusal of connections is an ordinary response to a burst."""
+_PRUNE_SECONDS: Final = 3_600.0
+_PRUNE_WRITES: Final = 20_000
+_MAX_UNWRITTEN: Final = 50_000
+"""Further outages are lost while the disk is full or stalled."""
+_READ_SECONDS: Final = 1.2
+_CLOSE_SECONDS: Final = 2.0
+_LATE_SECONDS: Final = 60.0
+"""How long the tracker may still report the outages of a deleted tenant."""
+_REFUSALS: Final = frozenset((Reason.APP_SUSPENDED.value, Reason.APP_RETIRED.value))
+"""These errors are intended, so they are not among the failures of `Outcomes`."""
+_STORE_ERRORS: Final = (sqlite3.Error, OSError, ValueError, TypeError, LookupError)
+_ACCEPTING: Final = (Phase.SERVING, Phase.UNREADY)
+
+_log = logging.getLogger(__name__)
+
+
+class OutageRecording:
+    """Feeds the history in `state.dir`, which needs neither NATS nor another gateway.
+
+    Only the serving process uses the file. In an upgrade, the old process closes it while it hands
+    over, and the new one then continues the outages that were left open.
+
+    Attributes:
+        is_successor: This process takes over from another one, without any downtime.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.is_successor = False
+        self._context = context
+        self._name = context.heartbeat.name
+        folder = context.settings.state.dir
+        self._path = None if folder is None else folder / FILE_NAME
+        self._store = OutageStore(self._path)
+        self._thread = ThreadPoolExecutor(1, "outages")
+        self._tasks: list[asyncio.Task[None]] = []
+        self._tracker: OutageTracker | None = None
+        self._downtimes = Downtimes()
+        self._startup: Outage | None = None
+        self._deferred: dict[Subject, Status | None] = {}
+        """The latest statuses from while the gateway could not tell its own faults from others'."""
+        self._has_run: dict[str, str] = {}
+        """The tenant of each app that is past its setup."""
+        self._deleted_at: dict[str, float] = {}
+        self._batch = Batch()
+        self._last_event = 0
+        self._has_served = False
+        self._write_failed = False
+        self._unpruned = 0
+        self._checked_at = self._alive_at = self._prune_at = 0.0
+
+    def start(self) -> None:
+        """Start recording in the background."""
+        self._tasks = [asyncio.create_task(self._run(), name="outages")]
+
+    async def stop(self) -> None:
+        """Store everything, and leave the file to the next process."""
+        tasks = self._tasks
+        self._tasks = []
+        await cancel_and_wait(*tasks)
+        if not tasks:
+            return
+        try:
+            async with asyncio.timeout(_CLOSE_SECONDS):
+                if self._tracker is not None:
+                    await self._write_last()
+                await self._in_thread(self._store.close)
+        except TimeoutError:
+            _log.warning("cannot save the history of outages: the disk has stalled")
+        self._tracker = None
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+    async def find(self, selection: Selection) -> GatewayHistory | None:
+        """Return this gateway's outages, or None if it cannot read them now."""
+        if self._tracker is None:
+            return None
+        try:
+            async with asyncio.timeout(_READ_SECONDS):
+                return await self._in_thread(lambda: self._store.find(selection))
+        except _STORE_ERRORS as error:
+            _log.warning("cannot read the history of outages: %s", str(error) or "timed out")
+            return None
+
+    # ---- inputs ----
+
+    def on_transition(self, transition: Transition) -> None:
+        if transition.app_id is None:
+            return
+        subject = transition.app_id, "" if transition.kind == "app" else transition.name
+        after = transition.after
+        if self._tracker is None or not (self._is_watching or after is None or after.live):
+            self._deferred[subject] = after
+        else:
+            self._deferred.pop(subject, None)
+            self._observe(self._tracker, subject, transition.before, after)
+
+    def on_traffic(self, counts: TrafficCounts) -> None:
+        if (tracker := self._tracker) is None:
+            return
+        now = time.time()
+        refused = Counter[str]()
+        for (app_id, reason), count in counts.errors.items():
+            if reason in _REFUSALS:
+                refused[app_id] += count
+        for app_id, count in refused.items():
+            if app_id in self._has_run:
+                tracker.count(app_id, 0, count, now)
+        for app_id, outcomes in counts.outcomes.items():
+            if app_id in self._has_run:
+                failed = sum(group.count for group in outcomes.failed.values())
+                tracker.count(app_id, outcomes.served.count, failed, now)
+                self._has_served |= outcomes.served.count > 0
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        """Keep the next tenant of a name from seeing the history of the previous one."""
+        now = time.time()
+        for key in changed.of(DELETED_TENANTS):
+            if key in state.records:
+                tenant = key.removeprefix(f"{DELETED_TENANTS}.")
+                self._batch.deleted_tenants.add(tenant)
+                self._deleted_at[tenant] = now
+        if self._tracker is not None:
+            for app_id in changed.of(REASSIGNED):
+                self._forget(self._tracker, app_id)
+                if self._context.apps.tenant(app_id) is not None:
+                    self._deferred[app_id, ""] = None
+
+    @property
+    def _is_watching(self) -> bool:
+        """Whether an app's faults are its own. Hosts leave a gateway that stops or is drained."""
+        drain = self._context.drain
+        return not drain.final and drain.phase in _ACCEPTING
+
+    def _observe(
+        self, tracker: OutageTracker, subject: Subject, before: Status | None, after: Status | None
+    ) -> None:
+        app_id, hostname = subject
+        now = time.time()
+        if (tenant := self._context.apps.tenant(app_id)) is None:
+            self._forget(tracker, app_id)
+            return
+        has_run = self._has_run.get(app_id) == tenant
+        if not (has_run or hostname or after is None or _is_being_set_up(after)):
+            self._has_run[app_id] = tenant
+            self._batch.apps[app_id] = tenant, now
+        tracker.observe(subject, tenant, before, after, now, has_run=has_run)
+
+    def _forget(self, tracker: OutageTracker, app_id: str) -> None:
+        tracker.forget(app_id, time.time())
+        if self._has_run.pop(app_id, None) is not None:
+            self._batch.apps[app_id] = None
+
+    # ---- once a second ----
+
+    async def _run(self) -> None:
+        while not self._context.heartbeat.reporting:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        previous = await self._in_thread(self._open)
+        self._resume(previous)
+        self._checked_at = time.monotonic()
+        # Two tasks, so that a stalled disk does not look like a stalled gateway.
+        writing = repeat(self._write, _TICK_SECONDS, _log, "failed to store outages")
+        self._tasks.append(asyncio.create_task(writing, name="outage writer"))
+        await repeat(self._check, _TICK_SECONDS, _log, "failed to record outages")
+
+    def _open(self) -> Previous:
+        """Open the file. Neither a damaged file nor a full disk may keep a gateway from working."""
+        for can_discard in (True, False):
+            try:
+                return self._store.open(self._name, time.time())
+            except _STORE_ERRORS as error:
+                _log.warning("cannot read the history of outages in %s: %s", self._path, error)
+                if not can_discard or isinstance(error, (OSError, sqlite3.OperationalError)):
+                    break
+                self._store.discard()
+        self._store.close()
+        self._store = OutageStore(None)
+        return self._store.open(self._name, time.time())
+
+    def _resume(self, previous: Previous) -> None:
+        of_apps = (outage for outage in previous.interrupted if outage.app_id)
+        self._tracker = OutageTracker(time.time(), of_apps)
+        self._has_run = previous.apps
+        down = {item.name: item for item in previous.interrupted if not item.app_id}
+        ending = Ending.REPLACED if self.is_successor else previous.ending
+        own = down.pop(self._name, None)
+        self._startup = downtime_before_start(self._name, ending, previous.last_alive, own)
+        down = {name: item._replace(end=None) for name, item in down.items()}
+        if self._startup is not None:
+            down[self._name] = self._startup
+        self._add(*self._downtimes.update(down, time.time()))
+        self._add_events()
+        events = evidence.decode_events(previous.events)
+        self._last_event = max([self._last_event, *(event.number for event in events)])
+        self._context.changes.events.restore(events)
+        self._context.monitor.requests.restore(evidence.decode_requests(previous.requests))
+
+    async def _check(self, *, is_last: bool = False) -> None:
+        tracker = self._tracker
+        assert tracker is not None
+        now = time.time()
+        paused = time.monotonic() - self._checked_at
+        self._checked_at += paused
+        if paused >= _STALL_SECONDS:
+            self._add(downtime(self._name, "gateway_stalled", now - paused + _TICK_SECONDS, now))
+        down = {outage.name: outage for outage in self._gateways_down(now)}
+        self._add(*self._downtimes.update(down, now))
+        await slices.run(self._catch_up(tracker))
+        async for outage in slices.sliced(tracker.changes(now, at_once=is_last)):
+            if outage is not None and outage.start > self._deleted_at.get(outage.tenant, 0.0):
+                self._add(outage)
+        if self._deleted_at and now > max(self._deleted_at.values()) + _LATE_SECONDS:
+            self._deleted_at = {}
+        self._add_events()
+
+    def _add_events(self) -> None:
+        for event in self._context.changes.events.after(self._last_event):
+            self._batch.events[event.number] = evidence.encode_event(event)
+            self._last_event = event.number
+
+    def _catch_up(self, tracker: OutageTracker) -> Iterator[None]:
+        statuses = self._context.extensions.statuses
+        while self._deferred and self._is_watching:
+            (app_id, hostname), status = self._deferred.popitem()
+            self._observe(
+                tracker, (app_id, hostname), None, status if hostname else statuses.app(app_id)
+            )
+            yield
+
+    def _gateways_down(self, now: float) -> Iterator[Outage]:
+        context = self._context
+        if own := self._own_downtime(now):
+            yield own
+        others = {item.report.name: item for item in context.heartbeat.presence()}
+        # Without NATS, it is this gateway that hears nothing.
+        is_listening = context.heartbeat.listening(time.monotonic()) is not None
+        for name, other in others.items():
+            report = other.report
+            is_lost = other.silent and not report.tenants and not report.stopping
+            if is_listening and is_lost and context.is_member(report.cluster, report.gateway):
+                yield downtime(name, "gateway_unreachable", now - other.seconds)
+        for name, outage in self._downtimes.ongoing.items():
+            is_forgotten = name not in others and name in context.machines()
+            if name != self._name and (is_forgotten or (name in others and not is_listening)):
+                yield outage
+
+    def _own_downtime(self, now: float) -> Outage | None:
+        context = self._context
+        if context.is_replaced:
+            return None
+        if self._startup is not None and not (self._has_served or context.readiness.ready):
+            return self._startup
+        self._startup = None
+        if context.drain.phase not in _ACCEPTING:
+            return downtime(self._name, "gateway_stopped", now)
+        workers = context.data_plane.slots
+        full = [item.seconds for item in context.data_plane.full_processes().values()]
+        if len(full) >= max(1, len(workers)) and min(full) >= _FULL_SECONDS:
+            return downtime(self._name, "gateway_memory_full", now - min(full))
+        has_lost_workers = any(worker.restarts.count for worker in workers)
+        if has_lost_workers and not any(worker.serving.is_set() for worker in workers):
+            return downtime(self._name, "gateway_crashed", now)
+        return None
+
+    def _add(self, *outages: Outage) -> None:
+        unwritten = self._batch.outages
+        for outage in outages:
+            # The end of an outage must not be lost, or it would seem to last.
+            if len(unwritten) < _MAX_UNWRITTEN * (1 if outage.end is None else 2):
+                unwritten[outage.key] = outage
+
+    # ---- the file ----
+
+    async def _write(self) -> None:
+        batch = self._batch
+        self._batch = Batch()
+        now = time.monotonic()
+        try:
+            if now >= self._alive_at + _ALIVE_SECONDS or batch.ending is not None:
+                self._alive_at = now
+                await self._in_thread(self._store.mark_alive)
+            if batch != Batch():
+                await self._in_thread(lambda: self._store.write(batch))
+                self._write_failed = False
+        except (*_STORE_ERRORS, asyncio.CancelledError) as error:
+            self._batch = batch.followed_by(self._batch)
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            if not self._write_failed:
+                _log.warning("cannot save the history of outages in %s: %s", self._path, error)
+            self._write_failed = True
+            return
+        self._unpruned += len(batch.outages)
+        if batch.ending is None and (now >= self._prune_at or self._unpruned >= _PRUNE_WRITES):
+            self._prune_at = now + _PRUNE_SECONDS
+            self._unpruned = 0
+            await self._in_thread(lambda: self._store.prune(time.time()))
+            await self._forget_deleted_apps()
+
+    async def _forget_deleted_apps(self) -> None:
+        """Forget the apps that were deleted while the gateway was not running."""
+        context = self._context
+        async for app_id in slices.sliced(list(self._has_run) if context.shared.loaded else ()):
+            if self._tracker is not None and context.apps.tenant(app_id) is None:
+                self._forget(self._tracker, app_id)
+
+    async def _write_last(self) -> None:
+        context = self._context
+        await context.monitor.flush()
+        context.monitor.flush_events(time.time())
+        await self._check(is_last=True)
+        failures = context.monitor.requests.newest_failures(evidence.MAX_REQUESTS)
+        self._batch = replace(
+            self._batch,
+            requests=await self._in_thread(lambda: evidence.encode_requests(failures)),
+            ending=Ending.REPLACED if context.is_replaced else Ending.STOPPED,
+        )
+        await self._write()
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+
+def _is_being_set_up(status: Status) -> bool:
+    """Return whether an app may never have had a host. Its hostnames do not matter here."""
+    is_waiting = status.state is LiveState.PENDING and status.reason in APP_REASONS
+    return is_waiting or status.reason == "hosts_unknown"

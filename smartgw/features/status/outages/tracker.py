@@ -1,0 +1,247 @@
+"""Turns changes of status and counts of failed requests into outages. Times are Unix seconds."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final, cast, get_args
+
+from smartgw.control.live_status import HOST_REASONS, LiveState, Status
+from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS, WINDOW_SECONDS
+from smartgw.features.status.outages.records import SUSPENSIONS, Outage, OutageState, worse
+from smartgw.telemetry.status_reasons import AppReason, OwnershipReason, RoutingReason
+
+MIN_SECONDS: Final = 2.0
+"""A shorter interruption is an outage only if a request failed."""
+STARTUP_SECONDS: Final = 30.0
+"""How long something that this process has never seen working may take to come up. Otherwise each
+restart of a gateway would also be an outage of every app whose hosts have to reconnect."""
+_COUNTING_SECONDS: Final = 3.0
+"""How long after its end a request may be reported."""
+_COUNT_WRITE_SECONDS: Final = 10.0
+"""How often the growing count of an ongoing outage is stored."""
+_RESUME_SECONDS: Final = 600.0
+"""How long after a start an outage may be found to have continued."""
+APP_REASONS: Final = frozenset(get_args(AppReason))
+_OWNERSHIP_REASONS: Final = frozenset(get_args(OwnershipReason))
+_DETECTED_LATE: Final = frozenset(
+    (REQUESTS_FAILING, "upstream_unreachable", *get_args(RoutingReason))
+)
+"""A new process learns of these faults only from requests or probes, and reports `live` before."""
+
+Subject = tuple[str, str]
+"""An app, and one of its hostnames or "" for the whole app."""
+
+
+@dataclass(slots=True)
+class _Failures:
+    """An app's failed requests since it last served most of them."""
+
+    first: float
+    last: float
+    count: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class _Tracked:
+    """An outage that lasts, or whose last requests may not have been counted yet.
+
+    Attributes:
+        is_provisional: The subject may only be starting.
+        is_stored: The outage has turned out to be real.
+        due: The earliest time at which a change is stored.
+    """
+
+    outage: Outage
+    is_provisional: bool
+    last_failure: float = 0.0
+    is_stored: bool = False
+    due: float = 0.0
+
+
+class OutageTracker:
+    """The ongoing outages at one gateway. Only `changes` takes time that grows with their number.
+
+    Args:
+        interrupted: The outages that lasted until the previous process ended.
+    """
+
+    def __init__(self, now: float, interrupted: Iterable[Outage] = ()) -> None:
+        self._started = now
+        self._interrupted = {(item.app_id, item.name): item for item in interrupted}
+        self._ongoing: dict[str, dict[str, _Tracked]] = {}
+        """By app, and then by hostname."""
+        self._just_ended: dict[str, _Tracked] = {}
+        self._failures: dict[str, _Failures] = {}
+        self._changed: dict[_Tracked, None] = {}
+
+    def observe(
+        self,
+        subject: Subject,
+        tenant: str,
+        before: Status | None,
+        after: Status | None,
+        now: float,
+        *,
+        has_run: bool = False,
+    ) -> None:
+        """Apply a change of status. `has_run` says whether the app has ever been past its setup."""
+        app_id, hostname = subject
+        tracked = self._ongoing.get(app_id, {}).get(hostname)
+        if hostname:
+            was_down = tracked is not None or subject in self._interrupted
+            state = _hostname_state(before, after, was_down=was_down)
+        else:
+            state = _app_state(after, has_run=has_run)
+        if tracked is not None:
+            is_suspended = after is not None and after.reason in SUSPENSIONS
+            if state is not None and is_suspended == (tracked.outage.reason in SUSPENSIONS):
+                tracked.outage = tracked.outage._replace(state=worse(tracked.outage.state, state))
+                self._changed[tracked] = None
+                return
+            self._end(tracked, now)
+        if state is not None and after is not None:
+            outage = Outage(
+                app_id, hostname, tenant, now, None, state, after.reason or "", after.message
+            )
+            has_worked = _has_worked(before, is_hostname=bool(hostname))
+            self._begin(outage, is_starting=tracked is None and not has_worked)
+
+    def count(self, app_id: str, served: int, failed: int, now: float) -> None:
+        """Add the requests of a registered app that have just ended."""
+        if served > failed:
+            self._interrupted.pop((app_id, ""), None)
+            self._failures.pop(app_id, None)
+        if not failed:
+            return
+        tracked = self._ongoing.get(app_id, {}).get("") or self._just_ended.get(app_id)
+        if tracked is not None:
+            tracked.outage = tracked.outage._replace(failed=tracked.outage.failed + failed)
+            tracked.last_failure = now
+            self._changed[tracked] = None
+        elif served <= failed:
+            failures = self._failures.get(app_id)
+            if failures is None or now - failures.last > WINDOW_SECONDS:
+                failures = self._failures[app_id] = _Failures(first=now, last=now)
+            failures.last = now
+            failures.count += failed
+
+    def forget(self, app_id: str, now: float) -> None:
+        """End the outages of an app that was deleted, or that now belongs to another tenant."""
+        for tracked in list(self._ongoing.get(app_id, {}).values()):
+            self._end(tracked, now)
+        self._just_ended.pop(app_id, None)
+        self._failures.pop(app_id, None)
+
+    def changes(self, now: float, *, at_once: bool = False) -> Iterator[Outage | None]:
+        """Yield the outages to store, and None for each that has to wait.
+
+        Args:
+            at_once: Include the counts that would be stored later.
+        """
+        if now > self._started + _RESUME_SECONDS:
+            self._interrupted = {}
+        for tracked in list(self._changed):
+            outage = tracked.outage
+            is_real = tracked.is_stored or _is_real(tracked, now)
+            is_due = is_real and (at_once or now >= tracked.due)
+            if outage.end is not None and now >= outage.end + _COUNTING_SECONDS:
+                del self._changed[tracked]
+                if self._just_ended.get(outage.app_id) is tracked:
+                    del self._just_ended[outage.app_id]
+            elif outage.end is None and is_due:
+                del self._changed[tracked]
+                tracked.due = now + _COUNT_WRITE_SECONDS
+            tracked.is_stored |= is_due
+            yield outage if is_due else None
+
+    def _begin(self, outage: Outage, *, is_starting: bool) -> None:
+        app_id, hostname = subject = outage.app_id, outage.name
+        now = outage.start
+        is_suspension = outage.reason in SUSPENSIONS
+        tracked = _Tracked(outage, is_provisional=is_starting and not is_suspension)
+        if not hostname:
+            self._just_ended.pop(app_id, None)
+            # Requests begin to fail before a health check or the error rate shows it.
+            failures = self._failures.pop(app_id, None)
+            if failures and now - failures.last <= SUSTAINED_SECONDS and not is_suspension:
+                tracked.outage = outage._replace(start=failures.first, failed=failures.count)
+                tracked.last_failure = failures.last
+        earlier = self._interrupted.get(subject)
+        if earlier is not None and _continues(earlier, outage, is_starting=is_starting):
+            del self._interrupted[subject]
+            tracked.is_stored = True
+            tracked.outage = earlier._replace(
+                end=None,
+                state=worse(earlier.state, outage.state),
+                failed=earlier.failed + tracked.outage.failed,
+            )
+        self._ongoing.setdefault(app_id, {})[hostname] = tracked
+        self._changed[tracked] = None
+
+    def _end(self, tracked: _Tracked, now: float) -> None:
+        outage = tracked.outage
+        del self._ongoing[outage.app_id][outage.name]
+        if not self._ongoing[outage.app_id]:
+            del self._ongoing[outage.app_id]
+        # The error rate of the last minute recovers later than the app.
+        is_rate = outage.reason == REQUESTS_FAILING and now - tracked.last_failure <= WINDOW_SECONDS
+        end = tracked.last_failure if is_rate else now
+        tracked.outage = outage._replace(end=max(outage.start, end))
+        tracked.due = 0.0
+        self._changed[tracked] = None
+        if not outage.name:
+            self._just_ended[outage.app_id] = tracked
+
+
+def _app_state(status: Status | None, *, has_run: bool) -> OutageState | None:
+    """Return the state of an app's outage, if it has one. Its hostnames have their own outages."""
+    if status is None or status.reason not in APP_REASONS:
+        return None
+    if status.is_outage or status.reason == REQUESTS_FAILING:
+        return cast("OutageState", status.state.value)
+    has_lost_hosts = status.state is LiveState.PENDING and status.reason in HOST_REASONS
+    return "down" if has_lost_hosts and has_run else None
+
+
+def _hostname_state(
+    before: Status | None, after: Status | None, *, was_down: bool
+) -> OutageState | None:
+    """Return "down" if a hostname has stopped leading to the gateways, whatever its app does."""
+    if after is None or after.live or after.reason in APP_REASONS:
+        return None
+    if was_down:
+        return "down"
+    if after.reason in _OWNERSHIP_REASONS:
+        # A claim can also expire or be released without ever having been served.
+        return "down" if _has_worked(before, is_hostname=True) else None
+    return "down" if after.state is LiveState.DOWN else None
+
+
+def _has_worked(before: Status | None, *, is_hostname: bool) -> bool:
+    """Return whether a status shows that its subject worked, whatever else was wrong."""
+    if before is None:
+        return False
+    if is_hostname:
+        return before.live or before.reason in APP_REASONS
+    if before.reason in APP_REASONS:
+        return before.live and before.reason != "hosts_unknown"
+    return True
+
+
+def _continues(earlier: Outage, outage: Outage, *, is_starting: bool) -> bool:
+    if earlier.tenant != outage.tenant:
+        return False
+    if earlier.reason in SUSPENSIONS or outage.reason in SUSPENSIONS:
+        return is_starting and earlier.reason == outage.reason
+    if earlier.reason in _DETECTED_LATE:
+        return earlier.reason == outage.reason
+    return is_starting
+
+
+def _is_real(tracked: _Tracked, now: float) -> bool:
+    outage = tracked.outage
+    seconds = (now if outage.end is None else outage.end) - outage.start
+    if outage.reason == REQUESTS_FAILING:
+        return outage.failed > 0  # only the gateways that had the requests know when they failed
+    if tracked.is_provisional:
+        return seconds >= STARTUP_SECONDS
+    return seconds >= MIN_SECONDS or outage.failed > 0 or outage.reason in SUSPENSIONS

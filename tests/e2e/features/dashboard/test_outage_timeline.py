@@ -1,0 +1,48 @@
+"""The outages on an app's page."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.api.issuer import token
+from tests.support.browser import Chromium
+from tests.support.dashboard import PHONE_WIDTH, THEMES, open_dashboard
+from tests.support.gateway import wait_until
+from tests.support.tenant_gateways import run_platform
+
+pytestmark = pytest.mark.slow
+
+VISIBLE_BARS = """
+["app", "hostname", "gateway"].map((scope) =>
+  [...document.querySelectorAll(`.lane-${scope} .outage`)]
+    .filter((bar) => bar.getBoundingClientRect().width >= 2).length)
+"""
+
+
+async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_path: Path) -> None:
+    with run_platform() as platform:
+        gateway = platform.gateway
+
+        def ends() -> list[bool]:
+            listed = platform.call_ok("GET", "outages?app=shop")["outages"]
+            return [outage["end"] is not None for outage in listed]
+
+        platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": "suspended"})
+        wait_until(lambda: ends() == [False])
+        gateway.terminate()
+        gateway.start()
+        wait_until(lambda: ends() == [True, False])
+
+        bearer = token(tenants=["acme"], exp=1 << 34)
+        async with open_dashboard(chromium, gateway, bearer, route="apps/shop") as dashboard:
+            await dashboard.wait_text("The gateway was stopped or drained.")
+            await dashboard.wait_text(", ongoing")
+            assert await dashboard.page.evaluate(VISIBLE_BARS) == [1, 0, 1]
+            await dashboard.screenshot(tmp_path / "outages.png")
+            for theme in THEMES:
+                await dashboard.emulate(PHONE_WIDTH, theme)
+                await dashboard.assert_accessible()
+            await dashboard.fill("Day", "2020-01-01")
+            await dashboard.wait_text("No outages in this period. The history begins at")
+            await dashboard.click("90d")
+            await dashboard.wait_text(", ongoing")

@@ -1,0 +1,38 @@
+"""The times that `--at`, `--since` and `--until` accept."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from smartgw.client.period import parse_past_time
+
+NOW = datetime(2027, 1, 31, 2, 0, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2h", "2027-01-31 00:00"),
+        ("90m ago", "2027-01-31 00:30"),
+        ("01:30", "2027-01-31 01:30"),
+        ("15:00", "2027-01-30 15:00"),
+        ("yesterday", "2027-01-30 00:00"),
+        ("yesterday 3pm", "2027-01-30 15:00"),
+        ("3 PM yesterday", "2027-01-30 15:00"),
+        ("yesterday at 12:30am", "2027-01-30 00:30"),
+        # It is still January 30 in that zone.
+        ("yesterday 3pm -05:00", "2027-01-29 20:00"),
+        ("2027-01-02", "2027-01-02 00:00"),
+        ("2027-01-02 15:04:00 UTC", "2027-01-02 15:04"),
+        ("2027-01-02T15:04:00.000Z", "2027-01-02 15:04"),
+        ("2027-01-02T15:04+01:00", "2027-01-02 14:04"),
+    ],
+)
+def test_a_time_is_parsed_into_utc(text: str, expected: str) -> None:
+    assert parse_past_time(text, NOW).isoformat(" ") == f"{expected}:00+00:00"
+
+
+@pytest.mark.parametrize("text", ["", "3", "25:00", "13pm", "2027-02-30", "tomorrow", "-2h"])
+def test_anything_else_is_rejected_with_examples(text: str) -> None:
+    with pytest.raises(ValueError, match="yesterday 3pm"):
+        parse_past_time(text, NOW)
