@@ -9,6 +9,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
+from smartgw.control.api import idempotency
 from smartgw.control.api.models import (
     MAX_WAIT_SECONDS,
     WARNINGS_HEADER,
@@ -52,6 +53,12 @@ _WAIT: Final = {
         "results."
     ),
     "schema": {"type": "integer", "minimum": 0, "maximum": MAX_WAIT_SECONDS},
+}
+_IDEMPOTENCY_KEY: Final = {
+    "name": idempotency.HEADER,
+    "in": "header",
+    "description": "For 24 hours, a repeat with the same key gets the first request's response.",
+    "schema": {"type": "string", "minLength": 1, "maxLength": idempotency.MAX_KEY_LENGTH},
 }
 _PREVIEW: Final = [
     {"name": name, "in": "query", "description": text, "schema": {"type": "boolean"}}
@@ -128,7 +135,7 @@ def _operation(
     if operation.versioned:
         entry["parameters"] += _conditional_headers(operation.method)
     if operation.writes:
-        entry["parameters"].append(_WAIT)
+        entry["parameters"] += (_WAIT, _IDEMPOTENCY_KEY)
     if operation.previews:
         entry["parameters"] += _PREVIEW
     if not entry["parameters"]:
@@ -161,6 +168,8 @@ def _implied_responses(operation: Operation, internal: bool) -> Iterable[Respons
         yield ResponseSpec(409, "The change conflicts with the current state or another change.")
         if operation.writes and operation.outcomes[0].status == 204:
             yield ResponseSpec(200, "The outcome of `wait` or of a dry run.", WriteOutcome)
+    if operation.writes:
+        yield ResponseSpec(422, "The Idempotency-Key was used for a different request.")
     if operation.parameters or operation.effective_scope is OperationScope.TENANTS:
         yield ResponseSpec(404, "The resource does not exist.")
     if operation.versioned:

@@ -11,6 +11,7 @@ from aiohttp import web
 from pydantic import BaseModel
 
 from smartgw.control.api.audit import Audit
+from smartgw.control.api.idempotency import REPLAYED_HEADER, IdempotentWrites, key_of_request
 from smartgw.control.api.models import MAX_WAIT_SECONDS, WARNINGS_HEADER
 from smartgw.control.api.operations import ApiRequest, BoundOperation, Reply
 from smartgw.control.api.responses import bad_parameter
@@ -41,10 +42,11 @@ class WriteWaiter:
     def __init__(self, gateway: ApiServices, audit: Audit) -> None:
         self._gateway = gateway
         self._audit = audit
+        self._idempotent = IdempotentWrites(gateway)
         self._tracking_tasks: set[asyncio.Task[None]] = set()
 
     def wrap(self, bound: BoundOperation) -> BoundOperation:
-        """Wrap a write operation so that it records its author and supports `wait`."""
+        """Wrap a write so that it records its author, and honors `wait` and `Idempotency-Key`."""
         operation, handler = bound
         if not operation.writes:
             return bound
@@ -63,9 +65,13 @@ class WriteWaiter:
             if operation.previews:
                 review.forced = _flag(call, "force")
                 review.stops = _flag(call, "dry_run")
+            key = key_of_request(call.request)
             AUTHORSHIP.set(author)
             try:
-                reply = await handler(call)
+                if key is None or review.stops:
+                    reply = await handler(call)
+                else:
+                    reply = await self._idempotent.run(call, key, author, lambda: handler(call))
             except DryRunComplete:
                 reply = Reply()
             finally:
@@ -75,7 +81,8 @@ class WriteWaiter:
             store = self._gateway.store
             if store is None or not isinstance(reply, Reply):
                 return reply
-            if author.generation and (seconds or operation.tag == "changes"):
+            has_written = author.generation and REPLAYED_HEADER not in reply.headers
+            if has_written and (seconds or operation.tag == "changes"):
                 self._audit_outcome(author)
             generation = author.generation or store.state.generation
             reply = replace(reply, headers={**reply.headers, GENERATION_HEADER: str(generation)})
