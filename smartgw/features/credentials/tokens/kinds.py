@@ -22,11 +22,11 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import App
 from smartgw.features.apps.restricted_urls import added_urls
 from smartgw.features.credentials.tokens.records import (
+    ACTS_FOR,
     API_TOKENS,
     ApiToken,
     TokenRole,
     token_key,
-    tokens_in,
 )
 from smartgw.features.credentials.tokens.sessions import sessions_ended_by
 from smartgw.state.config_state import (
@@ -40,6 +40,7 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.lookups import BY_APP
 
 _IDS: Final[Index[None]] = Index()
 
@@ -137,8 +138,8 @@ def _without_lost_apps(state: ConfigState, change: StateChange) -> StateChange:
         and not (isinstance(new, App) and new.effective_tenant == old.effective_tenant)
     }
     narrowed: dict[str, ApiToken | None] = {}
-    for token in tokens_in(state, TokenRole.SERVICE) if lost else ():
-        if lost.intersection(token.apps):
+    for lost_app in lost:
+        for token in state.find(ApiToken, BY_APP, lost_app):
             apps = tuple(app_id for app_id in token.apps if app_id not in lost)
             narrowed[token.key] = replace(token, apps=apps) if apps else None
     return narrowed
@@ -165,6 +166,10 @@ TOKENS_KIND: Final = LinkedKind(
     tenants=lambda token: token.tenants if token.role is TokenRole.GATEWAY else (),
     quota="remote_gateways",
     listed=lambda _: True,
+    lookups={
+        ACTS_FOR: lambda token: (token.tenants or ("",)) if token.role is TokenRole.SERVICE else (),
+        BY_APP: attrgetter("apps"),
+    },
     index=_index_id,
     is_restored=lambda key: not key.startswith(token_key(TokenRole.SESSION.full_name(""))),
     implied=_implied,

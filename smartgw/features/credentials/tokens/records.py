@@ -25,10 +25,14 @@ from smartgw.proxy.auth.jwt import Caller, CredentialRefusal, Role
 from smartgw.state.config_state import ConfigState
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential
+from smartgw.state.lookups import Lookup
 from smartgw_hosts.protocol.identity import PublicKey
 
 API_TOKENS: Final = "api_tokens"
 MAX_TOKENS: Final = 1000
+"""The limit on the platform's API tokens, and on those of each tenant."""
+ACTS_FOR: Final = Lookup()
+"""API tokens by each of their tenants, and those of the platform under the empty name."""
 MAX_TENANTS: Final = 100
 ROTATION_SECONDS: Final = 86_400
 
