@@ -29,6 +29,7 @@ class Reason(StrEnum):
     REQUEST_TIMEOUT = "request_timeout"
     CLIENT_STALLED = "client_stalled"
     HTTPS_REQUIRED = "https_required"
+    DOMAIN_REDIRECT = "domain_redirect"
     MISDIRECTED = "misdirected"
     UNKNOWN_HOST = "unknown_host"
     APP_NOT_SPECIFIED = "app_not_specified"
@@ -61,6 +62,7 @@ class Reason(StrEnum):
     LOOP_DETECTED = "loop_detected"
     APP_SUSPENDED = "app_suspended"
     APP_RETIRED = "app_retired"
+    DOMAIN_PAUSED = "domain_paused"
     APP_MOVING = "app_moving"
     NOT_READY = "not_ready"
     NO_UPSTREAM = "no_upstream"
@@ -203,6 +205,13 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_DOWNSTREAM,
         error=None,
         text="This site is served over HTTPS.",
+    ),
+    Reason.DOMAIN_REDIRECT: ErrorSpec(
+        status=308,
+        phrase="Permanent Redirect",
+        source=_DOWNSTREAM,
+        error=None,
+        text="This site is served under another domain.",
     ),
     Reason.MISDIRECTED: ErrorSpec(
         status=421,
@@ -424,6 +433,13 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_INTERNAL,
         error="http_request_denied",
         text="This app is suspended.",
+    ),
+    Reason.DOMAIN_PAUSED: ErrorSpec(
+        status=503,
+        phrase="Service Unavailable",
+        source=_INTERNAL,
+        error="http_request_denied",
+        text="This domain is paused.",
     ),
     Reason.APP_MOVING: ErrorSpec(
         status=503,

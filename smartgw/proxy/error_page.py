@@ -51,6 +51,7 @@ _PAGES_BY_REASON = {
         "your provider.",
     ),
     Reason.APP_SUSPENDED: ("This site is currently unavailable.", _CONTACT_OWNER),
+    Reason.DOMAIN_PAUSED: ("This site is currently unavailable.", _CONTACT_OWNER),
     Reason.APP_RETIRED: ("This site is no longer available.", _CONTACT_OWNER),
 }
 

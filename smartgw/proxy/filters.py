@@ -54,7 +54,7 @@ from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.rules.table import FoundRoute, RouteMiss
-from smartgw.routing.snapshot import Snapshot, VirtualHost, has_catalog, reaches_tenant
+from smartgw.routing.snapshot import PAUSED, Snapshot, VirtualHost, has_catalog, reaches_tenant
 from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_reserved
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
@@ -386,13 +386,14 @@ class Filters:
         """Store the matched virtual host on the exchange, and reject reserved paths."""
         exchange.vhost = vhost
         # With a single tenant, `tenant` stays empty, which skips the accounting by tenant.
-        if self._targets.snapshot.multi_tenant:
+        snapshot = self._targets.snapshot
+        if snapshot.multi_tenant:
             exchange.tenant = vhost.tenant or DEFAULT_TENANT
         if is_reserved(exchange.request.target) and not _reads_budgets(exchange, vhost):
             return Reason.RESERVED_PATH
         if exchange.request.upgrade:
             exchange.upgrade = headers.upgrade_to_try(exchange.request, self._upgrades)
-        return None
+        return None if snapshot.diverted is None else _divert(exchange, vhost, snapshot)
 
     def check_tls_request(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Reject hostnames that the TLS certificate does not cover; answer ACME challenges."""
@@ -694,6 +695,22 @@ class Filters:
         self._in_flight.remove(exchange.tenant, exchange.vhost.app_id)
         if self._address_shares.requests:  # usually empty, which saves the call
             self._address_shares.release(exchange)
+
+
+def _divert(exchange: Exchange, vhost: VirtualHost, snapshot: Snapshot) -> Reason | None:
+    """Refuse a request for a paused domain, or redirect it to another domain of its app."""
+    target = snapshot.diversion(exchange.hostname, vhost.app_id)
+    if target is None or exchange.forward_token is not None:
+        return None  # the forwarding gateway has decided
+    if target == PAUSED:
+        return Reason.DOMAIN_PAUSED
+    request = exchange.request
+    scheme = exchange.downstream.client_address.caller_scheme(request)
+    port = request.authority.partition(b":")[2]
+    authority = b"%b:%b" % (target, port) if port.isdigit() else target
+    path = request.target if request.target.startswith(b"/") else b"/"
+    exchange.detail = (b"%b://%b%b" % (scheme, authority, path)).decode("latin-1")
+    return Reason.DOMAIN_REDIRECT
 
 
 def _reads_budgets(exchange: Exchange, vhost: VirtualHost) -> bool:

@@ -36,6 +36,7 @@ _REASONS_WITH_DETAIL = frozenset(
     (
         Reason.NO_UPSTREAM,
         Reason.HTTPS_REQUIRED,
+        Reason.DOMAIN_REDIRECT,
         Reason.BODY_TOO_LARGE,
         Reason.UNKNOWN_OPERATION,
         Reason.INVALID_REQUEST_BODY,

@@ -295,6 +295,10 @@ def _remember(cache: dict[bytes, VirtualHost], key: bytes, found: VirtualHost | 
         cache[key] = found
 
 
+PAUSED: Final = b""
+"""The entry in `Snapshot.diverted` of a domain whose requests are refused."""
+MAX_REDIRECTS: Final = 4
+"""The longest chain of domains that redirect to each other. Visitors go straight to its end."""
 ORPHAN_PREFIX: Final = b"@"
 """Precedes a deleted app's name in `Snapshot.hostnames`, where the value is the app's tenant."""
 
@@ -308,6 +312,8 @@ class Snapshot:
         hostnames: app ids by the keys from `hostname_key`, and by custom domain. A custom domain's
             leading `*.` matches one label.
         domains: the entries of `hostnames` that are custom domains.
+        diverted: the custom domains that redirect, with their targets, or that are `PAUSED`. It is
+            None if there are none, which is cheaper for a request to test.
         apps: virtual hosts by app id, excluding internal apps.
         internal: virtual hosts of internal apps, which only callers inside the platform can reach
             by hostname.
@@ -334,6 +340,7 @@ class Snapshot:
     multi_tenant: bool = False
     parents: ParentDomains = field(default_factory=ParentDomains)
     domains: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
+    diverted: PersistentMap[bytes, bytes] | None = None
     _lookup_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
     _listener_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
     _wildcard_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
@@ -432,6 +439,32 @@ class Snapshot:
                 if heir is not None and former in (DEFAULT_TENANT, heir.tenant):
                     return None
         return app_id
+
+    def diversion(self, hostname: bytes, app_id: str) -> bytes | None:
+        """Return `PAUSED` or the hostname to redirect to, or None to pass a request to its app."""
+        target = self._diversion_of(hostname, app_id)
+        if target is None or target == PAUSED:
+            return target
+        # A target that the app has lost, or has yet to prove, may be somebody else's site.
+        for _ in range(MAX_REDIRECTS):
+            if self.hostnames.get(target) != app_id:
+                return None
+            following = self._diversion_of(target, app_id)
+            if following is None or following == PAUSED:
+                return target
+            if self.hostnames.get(following) != app_id:
+                return target
+            target = following
+        return None
+
+    def _diversion_of(self, hostname: bytes, app_id: str) -> bytes | None:
+        if self.diverted is None:
+            return None
+        key = hostname
+        if self.hostnames.get(key) is None:
+            key = b"*." + hostname.partition(b".")[2]
+        found = self.diverted.get(key)
+        return found if found is not None and self.domains.get(key) == app_id else None
 
     def is_declared(self, app_id: str, hostname: bytes, listener: bytes) -> bool:
         """Return whether a hostname is below a base domain, or in the app's `hostnames` or labels.

@@ -15,12 +15,14 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.persistent_map import PersistentMap
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret
 from smartgw.routing.app_config import AppConfig, AppState
 from smartgw.routing.grants import EVERY_APP, HostGrant, host_grant
 from smartgw.routing.snapshot import (
     ORPHAN_PREFIX,
+    PAUSED,
     HostEntry,
     HostGroups,
     HostPlacement,
@@ -34,6 +36,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 
 APPS_PER_STEP: Final = 64
 """Maximum number of virtual hosts built per snapshot, which takes about a millisecond."""
+_NONE_DIVERTED: Final[PersistentMap[bytes, bytes]] = PersistentMap()
 _REMOVED: Final = HostPlacement(None, frozenset())
 
 
@@ -120,6 +123,8 @@ class DomainUpdate:
     domain: str
     app_id: str
     is_labeled: bool = False
+    paused: bool = False
+    redirect_to: str = ""
 
 
 _DOMAIN = "\n"
@@ -141,13 +146,23 @@ class _Draft:
     `former` holds the current registrations of the apps being changed.
     """
 
-    __slots__ = ("apps", "domains", "former", "hostnames", "internal", "labels", "tenants")
+    __slots__ = (
+        "apps",
+        "diverted",
+        "domains",
+        "former",
+        "hostnames",
+        "internal",
+        "labels",
+        "tenants",
+    )
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.former: dict[str, AppUpdate | None] = {}
         self.labels = snapshot.labels.edit()
         self.hostnames = snapshot.hostnames.edit()
         self.domains = snapshot.domains.edit()
+        self.diverted = (snapshot.diverted or _NONE_DIVERTED).edit()
         self.apps = snapshot.apps.edit()
         self.tenants = snapshot.tenants.edit()
         self.internal = snapshot.internal.edit()
@@ -278,6 +293,9 @@ class RoutingTable:
         for update in updates:
             if isinstance(update, DomainUpdate):
                 self._map_domain(self._draft, update.domain, update.app_id, update.is_labeled)
+                if update.paused or update.redirect_to:
+                    target = PAUSED if update.paused else update.redirect_to.encode()
+                    self._draft.diverted.put(update.domain.encode(), target)
             else:
                 self._register(self._draft, update.app_id, update)
 
@@ -290,6 +308,7 @@ class RoutingTable:
             draft.labels,
             draft.hostnames,
             draft.domains,
+            draft.diverted,
             draft.apps,
             draft.tenants,
             draft.internal,
@@ -470,6 +489,7 @@ class RoutingTable:
                 draft.hostnames.put(hostname, app_id)
             return
         draft.domains.drop(hostname)
+        draft.diverted.drop(hostname)
         before = self._domains.pop(hostname, None)
         if before is not None:
             self.snapshot.parents.remove(self._tenant_of(before), (hostname,))
@@ -511,6 +531,7 @@ class RoutingTable:
             labels=draft.labels.done(),
             hostnames=draft.hostnames.done(),
             domains=draft.domains.done(),
+            diverted=draft.diverted.done() or None,
             apps=apps,
             bases=before.bases,
             own=before.own,

@@ -100,14 +100,19 @@ _REASONS: Final = {
         Reason.PEER_UNRESPONSIVE,
     ),
     RequestOutcome.CANCELLED: (Reason.CLIENT_STALLED,),
-    RequestOutcome.DISABLED: (Reason.APP_SUSPENDED, Reason.APP_RETIRED, Reason.APP_MOVING),
+    RequestOutcome.DISABLED: (
+        Reason.APP_SUSPENDED,
+        Reason.APP_RETIRED,
+        Reason.APP_MOVING,
+        Reason.DOMAIN_PAUSED,
+    ),
     RequestOutcome.NOT_READY: (
         Reason.NOT_READY,
         Reason.REDIS_UNAVAILABLE,
         Reason.ISSUER_UNAVAILABLE,
         Reason.ACCESS_POLICY_STALE,
     ),
-    RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED,),
+    RequestOutcome.SERVED: (Reason.HTTPS_REQUIRED, Reason.DOMAIN_REDIRECT),
 }
 OUTCOME_BY_REASON: Final = {
     reason: outcome for outcome, reasons in _REASONS.items() for reason in reasons

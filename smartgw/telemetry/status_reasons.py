@@ -8,6 +8,7 @@ OwnershipReason = Literal[
     "ownership_failing",
     "ownership_lost",
     "domain_unmapped",
+    "domain_paused",
     "domain_taken",
     "domain_expired",
     "domain_released",

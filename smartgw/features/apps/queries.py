@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -58,6 +58,14 @@ class TenantConfig(NamedTuple):
 
     suspended: bool = False
     networks: tuple[str, ...] = ()
+
+
+@runtime_checkable
+class _CustomDomain(Protocol):
+    """What routing needs from a claim. The domains feature, which is above this one, defines it."""
+
+    paused: bool
+    redirect_to: str
 
 
 ROUTING: Final = "routing"
@@ -469,8 +477,10 @@ def routing_update(
         keys = desired.claimants(domain)
         if not keys or desired.get(keys[0], App) is not None:
             return None
-        is_labeled = keys[0].startswith(f"{LABELED_HOSTNAMES}.")
-        return DomainUpdate(domain, app_of_claim(keys[0]), is_labeled)
+        app_id, claim = app_of_claim(keys[0]), desired.record(keys[0])
+        if isinstance(claim, _CustomDomain):
+            return DomainUpdate(domain, app_id, paused=claim.paused, redirect_to=claim.redirect_to)
+        return DomainUpdate(domain, app_id, is_labeled=keys[0].startswith(f"{LABELED_HOSTNAMES}."))
     app = get_app(desired, app_id)
     if app is None:
         return _closed_update(desired, app_id)

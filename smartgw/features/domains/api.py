@@ -11,9 +11,10 @@ from math import ceil
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from aiohttp import web
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from smartgw.base.hostnames import WILDCARD
+from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.models import (
     MAX_WAIT_SECONDS,
     Flag,
@@ -55,6 +56,7 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, DomainLabels, get_claim
+from smartgw.features.domains.serving import with_mapping
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.waiters import Waiters
@@ -112,15 +114,36 @@ class DomainWriteQuery(Model):
     force: Flag = Field(default=False, description="Replace a claim's labels without `If-Match`.")
 
 
+def _redirect_target(text: str) -> str:
+    try:
+        name = canonical_domain(text, Reserved(), lambda _: False)
+    except NameRefused as rejection:
+        raise ValueError(str(rejection)) from None
+    if name.startswith(WILDCARD):
+        raise ValueError("must not be a wildcard")
+    return name
+
+
 class DomainWrite(Model):
     """The settings of an app's custom domain."""
 
-    mapped: bool = Field(
-        default=True,
+    mapped: bool | None = Field(
+        default=None,
         description=(
-            "Whether to serve the domain once ownership is proven. If false, the domain's "
-            "verification records are only reserved."
+            "Whether to serve the domain once ownership is proven. False pauses the domain, which "
+            "keeps its verification and certificate, or only reserves the records of a new one. "
+            "If omitted, a paused domain stays paused, and any other is served."
         ),
+    )
+    redirect_to: Annotated[str, Field(max_length=300), AfterValidator(_redirect_target)] | None = (
+        Field(
+            default=None,
+            examples=[None],
+            description=(
+                "Another domain of the app. Once that one is served, visitors are redirected there "
+                "with 308. Null removes the redirect, and PUT keeps it if the field is omitted."
+            ),
+        )
     )
     labels: DomainLabels | None = Field(
         default=None,
@@ -195,7 +218,12 @@ class Domain(Model):
     status: StatusView
     labels: dict[str, str] = Field(examples=[{"customer": "42"}])
     state: ClaimState = Field(description="The state of ownership verification.")
-    mapped: bool = Field(description="Whether to serve the domain once ownership is proven.")
+    mapped: bool = Field(
+        description="Whether to serve the domain once ownership is proven. False while paused."
+    )
+    redirect_to: str | None = Field(
+        examples=[None], description="The domain to which visitors are redirected."
+    )
     zone: str = Field(
         description="The DNS zone in which to create the records.", examples=["example.com"]
     )
@@ -367,7 +395,12 @@ class Domains(Endpoints, tag="domains"):
             assert before is None or isinstance(before, DomainClaim)
             # A failed condition takes precedence over the advice to use force.
             self._records.check_conditions(call, store.state.stored(key))
-            claim = requested_claim(before, domain, app_id, mapped=body.mapped, labels=body.labels)
+            mapped = body.mapped
+            is_mapped = before is not None and before.mapped and not before.has_ended
+            if call.service.role is Role.SESSION and is_mapped:
+                mapped = None  # any session can name any domain, so it must not pause one
+            claim = requested_claim(before, domain, app_id, mapped=mapped, labels=body.labels)
+            claim = _with_redirect(claim, body)
             _check_labels(call, before, claim)
             return replace(claim, zone=claim.zone or zone)
 
@@ -378,7 +411,7 @@ class Domains(Endpoints, tag="domains"):
             raise _name_taken(f"{domain} is already one of the app's hostnames and needs no proof")
         # After a conflict, the write below finds out whether the domain is free.
         with contextlib.suppress(Conflict):
-            await self._check_contested(watcher, before, mapped=body.mapped)
+            await self._check_contested(watcher, before, mapped=claim.admits_visitors)
         # The records in the response depend on the zone, but a bulk import must not wait for DNS.
         if not claim.zone and claim != before and not watcher.is_busy(app_id):
             zone = await self._look_up_zone(domain)
@@ -417,6 +450,7 @@ class Domains(Endpoints, tag="domains"):
                 return {}
             claim, released = moved_claims(state, domain, source, app_id, {})
             self._records.check_conditions(call, state.stored(key_of(claim)))
+            claim = _with_redirect(with_mapping(claim, call.body.mapped), call.body)
             if call.body.labels is not None:
                 claim = replace(claim, labels=tuple(sorted(call.body.labels.items())))
             for claimant in (source, app_id):
@@ -597,7 +631,8 @@ class Domains(Endpoints, tag="domains"):
             "status": self._status(claim).view(),
             "labels": dict(claim.labels),
             "state": claim.state.value,
-            "mapped": claim.mapped,
+            "mapped": claim.admits_visitors,
+            "redirect_to": claim.redirect_to or None,
             "zone": zone,
             "records": [
                 asdict(record) | {"verified": claim.is_proven_by(record.proof, record.value)}
@@ -628,6 +663,11 @@ def _is_claimed(claim: DomainClaim) -> bool:
     return claim.state not in lifecycle.ENDED_STATES
 
 
+def _with_redirect(claim: DomainClaim, body: DomainWrite) -> DomainClaim:
+    is_given = "redirect_to" in body.model_fields_set
+    return replace(claim, redirect_to=body.redirect_to or "") if is_given else claim
+
+
 def relabeling(before: DomainClaim | None, after: DomainClaim) -> Effect | None:
     """Return the effect of replacing a claim's labels, which may name the domain's customer."""
     if before is None or not _is_claimed(before) or before.labels == after.labels:
@@ -653,13 +693,13 @@ def requested_claim(
     domain: str,
     app_id: str,
     *,
-    mapped: bool,
+    mapped: bool | None,
     labels: Mapping[str, str] | None = None,
     held: bool = False,
 ) -> DomainClaim:
     """Return an app's claim after it requests a domain. See `lifecycle.request` for `held`.
 
-    If `labels` is None, the claim keeps its labels.
+    If `labels` is None, the claim keeps its labels. If `mapped` is None, it keeps its pause.
     """
     if labels is None:
         labels = {} if before is None else dict(before.labels)
@@ -670,20 +710,30 @@ def requested_claim(
         before = None
     now = time.time()
     after = lifecycle.request(
-        None if before is None else before.life, now, new_token(), mapped=mapped, held=held
+        None if before is None else before.life,
+        now,
+        new_token(),
+        mapped=mapped is not False,
+        held=held,
     )
-    if before is None or before.token != after.token or before.state in lifecycle.ENDED_STATES:
-        return DomainClaim(
-            domain,
-            app_id,
-            after.token,
-            after.state,
-            mapped,
-            since=now,
-            requested_at=now,
-            labels=pairs,
-        )
-    return replace(before, state=after.state, mapped=after.mapped, since=after.since, labels=pairs)
+    if before is not None and before.token == after.token and not before.has_ended:
+        claim = replace(before, state=after.state, mapped=after.mapped, since=after.since)
+        return with_mapping(replace(claim, labels=pairs), mapped)
+    claim = DomainClaim(
+        domain,
+        app_id,
+        after.token,
+        after.state,
+        after.mapped,
+        since=now,
+        requested_at=now,
+        labels=pairs,
+    )
+    if before is None or before.state is ClaimState.RELEASED:
+        return claim
+    # Nobody deleted a claim that merely ran out of time, so its pause and redirect still apply.
+    claim = replace(claim, paused=before.paused, redirect_to=before.redirect_to)
+    return with_mapping(replace(claim, mapped=claim.mapped or before.paused), mapped)
 
 
 def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
@@ -760,10 +810,12 @@ def _for_sessions(
 
 def _check_session(body: DomainWrite, claims: int) -> None:
     """Raise ApiError if a session makes a service-only request or the app has too many claims."""
-    if body.mapped or body.source is not None:
+    if body.mapped is not False or body.source is not None:
         raise forbidden('only a service can map a domain; send {"mapped": false}')
     if body.labels is not None:
         raise forbidden("only a service can set labels")
+    if "redirect_to" in body.model_fields_set:
+        raise forbidden("only a service can redirect a domain")
     if claims >= _MAX_SESSION_CLAIMS:
         raise forbidden(f"the app already has {claims} domains; only a service can claim more")
 

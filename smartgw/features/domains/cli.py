@@ -34,6 +34,8 @@ examples:
   smartgw domains list --status down
   smartgw domains check shop.example.com
   smartgw domains show shop.example.com
+  smartgw domains redirect www.example.com --to example.com
+  smartgw domains pause shop.example.com
   smartgw domains delete shop.example.com
 """
 _POLL_SECONDS: Final = 1.0
@@ -51,9 +53,10 @@ DOMAINS: Final = Resource(
         "APP": "app_id",
         "STATUS": lambda claim: claim["status"]["state"],
         "REASON": lambda claim: claim["status"]["reason"],
+        "REDIRECT": "redirect_to",
         "LABELS": lambda claim: _labels(claim),
     },
-    optional=("REASON", "LABELS"),
+    optional=("REASON", "REDIRECT", "LABELS"),
     create_hint="smartgw domains create DOMAIN --app APP",
 )
 _DOMAINS = argument("domains", metavar="DOMAIN", nargs="+", help="domain name")
@@ -96,9 +99,45 @@ def _run_action(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[s
     if not args.json:
         print_lines(_status_lines(claim))
         if args.action == "show":
+            if claim["redirect_to"]:
+                print_lines([f"  Redirects to: {claim['redirect_to']}"])
             print_lines(f"  Label: {label}" for label in _labels(claim))
             print_lines(["", *_instructions([claim], show_all=True)])
     return claim
+
+
+def _update(args: argparse.Namespace) -> int:
+    """Pause, resume or redirect domains."""
+    api = connect(args)
+    domains = []
+    for domain in args.domains:
+        path = _path(args.app or _app_of(api, domain), domain)
+        claim = api.get(path)
+        if claim["state"] == "released":
+            # A PUT would add it again.
+            raise CommandError(f"{domain} has been deleted; see: smartgw domains list")
+        body: dict[str, Any] = {"mapped": args.action == "resume"}
+        if args.action == "redirect":
+            body = {"redirect_to": args.target}
+            if not claim["mapped"]:
+                body["mapped"] = False  # otherwise, a reserved domain would be mapped
+        domains.append(api.put(path, body))
+    return print_result(args, {"domains": domains}, map(_serving_line, domains))
+
+
+def _serving_line(claim: Item) -> str:
+    domain = claim["domain"]
+    if not claim["mapped"]:
+        return f"{domain} is paused. To serve it, run: smartgw domains resume {shlex.quote(domain)}"
+    if claim["redirect_to"]:
+        return f"{domain} redirects to {claim['redirect_to']} while both are verified."
+    return f"{domain} is served by app {claim['app_id']} while it is verified."
+
+
+def _redirect(args: argparse.Namespace) -> int:
+    if args.off == bool(args.target):
+        raise CommandError("pass either --to DOMAIN or --off")
+    return _update(args)
 
 
 def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
@@ -192,7 +231,10 @@ def _wait(
             ):
                 print_lines(f"{time.strftime('%H:%M:%S')}  {text}".split("\n"))
                 printed[domain] = text
-        missing = [domain for domain, claim in latest.items() if not _is_live(claim)]
+        # A paused domain stays paused, so there is nothing to wait for.
+        missing = [
+            name for name, claim in latest.items() if claim["mapped"] and not _is_live(claim)
+        ]
         if not missing:
             return list(latest.values())
         time.sleep(_POLL_SECONDS)
@@ -289,6 +331,8 @@ def _status_lines(claim: Item) -> Iterator[str]:
     if source := claim.get("movable_from"):
         move = f"smartgw domains create {domain} --app {app} --from {shlex.quote(source)}"
         yield f"  App {source} serves the domain. To move it, run: {move}"
+    elif status["reason"] == "domain_paused":
+        yield f"  To serve it, run: smartgw domains resume {domain} --app {app}"
     elif status["reason"] in get_args(AppReason):
         yield f"  For details, run: smartgw apps show {app}"
     elif status["reason"] in get_args(CertificateReason):
@@ -342,6 +386,21 @@ COMMAND = Command(
             _DOMAINS,
         ),
         "show": action("show whether a domain is live, and its DNS records", _APP, _DOMAINS),
+        "pause": action(
+            "refuse a domain's visitors, but keep its verification and certificate",
+            _APP,
+            _DOMAINS,
+            run=_update,
+        ),
+        "resume": action("serve paused domains again", _APP, _DOMAINS, run=_update),
+        "redirect": action(
+            "redirect domains to another domain of their app",
+            _APP,
+            argument("--to", metavar="DOMAIN", dest="target", help="the domain to redirect to"),
+            argument("--off", action="store_true", help="remove the redirect"),
+            _DOMAINS,
+            run=_redirect,
+        ),
         "target": action(
             "show, enable or disable one CNAME target for all domains of an app",
             argument("--app", metavar="APP", required=True, help="app ID"),

@@ -14,6 +14,7 @@ from smartgw.features.domains.api import Domains
 from smartgw.features.domains.base_change import warn_about_removed_bases
 from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.records import KINDS, PROBERS, get_claim
+from smartgw.features.domains.serving import check_redirects
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGET_KIND, shared_token
 from smartgw.features.domains.shared_target_api import SharedTargetApi
@@ -50,6 +51,7 @@ class DomainsFeature(Feature):
             context, self.watcher, GatewayAddresses(self._resolve_targets), self._find_zone
         )
         if context.store is not None:
+            context.store.checks.append(check_redirects)
             context.store.checks.append(
                 partial(warn_about_removed_bases, is_member=context.is_member)
             )

@@ -20,6 +20,7 @@ from smartgw.features.apps.queries import (
     app_tenant,
     apps_under_wildcards,
     get_app,
+    name_holder,
     serving_app,
 )
 from smartgw.features.apps.records import APPS, Labels, app_key
@@ -27,7 +28,15 @@ from smartgw.features.domains.lifecycle import ENDED_STATES, SERVED, ClaimLifecy
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding, ProofVerdict
 from smartgw.routing.app_config import AppState
 from smartgw.routing.table import domain_id
-from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, record_of
+from smartgw.state.config_state import (
+    ConfigState,
+    Draft,
+    Entry,
+    GoingBack,
+    Kept,
+    LinkedKind,
+    record_of,
+)
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import Kind, claims_of
 from smartgw.state.lookups import BY_APP
@@ -68,6 +77,11 @@ def _check_domain(domain: str) -> None:
         raise ValueError("must consist of lowercase A-labels")
 
 
+def _check_redirect(target: str) -> None:
+    if target and not is_hostname(target):
+        raise ValueError("must consist of lowercase A-labels")
+
+
 _Check = Annotated[
     ClusterCheck,
     stored_as(
@@ -96,6 +110,9 @@ class DomainClaim:
         checks: Each cluster's latest check result, by cluster ID. It can include removed clusters,
             so read it through `checked_by_members`.
         taken: Whether another app has proven the domain and taken it over.
+        mapped: False while the domain is only reserved. It never becomes false again.
+        paused: Whether visitors are refused. The claim still holds the domain and its certificate.
+        redirect_to: The app's domain to which visitors are sent, or empty.
     """
 
     domain: Annotated[str, checked_by(_check_domain)]
@@ -113,6 +130,13 @@ class DomainClaim:
     ] = ()
     taken: bool = False
     labels: Annotated[tuple[tuple[str, str], ...], sorted_pairs(DomainLabels), OPTIONAL] = ()
+    paused: Annotated[bool, OPTIONAL] = False
+    redirect_to: Annotated[str, checked_by(_check_redirect), OPTIONAL] = ""
+
+    @property
+    def admits_visitors(self) -> bool:
+        """Whether the domain is to be served once it is proven. The API calls this `mapped`."""
+        return self.mapped and not self.paused
 
     @property
     def served(self) -> bool:
@@ -199,6 +223,18 @@ def _claim_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
         yield Effect(key, "removed", f"app {old.app_id} is no longer served as {old.domain}")
 
 
+def _keep_paused(back: GoingBack, key: str) -> Iterator[Kept]:
+    """Keep a domain paused, even if it has moved to another app since."""
+    old = back.older.get(key, DomainClaim)
+    if old is None or old.paused or old.has_ended:
+        return
+    holder = name_holder(back.newest, old.domain) if old.served else None
+    new = get_claim(back.newest, old.domain, holder or old.app_id)
+    if new is not None and new.paused:
+        paused = replace(old, mapped=True, paused=True)
+        yield Kept(key, f"domain {old.domain} stays paused", {key: paused})
+
+
 KINDS: Final = (
     LinkedKind(
         prefix=DOMAINS,
@@ -209,6 +245,9 @@ KINDS: Final = (
         references=lambda _, claim: (app_key(claim.app_id),),
         index=_index_claim,
         effects=_claim_effects,
+        keep_closed=_keep_paused,
+        version=2,
+        version_of=lambda claim: 2 if claim.paused or claim.redirect_to else 1,
         claims=lambda claim: claim.claims,
         claimant=app_of_claim,
         lookups={BY_APP: lambda claim: (claim.app_id,)},

@@ -349,7 +349,7 @@ class HostnameStatuses:
         entry.reachability = reachability
         # Nobody expects a suspended or retired app to be reachable.
         is_expected = not app_id or self._context.apps.is_active(app_id)
-        is_expected = is_expected and (claim is None or claim.mapped)
+        is_expected = is_expected and (claim is None or claim.admits_visitors)
         self.problems.update(
             name,
             reachability if is_expected else None,

@@ -8,6 +8,7 @@ from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import App, Policy, app_of_rules_key
 from smartgw.features.apps.rule_parts import rules_records
 from smartgw.features.changes.history import Content
+from smartgw.features.domains.records import DomainClaim
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.going_back import go_back
@@ -52,6 +53,9 @@ def _as_written(desired: ConfigState, written: Mapping[str, Content]) -> StateCh
             # A rollback already keeps later changes to an app's state and callers.
             app = content if isinstance(content, App) else App(current.app_id)
             records[key] = with_facts(replace(app, tenant=current.tenant), current)
+        elif isinstance(current, DomainClaim):
+            was_paused = isinstance(content, DomainClaim) and content.paused
+            records[key] = replace(current, paused=was_paused)
         elif isinstance(current, Policy):
             records[key] = content or replace(current, content=b'{"plugins":[]}')
         elif isinstance(current, SharedSettings):
