@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors, memory, resources
+from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST
 from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES
 
 if TYPE_CHECKING:
@@ -32,6 +33,10 @@ _MIN_WORKER_BYTES: Final = 160 << 20
 processes share.
 """
 _IDLE_BYTES: Final = 64 << 20
+_IDLE_GATEWAY_BYTES: Final = 136 << 20
+"""What a gateway's only process takes without any records, once it has served its API."""
+_MIN_CONFIG_BYTES: Final = 16 << 20
+_MIN_CHECK_BYTES: Final = 48 << 20
 CONNECTION_BYTES: Final = 32 << 10
 """The memory to allow for an idle TLS connection. An idle WebSocket takes about 22 KiB."""
 _MIN_CONNECTIONS: Final = 2_048
@@ -70,6 +75,16 @@ class MemoryLimit:
     def window_growth_bytes(self) -> int:
         """How much the windows of those streams may grow, so that full windows fit the buffers."""
         return min(GROWTH_BUDGET_BYTES, self.stream_buffer_bytes // 2)
+
+    @property
+    def check_bytes(self) -> int:
+        """How many bytes it may take to decode a change, or to parse the rules in it."""
+        return max(_MIN_CHECK_BYTES, self.per_process // 5)
+
+    def config_bytes(self, workers: int) -> int:
+        """Return how many bytes the configuration may take before a process sheds any load."""
+        idle = _IDLE_GATEWAY_BYTES if workers == 1 else _IDLE_BYTES
+        return max(_MIN_CONFIG_BYTES, int(self.per_process * CLOSE_LARGEST.start) - idle)
 
     def connections(self, limits: "LimitsConfig") -> tuple[int, CapacityLimit]:
         """Return a process's maximum number of client connections, and the limit that sets it."""

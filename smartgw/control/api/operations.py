@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
+from itertools import islice
 from typing import Any, ClassVar, Final, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
@@ -19,6 +20,7 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from smartgw.base.documents import validation_memory
 from smartgw.base.permissions import TENANT_HEADER, Permission, Permissions
 from smartgw.client.operator_proof import NONCE_HEADER
 from smartgw.control.api.anonymous import leave_anonymous_allowance, wait_outside_allowance
@@ -56,6 +58,10 @@ _REJECTION_DELAY_SECONDS: Final = 0.005
 """Minimum time before a 401 is sent. It exceeds the duration of any credential check, so timing
 reveals nothing.
 """
+_MAX_VALIDATION_BYTES: Final = 32 << 20
+_SMALL_BODY_BYTES: Final = 1 << 10
+"""The errors of such a body cannot reach `_MAX_VALIDATION_BYTES`, whatever its shape."""
+_MAX_ERRORS: Final = 200
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
 
 T = TypeVar("T")
@@ -754,14 +760,26 @@ def json_object(data: bytes) -> Mapping[str, Any]:
 
 
 def validated(model: type[M], data: bytes) -> M:
-    """Parse JSON into a model. Raises BadBody with all validation errors."""
+    """Parse JSON into a model. Raises BadBody with the first validation errors."""
+    is_small = len(data) <= _SMALL_BODY_BYTES
+    if not is_small and validation_memory(json.loads(data)) > _MAX_VALIDATION_BYTES:
+        raise BadBody(("", "has too many values; use shorter lists and names"))
     try:
         return model.model_validate_json(data, strict=True)
     except ValidationError as error:
-        errors = error.errors(include_url=False)
+        errors = islice(_each_error(error), _MAX_ERRORS)
         raise BadBody(
             *((json_pointer(item["loc"]), _error_message(item)) for item in errors)
         ) from None
+
+
+def _each_error(error: ValidationError) -> Iterator[ErrorDetails]:
+    """Yield the errors one at a time. `errors()` would build a kilobyte of objects for each."""
+    text = error.json(include_url=False, include_context=False, include_input=False)
+    decoder, position = json.JSONDecoder(), 0
+    while text[position] != "]":
+        details, position = decoder.raw_decode(text, position + 1)
+        yield details
 
 
 async def _read_raw_body(

@@ -6,10 +6,8 @@ its digest, because plugin settings can contain secrets.
 
 import json
 import logging
-import re
 import secrets
 import time
-import tomllib
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from hashlib import sha256
@@ -18,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from pydantic import Field
 
+from smartgw.base.documents import decoding_memory, load_toml
 from smartgw.base.source_lines import SourceLines
 from smartgw.control.api.models import DEFAULT_PAGE, MAX_PAGE, ExternalModel, Model, PageSize, Time
 from smartgw.control.api.operations import (
@@ -56,6 +55,7 @@ from smartgw.routing.rules.table import RouteTable
 from smartgw.state.config_state import ConfigState, is_newer
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.kinds import key_of
+from smartgw.state.lookups import BY_APP
 from smartgw.state.parts import ID_BYTES, ORPHAN_AGE_SECONDS, part_name, split_content
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.cache import MIB, Cache
@@ -159,12 +159,7 @@ _WRITE_RESPONSES = (
 )
 _JSON: Final = "application/json"
 _TOML: Final = "application/toml"
-_LONG_KEY: Final = re.compile(
-    r"""(?<![\w-])(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){32}""", re.ASCII
-)
-"""Matches a TOML key with an excessive number of parts, which would take quadratic time
-to parse.
-"""
+_MAX_DECODING_BYTES: Final = 48 << 20
 _RULES_PATH: Final = "/api/v3/apps/{app_id}/rules"
 _PLUGINS_PATH: Final = "/api/v3/plugins"
 
@@ -383,9 +378,14 @@ class RulesApi(Endpoints, tag="apps"):
         return reply
 
 
-def read_body(call: ApiRequest, read: Callable[[object], T]) -> tuple[object, T]:
+def read_body(
+    call: ApiRequest, read: Callable[[object], T], max_memory: int = _MAX_DECODING_BYTES
+) -> tuple[object, T]:
     """Return the decoded request body and the result of `read` for it. Raises ApiError."""
     is_toml = call.request.content_type == _TOML
+    if decoding_memory(call.body, is_toml=is_toml) > max_memory:
+        fix = "split it, or send it as JSON" if is_toml else "split it"
+        raise BadBody(("", f"has too many values for this gateway's memory; {fix}"))
     try:
         value = parse_object(_as_json(call.body.decode()) if is_toml else call.body)
         return value, read(value)
@@ -420,10 +420,8 @@ def canonical_json(value: object, max_bytes: int = MAX_BYTES) -> bytes:
 
 def _as_json(text: str) -> bytes:
     """Convert TOML to JSON, with dates and times as strings. Raises ValueError."""
-    if _LONG_KEY.search(text):
-        raise ValueError("a key has more than 32 parts")
     try:
-        return json.dumps(tomllib.loads(text), default=str).encode()
+        return json.dumps(load_toml(text), default=str).encode()
     except RecursionError:
         raise ValueError("the document is nested too deeply") from None
 
@@ -522,9 +520,8 @@ async def _delete_unused_parts(durable: StateStore, app_id: str, before: frozens
     needed = _parts(desired, app_id)
     unused_keys = [
         key
-        for key in desired.listed(RULE_PARTS)
-        if key.startswith(prefix)
-        and (stored := desired.stored(key)) is not None
+        for key in desired.find_keys(RULE_PARTS, BY_APP, app_id)
+        if (stored := desired.stored(key)) is not None
         and (name := key.removeprefix(prefix)) not in needed
         and (name in before or time.time() - stored.time > ORPHAN_AGE_SECONDS)
     ]

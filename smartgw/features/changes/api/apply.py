@@ -109,6 +109,7 @@ from smartgw.state.kinds import encode, kind_at, path_of
 from smartgw.state.service import reserved_names
 from smartgw.state.settings import SETTINGS, SharedSettings
 from smartgw.state.tenant_queue import TenantExecutor
+from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -298,6 +299,7 @@ def _app_of(key: str) -> str:
 
 
 MAX_BYTES: Final = 8 << 20
+_SECTIONS: Final = ("apps", "rules", "policies", "enrollments", "domains", "zones", "tenants")
 _ZONES_NOT_RESTORED: Final = (
     "a rollback does not restore zones; to undo a zone, apply its earlier file"
 )
@@ -351,6 +353,7 @@ class ApplyApi(Endpoints, tag="changes"):
         self._executor = TenantExecutor()
         self._rollouts = rollouts
         self._inventories = Inventories()
+        self._max_memory = memory_limit(gateway.settings).check_bytes
 
     @endpoint(
         "POST",
@@ -374,7 +377,9 @@ class ApplyApi(Endpoints, tag="changes"):
         and either all or none of them are stored. Zones are the exception: they are stored first,
         one at a time, after the whole change has been validated.
         """
-        _, body = await self._executor.run(call.tenants, read_body, call, _change_write)
+        _, body = await self._executor.run(
+            call.tenants, read_body, call, _change_write, self._max_memory
+        )
         durable = store_of(self._gateway)
         await authorize_names(call, body, durable)
         document = await self._executor.run(
@@ -383,6 +388,7 @@ class ApplyApi(Endpoints, tag="changes"):
             body,
             reserved_names(self._gateway.settings),
             call.service.permissions.only_tenant or DEFAULT_TENANT,
+            self._max_memory,
         )
         if body.prune or None in document.contents.values():
             await self._deletions.prepare(durable.state)
@@ -708,7 +714,13 @@ class ApplyApi(Endpoints, tag="changes"):
 
 
 def _change_write(value: object) -> ChangeWrite:
-    body = validated(ChangeWrite, json.dumps(value).encode())
+    assert isinstance(value, dict)
+    # `read_document` validates the records one at a time, so they need not be copied here.
+    records = {name: value[name] for name in _SECTIONS if isinstance(value.get(name), dict)}
+    if isinstance(value.get("plugins"), list):
+        records["plugins"] = value["plugins"]
+    options = {name: value[name] for name in value if name not in records}
+    body = validated(ChangeWrite, json.dumps(options).encode()).model_copy(update=records)
     if body.prune and body.manager is None:
         raise BadBody(("/prune", "requires a manager, which determines the records to prune"))
     return body

@@ -6,6 +6,7 @@ plugins, `policies/staff` or `policies/acme/staff`, and `settings` for the share
 """
 
 import json
+import math
 import shlex
 import time
 from collections.abc import Iterable, Iterator
@@ -51,6 +52,7 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.apps.references import upstream_apps
 from smartgw.features.apps.rule_parts import rules_records
+from smartgw.features.apps.rules_memory import rules_memory
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import head_key, origin_of_key
@@ -533,11 +535,15 @@ def _restored_enrollment(desired: ConfigState, earlier: Enrollment, now: float) 
 
 
 def read_document(
-    body: ChangeWrite, reserved: Reserved, tenant: str = DEFAULT_TENANT
+    body: ChangeWrite,
+    reserved: Reserved,
+    tenant: str = DEFAULT_TENANT,
+    max_memory: float = math.inf,
 ) -> ChangeDocument:
-    """Parse all records in a change. Raises BadBody only if there are too many.
+    """Parse all records in a change. Raises BadBody only if they are too many or too large.
 
-    `tenant` owns the policies whose names have no tenant.
+    `tenant` owns the policies whose names have no tenant. `max_memory` limits the bytes that
+    the parsed rules take together.
     """
     sections = {
         "apps": body.apps,
@@ -550,6 +556,13 @@ def read_document(
     count += body.plugins is not None
     if count > MAX_CHANGE:
         raise BadBody(("", f"has {count:,} records, but the maximum is {MAX_CHANGE:,}"))
+    memory = sum(rules_memory(json.dumps(rules).encode()) for rules in body.rules.values())
+    if memory > max_memory:
+        message = (
+            f"would take {memory >> 20:,} MiB of memory, but this gateway can check "
+            f"{int(max_memory) >> 20:,} MiB at once; split the change, or shorten the rules"
+        )
+        raise BadBody(("/rules", message))
     document = ChangeDocument()
     for section, records in sections.items():
         for name, value in records.items():
@@ -670,6 +683,7 @@ def _collect_errors(pointer: str, document: ChangeDocument) -> Iterator[None]:
         )
     except ValueError as error:
         document.errors.append((pointer, str(error)))
+    del document.errors[MAX_CHANGE:]  # no more are reported
 
 
 # ---- record names ----
