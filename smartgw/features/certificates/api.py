@@ -52,7 +52,7 @@ from smartgw.features.certificates import listing
 from smartgw.features.certificates.advice import advise
 from smartgw.features.certificates.data.records import certificate_key
 from smartgw.features.certificates.probes.findings import fingerprint
-from smartgw.features.certificates.served import ServedCertificates, is_supplied
+from smartgw.features.certificates.served import ServedCertificates, is_supplied, source_of
 from smartgw.features.certificates.supplied.records import (
     MAX_CERTIFICATES,
     MAX_CHAIN_LENGTH,
@@ -521,7 +521,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         "POST",
         "/api/v3/certificates/{hostname}/renew",
         ResponseSpec(204, "The renewal was scheduled."),
-        ResponseSpec(409, "An order is already in progress."),
+        ResponseSpec(409, "An order is already in progress, or the gateways order none for it."),
         stateless=True,
         scope=OperationScope.TENANTS,
         for_domains=True,
@@ -540,7 +540,7 @@ class CertificateControl(Endpoints, tag="certificates"):
         is_platform = call.can_access(None)
         if query.retry_only:
             if orders.view.find(name) != name:
-                raise _unknown(name)
+                raise _not_renewable(self._served, name)
             await orders.runner.recheck(name, by_operator=is_platform)
             await self._audit_change(call, "certificate.renew", name, app_id=app_id)
             return Reply(None, 204)
@@ -557,7 +557,7 @@ class CertificateControl(Endpoints, tag="certificates"):
             message = f"a certificate for {name} is already being ordered; check again in a minute"
             raise ApiError(409, "order_in_progress", message) from None
         if not exists:
-            raise _unknown(name)
+            raise _not_renewable(self._served, name)
         await self._audit_change(call, "certificate.renew", name, app_id=app_id)
         if "renew" in listing.describe_order(self._served, orders.view, name)["actions"]:
             return Reply(None, 204)
@@ -861,6 +861,21 @@ class CertificateControl(Endpoints, tag="certificates"):
 
 def _unknown(name: str) -> ApiError:
     return ApiError(404, "unknown_certificate", f"there is no certificate for {name}")
+
+
+def _not_renewable(served: ServedCertificates, name: str) -> ApiError:
+    """Return the error for a name whose certificate the gateways do not order."""
+    if (certificate := served.find(name)) is None:
+        return _unknown(name)
+    stored_as = listing.name_of(certificate)
+    if source_of(certificate) == "ordered" and stored_as != name:
+        why = f"it is covered by the certificate {stored_as}; renew that one instead"
+    elif served.app_of(name) is None:
+        why = "no app serves it yet; if it is a custom domain, verify it first"
+    else:
+        why = "the gateways order none for it; replace the upload or the file instead"
+    message = f"the certificate for {name} cannot be renewed, because {why}"
+    return ApiError(409, "not_renewable", message)
 
 
 def _supplied_id(call: ApiRequest) -> str:

@@ -178,3 +178,12 @@ async def test_the_certificate_of_a_removed_hostname_is_not_called_valid(site: S
     assert not (await site.gateway.ok(f"GET certificates?match={site.name}"))["found"]
     await site.upload(leaf(site.name, ISSUER).body(ISSUER))
     await site.expect(state="unused", actions=["delete"])
+
+
+async def test_renewing_the_upload_of_a_pending_domain_says_what_is_missing(site: Site) -> None:
+    gateway, name = site.gateway, "pending.example.test"
+    assert (await gateway.call(f"POST certificates/{name}/renew")).status == 404
+    await gateway.ok(f"PUT certificates/{name}", leaf(name, ISSUER, ISSUER_LINK).body(ISSUER))
+    response = await gateway.call(f"POST certificates/{name}/renew")
+    assert response.status == 409
+    assert "if it is a custom domain, verify it first" in response.body["error"]["message"]
