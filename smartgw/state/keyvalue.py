@@ -21,11 +21,16 @@ from smartgw_hosts.nats_client.queue import Delivery
 
 MAX_PENDING_REQUESTS = 10_000
 """The maximum number of requests in flight."""
+_TIMEOUT_STEPS = 8
 _NO_RESPONDERS = re.compile(rb"NATS/1\.0 503\b")
 
 
 class ResponseLost(NatsUnavailable):
     """The request was sent but got no response, so it may or may not have been processed."""
+
+
+class ResponseOverdue(ResponseLost):
+    """No response was read, while this process was too busy to tell whether NATS is at fault."""
 
 
 class NoResponders(NatsUnavailable):
@@ -71,10 +76,7 @@ class NatsRequester:
         try:
             if not self._nats.publish(subject, payload, reply=reply, headers=headers):
                 raise NatsUnavailable("no connection to NATS")
-            async with asyncio.timeout(timeout):
-                delivery: Delivery = await future
-        except TimeoutError:
-            raise ResponseLost(f"no response within {timeout:g} s") from None
+            delivery = await _await_response(future, timeout)
         finally:
             del self._pending[reply]
         if _NO_RESPONDERS.match(delivery.headers):
@@ -91,6 +93,28 @@ class NatsRequester:
         future = self._pending.get(delivery.subject)
         if future is not None and not future.done():
             future.set_result(delivery)
+
+
+async def _await_response(response: asyncio.Future[Delivery], timeout: float) -> Delivery:
+    """Wait for a response, not counting the time in which the event loop could not read it.
+
+    Each step counts only with its planned length. Raises ResponseLost.
+    """
+    clock = asyncio.get_running_loop().time
+    started = clock()
+    try:
+        for _ in range(_TIMEOUT_STEPS):
+            await asyncio.wait((response,), timeout=timeout / _TIMEOUT_STEPS)
+            if response.done():
+                return response.result()
+    finally:
+        if not response.cancel():
+            response.exception()  # a canceled caller has no use for it
+    if (elapsed := clock() - started) > 2 * timeout:
+        raise ResponseOverdue(
+            f"this gateway is short of CPU time, and has read no response in {elapsed:.0f} s"
+        )
+    raise ResponseLost(f"no response within {timeout:g} s")
 
 
 class KeyValue:

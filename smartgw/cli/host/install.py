@@ -32,7 +32,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.deploy.checks import wait_for_app
-from smartgw_hosts.joining.client import CheckInClient, describe_failure
+from smartgw_hosts.joining.client import COMMAND_TIMEOUT, CheckInClient, describe_failure
 from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
@@ -245,7 +245,9 @@ async def _enroll(host: Host) -> CheckInResponse:
     """Check in as the service will."""
     assert host.join is not None
     tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
-    client = CheckInClient(host.join, host_id=host.id, key_file=host.key, tls=tls)
+    client = CheckInClient(
+        host.join, host_id=host.id, key_file=host.key, tls=tls, timeout=COMMAND_TIMEOUT
+    )
     nats_user = client.nats_key.public_key if token.listens(host.options) else None
     try:
         return await client.check_in(tuple(host.apps), nats_user)

@@ -16,7 +16,7 @@ from smartgw.cli.host.service import (
 from smartgw.client import systemd
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
-from smartgw_hosts.joining.client import CheckInClient
+from smartgw_hosts.joining.client import COMMAND_TIMEOUT, CheckInClient
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
@@ -79,6 +79,7 @@ def _revoke(service: Service) -> str | None:
             host_id=service.host_id,
             key_file=service.key,
             tls=trusting(ca_file) if ca_file else None,
+            timeout=COMMAND_TIMEOUT,
         )
         asyncio.run(client.leave())
     except TunnelRefused as error:
