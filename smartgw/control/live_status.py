@@ -81,6 +81,7 @@ class Status:
         since: When the state began, in Unix seconds.
         standbys: The clusters that serve the reads of an app that is read-only.
         lost_cluster: The unreachable cluster that is the cause, if there is one.
+        is_ready_to_switch: Whether every gateway would serve this custom domain's visitors.
     """
 
     state: LiveState
@@ -90,6 +91,7 @@ class Status:
     since: float
     standbys: tuple[str, ...] = ()
     lost_cluster: str = ""
+    is_ready_to_switch: bool = False
 
     @property
     def live(self) -> bool:
@@ -138,7 +140,7 @@ class LostApps:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transition:
-    """A change of a status's state or reason, as this gateway observed it.
+    """A change of a status's state, reason or readiness to switch, as this gateway observed it.
 
     Attributes:
         kind: `domain` for a custom domain, and `hostname` for any other name.

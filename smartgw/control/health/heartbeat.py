@@ -289,6 +289,7 @@ class GatewayReport(ReportModel):
         tenants: The tenants of a remote gateway. Empty for other gateways.
         encryption_keys: The ids of the gateway's encryption keys, primary key first.
         answers_queries: Other gateways can query the gateway over NATS.
+        certificates: The revision up to which it has the certificate bucket, if it uses that.
     """
 
     gateway: Name
@@ -324,6 +325,7 @@ class GatewayReport(ReportModel):
     tenants: tuple[Name, ...] = ()
     encryption_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
     answers_queries: bool = False
+    certificates: Count | None = None
 
     @property
     def name(self) -> str:
@@ -366,6 +368,7 @@ class GatewayReport(ReportModel):
             outcomes=self.outcomes,
             avoided=self.avoided,
             reads=self.reads,
+            certificates=self.certificates,
             state=self.state and self.state.model_copy(update={"generation_offset": 0}),
             rollouts=self.rollouts,
         )

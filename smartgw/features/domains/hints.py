@@ -138,9 +138,16 @@ def with_routing(
 
 
 def hint(
-    finding: ProofFinding, proof: DomainProof, records: Sequence[ProofRecord]
+    finding: ProofFinding,
+    proof: DomainProof,
+    records: Sequence[ProofRecord],
+    *,
+    is_new: bool = False,
 ) -> tuple[str, str]:
-    """Return why a check failed and how to fix it. Both are "" if the domain is proven."""
+    """Return why a check failed and how to fix it. Both are "" if the domain is proven.
+
+    `is_new` means that the gateways do not serve the domain yet, so another server may.
+    """
     if finding.reason is None or not records:
         return "", ""
     expected_record = next((record for record in records if record.proof is proof), records[0])
@@ -150,6 +157,9 @@ def hint(
         case ProofFailure.NOT_FOUND:
             return "no record was found yet", _instruction(records[0])
         case ProofFailure.OTHER_VALUE:
+            is_mistyped_target = ".verify." in seen
+            if is_new and expected_record.routes and not is_mistyped_target:
+                instruction = _unless_visited(instruction, records)
             return f"{expected_record.name} has the wrong value {seen}", instruction
         case ProofFailure.ALTERED:
             return f"the value was altered to {seen}", f"{instruction}, without quotes"
@@ -160,11 +170,11 @@ def hint(
         case ProofFailure.NO_CNAME:
             if not records[0].routes:
                 return "no record was found yet", _txt_instruction(records)
-            return (
-                "the name has address records but no CNAME",
-                f"delete them and {_instruction(records[0])} To keep a CDN or the current server "
-                f"instead, {_txt_instruction(records)}",
-            )
+            why = "the name has address records but no CNAME"
+            step = f"delete them and {_instruction(records[0])}"
+            if is_new:
+                return why, _unless_visited(step, records)
+            return why, f"{step} To keep a CDN instead, {_txt_instruction(records)}"
         case ProofFailure.LOOP:
             return f"the CNAME chain of {expected_record.name} loops or is too long", instruction
         case ProofFailure.NOT_PROPAGATED:
@@ -226,6 +236,16 @@ def certificate_step(records: Sequence[ProofRecord]) -> str:
     if needed is None:
         return "provide your own wildcard certificate, or ask support to enable automatic ones"
     return _instruction(needed)
+
+
+def _unless_visited(step: str, records: Sequence[ProofRecord]) -> str:
+    """Put the proof that leaves a name's traffic alone before a step that would move it."""
+    if not any(record.proof is DomainProof.TXT for record in records):
+        return step
+    return (
+        f"if the name has visitors or a CDN, keep its records and {_txt_instruction(records)}, "
+        f"so that it can switch without downtime. Otherwise, {step}"
+    )
 
 
 def _txt_instruction(records: Sequence[ProofRecord]) -> str:

@@ -25,8 +25,11 @@ from smartgw.telemetry.problem import SubjectKind
 HOST_OUTAGE_SECONDS: Final = 30.0
 """How long an app must be without hosts before its domains report that. Otherwise, each restart of
 a host or gateway would cause two events for each of thousands of domains."""
+READY_TO_SWITCH: Final = "ready_to_switch"
+"""Reported instead of `pending` for a domain that lacks only its DNS change."""
 REDETECTION_SECONDS: Final = 30.0
 """How long a problem may be missing without having been resolved, as while its gateway restarts."""
+_HOST_REASONS: Final = (*HOST_REASONS, "hosts_unknown")
 
 
 class DomainEvents:
@@ -39,7 +42,7 @@ class DomainEvents:
         self._withheld_until = math.inf
         self.source = EventSource(
             name="domain",
-            states=tuple(state.value for state in LiveState),
+            states=(*(state.value for state in LiveState), READY_TO_SWITCH),
             final_state="deleted",
             observe=self._observe,
             version=self._version,
@@ -60,14 +63,20 @@ class DomainEvents:
         """Return the `state` and `reason` of a domain's observation."""
         if status is None:
             return None, ""
-        if status.reason not in (*HOST_REASONS, "hosts_unknown"):
-            return status.state.value, status.reason or ""
-        # One outage goes through several reasons, and each restarts the `since` of a domain.
-        app_status = self._context.extensions.statuses.app(app_id)
-        if self._clock() < (due := app_status.since + HOST_OUTAGE_SECONDS):
-            self._withheld_until = min(self._withheld_until, due)
-            return None, ""
-        return status.state.value, "hosts"
+        is_pending = status.state is LiveState.PENDING
+        if is_pending and status.is_ready_to_switch and status.reason != "probe_pending":
+            return READY_TO_SWITCH, ""
+        lacks_hosts = status.reason in _HOST_REASONS
+        # A domain that still points to its old server is not ready while its hosts restart.
+        may_await_hosts = is_pending and status.reason == "wrong_address"
+        if lacks_hosts or may_await_hosts:
+            # One outage goes through several reasons, and each restarts the `since` of a domain.
+            app_status = self._context.extensions.statuses.app(app_id)
+            due = app_status.since + HOST_OUTAGE_SECONDS
+            if (lacks_hosts or app_status.reason in _HOST_REASONS) and self._clock() < due:
+                self._withheld_until = min(self._withheld_until, due)
+                return None, ""
+        return status.state.value, "hosts" if lacks_hosts else status.reason or ""
 
     async def _observe(self, _audiences: Set[str | None]) -> AsyncIterator[Observation]:
         context = self._context
@@ -95,7 +104,7 @@ class DomainEvents:
 
 
 def _status_json(status: Status) -> dict[str, Any]:
-    return {"status": status.view()}
+    return {"status": status.view(), "ready_to_switch": status.is_ready_to_switch}
 
 
 class ProblemEvents:

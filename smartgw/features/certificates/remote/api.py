@@ -126,6 +126,7 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
             orders_version=orders_version,
             orders=orders,
             certificates=tuple(certificates),
+            revision=index.revision,
         )
         return web.Response(body=response.signed(signer(self._context)), content_type=MEDIA_TYPE)
 

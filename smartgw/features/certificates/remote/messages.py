@@ -73,6 +73,7 @@ class CertificateResponse(_Message):
             gateway already has this version.
         orders: The orders in progress for the gateway's tenants, by record key.
         certificates: The requested certificates that the gateway may have.
+        revision: The revision of the certificate bucket that the index describes.
     """
 
     gateway: str
@@ -82,6 +83,7 @@ class CertificateResponse(_Message):
     orders_version: str
     orders: dict[str, PendingOrder]
     certificates: tuple[SealedCertificate, ...]
+    revision: int | None = None
 
     def signed(self, identity: Identity) -> bytes:
         """Serialize and sign the response."""

@@ -56,10 +56,14 @@ class _Summary:
 
 @dataclass(frozen=True, slots=True)
 class CertificateIndex:
-    """The fingerprints of a remote gateway's certificates by name, and a hash of them."""
+    """The fingerprints of a remote gateway's certificates by name, and a hash of them.
+
+    They include all writes to the bucket up to `revision`.
+    """
 
     fingerprints: dict[str, int]
     version: str
+    revision: int
 
 
 @dataclass(slots=True)
@@ -110,8 +114,9 @@ class CertificateSource:
             start = time.monotonic()
             if inputs != self._scan.inputs and start >= self._next_scan:
                 path = self.bucket.records.path
+                revision = self.bucket.position[1]
                 self._scan = await self._executor.run(
-                    _scan, path, state, self._reserved(), self._scan.summaries
+                    _scan, path, state, self._reserved(), self._scan.summaries, revision
                 )
                 self._scan.inputs = inputs
                 end = time.monotonic()
@@ -222,7 +227,7 @@ class CertificateSource:
 
 
 def _scan(
-    path: Path, state: ConfigState, reserved: Reserved, known: Mapping[str, _Summary]
+    path: Path, state: ConfigState, reserved: Reserved, known: Mapping[str, _Summary], revision: int
 ) -> _Scan:
     """Build the index of every registered remote gateway. Runs in a thread."""
     scopes = {gateway.tenants for gateway in tokens_in(state, TokenRole.GATEWAY)}
@@ -251,7 +256,7 @@ def _scan(
                 if owners is not None and owners.issubset(scope):
                     fingerprints[scope][name] = summary.fingerprint
     for scope, index in fingerprints.items():
-        scan.indexes[scope] = CertificateIndex(index, _version(index))
+        scan.indexes[scope] = CertificateIndex(index, _version(index), revision)
     return scan
 
 

@@ -49,7 +49,7 @@ function statusCell(claim) {
 }
 
 /** @param {Record<string, string>} query */
-function filters({ status = "", label }) {
+function filters({ status = "", ready_to_switch = "", label }) {
   const states = segmented({
     label: "Status",
     options: ["", "live", "degraded", "pending", "read_only", "down"].map((value) => ({
@@ -59,8 +59,19 @@ function filters({ status = "", label }) {
     value: status,
     onChange: (value) => setQuery({ status: value, cursor: "" }),
   });
+  const readiness = segmented({
+    label: "Ready to switch",
+    options: [
+      { value: "", label: "Any" },
+      { value: "true", label: "Ready to switch" },
+      { value: "false", label: "Not ready" },
+    ],
+    value: ready_to_switch,
+    onChange: (value) => setQuery({ ready_to_switch: value, cursor: "" }),
+  });
   const onClick = () => setQuery({ label: "", cursor: "" });
-  return [states, label ? button({ label: `Clear ${label}`, small: true, onClick }) : nothing];
+  const clear = label ? button({ label: `Clear ${label}`, small: true, onClick }) : nothing;
+  return [states, readiness, clear];
 }
 
 /**
@@ -75,6 +86,7 @@ function domainTable(list, appId, query) {
     text: "Add a domain such as shop.example.com, create one DNS record, and the gateways serve it.",
     action: addDomainButton(appId),
   });
+  const isFiltered = query.status || query.label || query.ready_to_switch;
   return table({
     label: "Domains",
     columns: [
@@ -90,7 +102,7 @@ function domainTable(list, appId, query) {
     nextCursor: list.next_cursor,
     search: true,
     toolbar: filters(query),
-    empty: query.status || query.label ? "No domains match the filter" : noDomains,
+    empty: isFiltered ? "No domains match the filter" : noDomains,
   });
 }
 
@@ -140,9 +152,9 @@ export default {
   title: "Domains",
   async load(route) {
     const { app } = route.params;
-    const { status, label } = route.query;
+    const { status, label, ready_to_switch } = route.query;
     const [domains, certificates, zones] = await Promise.all([
-      get("domains", { ...listQuery(route), app_id: app, status, label }),
+      get("domains", { ...listQuery(route), app_id: app, status, label, ready_to_switch }),
       app ? get("certificates", { app, limit: PREVIEW_ROWS }) : null,
       !app && isOperator() ? get("dns/zones", { limit: PREVIEW_ROWS }) : null,
     ]);

@@ -15,8 +15,10 @@ import {
 const MAX_APP_CHOICES = 200;
 
 /** @param {any} claim */
-export function domainStatus({ state, status }) {
-  return state === "released" ? badge("neutral", "Removed") : statusBadge(status);
+export function domainStatus({ state, status, ready_to_switch }) {
+  if (state === "released") return badge("neutral", "Removed");
+  const isWaitingForDns = status.state === "pending" && status.reason !== "probe_pending";
+  return isWaitingForDns && ready_to_switch ? badge("ok", "Ready to switch") : statusBadge(status);
 }
 
 /**
