@@ -30,6 +30,8 @@ from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
     APP_URL_HEADER,
     HANDSHAKE_FIXES,
+    MANY_APPS_HEADER,
+    MAX_HANDSHAKE_BYTES,
     NONCE_HEADER,
     PATH,
     PROTOCOL,
@@ -122,11 +124,8 @@ class GatewayConnection(asyncio.Protocol):
 
         Raises OSError or TunnelRefused.
         """
-        head = (
-            b"POST %b HTTP/1.1\r\nHost: %b\r\nConnection: Upgrade\r\nUpgrade: %b\r\n"
-            b"Content-Length: %d\r\n\r\n"
-        ) % (PATH, url.authority.encode(), PROTOCOL, len(message))
-        response, body = await self.send_request(head + message)
+        headers = b"Connection: Upgrade\r\nUpgrade: %b\r\n" % PROTOCOL
+        response, body = await self.send_request(_request(b"POST", url, headers, message))
         if response.status != 101 or PROTOCOL not in response.upgrade:
             raise _refusal(response, body)
         for name, value in header_pairs(response.lines):
@@ -141,10 +140,7 @@ class GatewayConnection(asyncio.Protocol):
 
         Raises OSError or TunnelRefused.
         """
-        head = b"PUT %b HTTP/1.1\r\nHost: %b\r\nContent-Length: %d\r\n\r\n"
-        response, body = await self.send_request(
-            head % (PATH, url.authority.encode(), len(message)) + message
-        )
+        response, body = await self.send_request(_request(b"PUT", url, b"", message))
         if response.status != 200:
             raise _refusal(response, body)
         return body, dict(header_pairs(response.lines)).get(NONCE_HEADER, b"").decode("latin-1")
@@ -180,6 +176,14 @@ class GatewayConnection(asyncio.Protocol):
             raise ConnectionResetError("the server closed the connection")
         self._changed.clear()
         await self._changed.wait()
+
+
+def _request(method: bytes, url: Address, headers: bytes, message: bytes) -> bytes:
+    """Return the request that carries a signed message."""
+    if len(message) > MAX_HANDSHAKE_BYTES:
+        headers += MANY_APPS_HEADER + b": 1\r\n"
+    head = b"%b %b HTTP/1.1\r\nHost: %b\r\n%bContent-Length: %d\r\n\r\n"
+    return head % (method, PATH, url.authority.encode(), headers, len(message)) + message
 
 
 class GatewayDialer:

@@ -33,6 +33,8 @@ NONCE_HEADER: Final = b"smartgw-nonce"
 """The header of a check-in response with the nonce for the next check-in on that connection."""
 PROTOCOL: Final = b"smartgw-tunnel/1"
 """The protocol that the second request upgrades to."""
+MANY_APPS_HEADER: Final = b"smartgw-many-apps"
+"""In a handshake request: the message may be as large as an announcement on NATS."""
 MAX_HANDSHAKE_BYTES: Final = 8_192
 NONCE_BYTES: Final = 32
 REPLICA_ID_BYTES: Final = 8
@@ -103,6 +105,10 @@ COPY_FIX: Final = (
     "--uninstall ID), and run the command from `smartgw invite host` with a new --id and no --key"
 )
 HANDSHAKE_FIXES: Final = {
+    HandshakeReason.OVERSIZE: (
+        "the list of apps is too long: divide it among several hosts, or upgrade the gateways if "
+        "their maximum is 8192"
+    ),
     HandshakeReason.WRONG_CLUSTER: "dial a gateway of the host's own cluster",
     HandshakeReason.WRONG_ADDRESS: "add the dialed name to tunnels.server_names at the gateways",
     HandshakeReason.NOT_ENROLLED: (
@@ -251,8 +257,10 @@ def handshake_length(request: RequestHead) -> int:
     has_length = any(line[:15].lower() == b"content-length:" for line in request.lines)
     if request.length < 0 or not has_length:
         raise HandshakeRefused(HandshakeReason.LENGTH_REQUIRED, "needs a Content-Length")
-    if request.length > MAX_HANDSHAKE_BYTES:
-        detail = f"the message is {request.length} bytes; the maximum is {MAX_HANDSHAKE_BYTES}"
+    has_many_apps = any(line.lower().startswith(MANY_APPS_HEADER + b":") for line in request.lines)
+    limit = messages.MAX_PAYLOAD_BYTES if has_many_apps else MAX_HANDSHAKE_BYTES
+    if request.length > limit:
+        detail = f"the message is {request.length} bytes; the maximum is {limit}"
         raise HandshakeRefused(HandshakeReason.OVERSIZE, detail)
     return request.length
 

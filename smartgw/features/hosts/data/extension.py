@@ -50,6 +50,7 @@ from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
     APP_URL_HEADER,
     HANDSHAKE_STATUS,
+    MAX_HANDSHAKE_BYTES,
     NONCE_BYTES,
     NONCE_HEADER,
     PROTOCOL,
@@ -92,6 +93,8 @@ number.
 
 _MAX_HANDSHAKES: Final = 256
 """Maximum number of handshakes that a process receives, and verifies, at once."""
+_MAX_LARGE_HANDSHAKES: Final = 32
+"""The same for receiving those with many apps, which take up to eight times the memory."""
 _TOO_MANY_HANDSHAKES: Final = "too many handshakes are in progress"
 _ORDINARY_TUNNELS: Final = 4
 """An ordinary host has at most two tunnels to a process, and two more while those drain."""
@@ -159,7 +162,8 @@ class Tunnels(Extension):
         self._proxy = plane.proxy
         self._replica_id = plane.process.replica_id
         self._control = plane.control
-        self._arriving = Allowance[Exchange](_MAX_HANDSHAKES, lambda held: not held.request_done)
+        self._arriving = Allowance[Exchange](_MAX_HANDSHAKES, _is_arriving)
+        self._arriving_large = Allowance[Exchange](_MAX_LARGE_HANDSHAKES, _is_arriving)
         self._verifying = FairShare()
         self._handshakes: set[asyncio.Task[None]] = set()
         self._poll_results: dict[int, PollResult] = {}
@@ -340,7 +344,7 @@ class Tunnels(Extension):
             self._greet(exchange, downstream)
         else:
             # Until its message has arrived, a host looks like any stranger.
-            evicted = self._arriving.add(exchange, client_ip_key(exchange.client))
+            evicted = self._allowance_for(exchange).add(exchange, client_ip_key(exchange.client))
             if evicted is not None and not evicted.ended:
                 self._refuse(evicted, HandshakeReason.OVERLOADED, _TOO_MANY_HANDSHAKES)
             if evicted is exchange:
@@ -350,6 +354,10 @@ class Tunnels(Extension):
                 self._complete_handshake(exchange, downstream),
                 name="tunnel handshake",
             )
+
+    def _allowance_for(self, exchange: Exchange) -> Allowance[Exchange]:
+        is_large = exchange.request.length > MAX_HANDSHAKE_BYTES
+        return self._arriving_large if is_large else self._arriving
 
     def _greet(self, exchange: Exchange, downstream: Http1Downstream) -> None:
         if first_value(exchange.request.lines, CHAIN_HEADER) is not None:
@@ -381,7 +389,7 @@ class Tunnels(Extension):
             self._refuse(exchange, rejection.reason, rejection.detail)
             return
         finally:
-            self._arriving.discard(exchange)
+            self._allowance_for(exchange).discard(exchange)
         self._count += 1
         number, client = self._count, exchange.client
         pending = HandshakeRequest(
@@ -537,6 +545,10 @@ def _issue_nonce(downstream: Http1Downstream) -> str:
     nonce = encode64(os.urandom(NONCE_BYTES))
     downstream.nonce = HandshakeNonce(nonce, time.monotonic())
     return nonce
+
+
+def _is_arriving(exchange: Exchange) -> bool:
+    return not exchange.request_done
 
 
 def _is_local(client: str) -> bool:
