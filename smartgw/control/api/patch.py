@@ -112,7 +112,9 @@ class _Patcher:
         """Return the newest version. Raises ApiError if the caller expects another one."""
         if (store := self._store()) is not None:
             await store.sync()
-        query = self._query and self._query()
+        # A query that both operations take selects the resource, such as its tenant.
+        is_shared = type(call.query) is self._query
+        query = call.query if is_shared else self._query and self._query()
         current = await self._get(replace(call, conditions=Conditions(), query=query))
         assert isinstance(current, Reply)
         call.conditions.check("resource", current.etag)

@@ -34,6 +34,17 @@ def test_a_key_cannot_be_in_a_missing_group(platform: Platform) -> None:
     platform.call_ok("DELETE", "budget-groups/team")
 
 
+def test_a_patch_changes_the_named_tenants_group(platform: Platform) -> None:
+    platform.call_ok("PUT", "tenants/patched", {})
+    platform.call_ok("PUT", "budget-groups/shared", {"day": 1, "month": 2})
+    platform.call_ok("PUT", "budget-groups/shared?tenant=patched", {"day": 3, "month": 40})
+    group = platform.call_ok("PATCH", "budget-groups/shared?tenant=patched", {"day": 5})
+    assert (group["tenant"], group["day"], group["month"]) == ("patched", 5, 40)
+    assert platform.call_ok("GET", "budget-groups/shared")["day"] == 1
+    platform.call_ok("DELETE", "budget-groups/shared")
+    platform.call_ok("DELETE", "tenants/patched")
+
+
 def test_a_group_ends_with_its_tenant(platform: Platform) -> None:
     platform.call_ok("PUT", "tenants/gone", {})
     platform.call_ok("PUT", "budget-groups/team?tenant=gone", {"day": 1})
