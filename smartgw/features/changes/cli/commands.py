@@ -22,7 +22,8 @@ from smartgw.features.rollouts.cli import ROLLOUT_OPTIONS, begin_rollout, reques
 
 APPLY_EXAMPLES = """\
 Up to 1,000 records are applied atomically. Each one replaces the entire existing record, except
-that an app keeps its state unless the file sets it.
+that an app keeps its state unless the file sets it. Divide more records among directories, and
+apply each one separately, with its own manager.
 
 For a directory, all of its .json and .toml files are applied. Preview a change with `smartgw
 diff`, and undo it with `smartgw rollback`. Zones are stored separately and cannot be rolled back.

@@ -66,6 +66,18 @@ _SECTIONS: Final = frozenset(
         "rollout",
     )
 )
+_COUNTED_SECTIONS: Final = (
+    "apps",
+    "rules",
+    "policies",
+    "enrollments",
+    "domains",
+    "zones",
+    "tenants",
+    "delete",
+)
+_MAX_RECORDS: Final = 1_000
+"""The gateways' limit for one change."""
 _YAML_KEY: Final = re.compile(r"^([\w-]+)[ \t]*:", re.MULTILINE)
 _SIGNS: Final = {"create": "+", "replace": "~", "delete": "-"}
 _MAX_LISTED_RECORDS: Final = 50
@@ -102,6 +114,7 @@ class ChangeFiles:
 
     def send(self, api: ApiClient, query: str = "", **options: object) -> Any:
         """Send the change, adding the non-empty fields in `options`. Raises CommandError."""
+        _check_size(self._document)
         document = self._document | {name: value for name, value in options.items() if value}
         default = None if "manager" in document else _default_manager(self._names)
         if document.get("prune") and "manager" not in document:
@@ -148,7 +161,8 @@ class ChangeFiles:
         for section, value in content.items():
             existing = self._document.get(section)
             if isinstance(value, dict) and isinstance(existing, dict | None):
-                self._document[section] = (existing or {}) | value
+                self._document[section] = existing = existing or {}
+                existing.update(value)
                 for name in value:
                     self._claim(f"/{section}/{name.replace('~', '~0').replace('/', '~1')}", file)
             elif (
@@ -180,6 +194,19 @@ class ChangeFiles:
         # in any one file.
         location = "/delete" if parts[1] == "delete" else pointer
         return f"{self._lines[file].locate(file, location)}: {text}"
+
+
+def _check_size(document: Mapping[str, Any]) -> None:
+    """Refuse too many records here, because a gateway may not even read so large a request."""
+    sections = (document.get(name) for name in _COUNTED_SECTIONS)
+    count = sum(len(section) for section in sections if isinstance(section, dict | list))
+    if count > _MAX_RECORDS:
+        raise CommandError(
+            f"the files have {count:,} records, but one change is atomic and can have at most "
+            f"{_MAX_RECORDS:,}. Divide the files among directories, keeping each tenant together "
+            "with its apps and rules, and run the command once for each directory. With --prune, "
+            "give each directory its own --manager, or it would delete the others' records"
+        )
 
 
 def read_references(value: Any, folder: Path) -> Any:

@@ -14,6 +14,7 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.control.health.heartbeat import GatewayReport, subject_of
+from smartgw.state.interface import MAX_CHANGE
 from tests.support.config_changes import (
     ROLLBACKS,
     apply,
@@ -101,6 +102,19 @@ def test_documented_commands_work(gateway_pair: list[Gateway], run: Run) -> None
     assert run(rollback.replace("42", generation))[0] == 0
     assert fetch_text(gateway_pair[1], "store") == "404"
     assert run(f"{diff} --exit-code")[0] == 1
+
+
+def test_too_many_records_are_refused_with_the_way_to_apply_them(run: Run) -> None:
+    Path("large").mkdir()
+    apps = {f"large{n}": {} for n in range(MAX_CHANGE)}
+    Path("large/apps.json").write_text(json.dumps({"apps": apps}))
+    assert run("diff large")[0] == 0
+    Path("large/tenants.toml").write_text("[tenants.large]\n")
+    for command in ("diff", "apply"):
+        code, text = run(f"{command} large")
+        assert code == 1
+        assert "the files have 1,001 records" in text
+        assert "run the command once for each directory" in text
 
 
 def test_invalid_change_stores_nothing(gateway_pair: list[Gateway], run: Run) -> None:
