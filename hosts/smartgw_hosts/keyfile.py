@@ -6,6 +6,7 @@ its owner can access is rejected, because the key may have leaked.
 
 import errno
 import os
+import shlex
 import stat
 from pathlib import Path
 
@@ -51,7 +52,8 @@ def generate(path: str | Path) -> Identity:
     except FileExistsError:
         raise KeyFileError(
             f"{path}: the file already exists, and a key is never overwritten",
-            f"run `smartgw debug keypairs show {path}` to print its public key (add --host, --app "
+            f"run `smartgw debug keypairs show {shlex.quote(str(path))}` to print "
+            f"its public key (add --host, --app "
             "and --cluster for its enrollment command), or choose another name to create a new key",
         ) from None
     except OSError as error:

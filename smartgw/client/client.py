@@ -7,6 +7,7 @@ import os
 import random
 import re
 import secrets
+import shlex
 import socket
 import ssl
 import sys
@@ -348,7 +349,8 @@ def _send_once(
     if answer.status == 401 and endpoint.context:
         raise CommandError(
             f"{endpoint.address} rejected the token, which may be expired or revoked; log in again "
-            f"with: smartgw login {endpoint.address} --name {endpoint.context}"
+            f"with: smartgw login {shlex.quote(endpoint.address)} --name "
+            f"{shlex.quote(endpoint.context)}"
         )
     if answer.status != 401 or endpoint.token is not None:
         return answer, None

@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
@@ -10,6 +11,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from smartgw.base.encryption import reveal
+from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.health.problems import CONFIG_REJECTED, RESTART_REQUIRED, SETTING_MISSING
@@ -44,6 +46,8 @@ _STRICTEST: Final[Mapping[str, Any]] = {
 """Replaces a policy that cannot be read, because the default or an earlier value may be weaker."""
 _log = logging.getLogger(__name__)
 
+_NAME_SETTINGS: Final = frozenset(("base_domains", "hostnames"))
+
 
 class InvalidSettings(ChangeRefused):
     """A change would store shared settings that this gateway cannot honor."""
@@ -61,7 +65,16 @@ def updated_settings(state: ConfigState, values: Mapping[str, Any]) -> SharedSet
     keys = sorted(flatten(values).keys() - current.values.keys())
     if problems := [*filter(None, (check_shared_key(settings_model(), key) for key in keys))]:
         raise InvalidSettings(problems)
-    return with_checked_grants(state, current.updated(values))
+    names = {key: _canonical_names(values[key]) for key in values.keys() & _NAME_SETTINGS}
+    return with_checked_grants(state, current.updated({**values, **names}))
+
+
+def _canonical_names(names: Any) -> Any:
+    """Return hostnames as they are stored. Validation explains a value that has no such form."""
+    if isinstance(names, list) and all(isinstance(name, str) for name in names):
+        with suppress(ValueError):
+            return [canonical_hostname(name) for name in names]
+    return names
 
 
 def restart_only_settings(model: type[BaseModel]) -> Iterator[tuple[str, ...]]:
@@ -131,7 +144,7 @@ class SettingsResolver:
     def reserved_in(self, state: ConfigState) -> Reserved:
         """Return the names that a state's settings reserve, or the active ones if invalid."""
         values = stored_settings(state).values
-        names = {key: values[key] for key in values.keys() & {"base_domains", "hostnames"}}
+        names = {key: values[key] for key in values.keys() & _NAME_SETTINGS}
         try:
             return reserved_names(combine(self.machine, names, partial(self._reveal, state)))
         except ConfigError:

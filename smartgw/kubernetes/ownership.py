@@ -6,6 +6,7 @@ wait for that: a holder adds its new guards to the stored routes at once.
 """
 
 import re
+import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -222,7 +223,7 @@ def conflict_cause(wanted: DesiredApp, stored: StoredApp, holder: str) -> str:
     if stored.served is None:
         return (
             f"the app {app_id} was not created by a controller; remove it with: smartgw apps "
-            f"delete {app_id}"
+            f"delete {shlex.quote(app_id)}"
         )
     if not _same_tenant(wanted, stored):
         return f"the app {app_id} belongs to another tenant; use the same --tenant in all clusters"

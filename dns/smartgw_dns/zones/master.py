@@ -6,7 +6,7 @@ dnspython parses the tokens and the rdata.
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import dns.exception
@@ -16,6 +16,7 @@ import dns.rdata
 import dns.tokenizer
 import dns.ttl
 
+from smartgw_dns.public_suffixes import has_public_suffix
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.edits import (
     MAX_RRSET_BYTES,
@@ -28,8 +29,10 @@ from smartgw_dns.zones.edits import (
 )
 from smartgw_dns.zones.records import (
     ASCII_NAMES,
+    FOREIGN_COMMENTS,
     GATEWAY_MODES,
     MAX_TTL,
+    NOT_A_COMMENT,
     TEXT_TYPES,
     RecordRefused,
     distinct,
@@ -76,7 +79,8 @@ _COUNTER = re.compile(
     r"(?P<malformed>\{))?",
     re.DOTALL,
 )
-_TOP_LEVEL_DOMAIN = re.compile(r"\.(?:[a-z]{2}|com|net|org|info|biz|app|dev|cloud)\Z")
+_MAX_ERRORS = 100
+_UNESCAPED_AT = re.compile(r"(?<!\\)@")
 _NEXT_TAG = re.compile(r"\s?[a-z]{1,6}=")  # what follows a `;` in DKIM and DMARC records
 # In a comment. Cloudflare lists its tags after `cf_tags=`, separated by commas.
 _PROVIDER_FEATURE = re.compile(r"(?<=[=,])cf-proxied:true|AWS routing=")
@@ -97,6 +101,14 @@ class MasterRefused(ValueError):
         self.line = line
         self.rule = rule
 
+    @classmethod
+    def together(cls, errors: Sequence["MasterRefused"]) -> "MasterRefused":
+        """Return one error whose message has a line for each of several, in the file's order."""
+        first, *others = sorted(errors, key=lambda error: (not error.line, error.line))
+        combined = cls(first.line, "", first.rule)
+        combined.args = ("\n".join(map(str, (first, *others))),)
+        return combined
+
 
 OnProgress = Callable[[int, int], None]
 """Receives the number of records so far and the bytes of their names and data. May raise."""
@@ -112,17 +124,23 @@ def read(text: str, origin: bytes | None = None, on_progress: OnProgress | None 
     _check_generated_total(text)
     reader = _Reader(text, origin, on_progress)
     changes = reader.changes()
+    errors = reader.errors
     if reader.zone is None:
-        raise MasterRefused(0, "the file has no record", ZoneRule.SOA_MISSING)
+        empty = MasterRefused(0, "the file has no record", ZoneRule.SOA_MISSING)
+        raise MasterRefused.together(errors or [empty])
     try:
         zone = build(reader.zone, changes)
     except EditRefused as error:
         missing = error.rule in (ZoneRule.SOA_MISSING, ZoneRule.NS_MISSING)
         hint = "; add one to the file" if missing else ""
-        raise MasterRefused(0, f"{error}{hint}", error.rule) from error
+        # The record that seems to be missing may be on a line with an error.
+        whole = MasterRefused(0, f"{error}{hint}", error.rule)
+        raise MasterRefused.together(errors or [whole]) from error
     for line, name, wire in reader.tok.ambiguous:
-        if not _exists(zone, wire.lower()):
-            raise MasterRefused(line, _missing_dot(name, wire))
+        if len(errors) < _MAX_ERRORS and not _exists(zone, wire.lower()):
+            errors.append(MasterRefused(line, _missing_dot(name, wire)))
+    if errors:
+        raise MasterRefused.together(errors)
     return zone
 
 
@@ -167,6 +185,8 @@ def write(zone: Zone) -> Iterator[str]:
             # In relative form, this name would be mistaken for an absolute name that lacks its
             # trailing dot.
             owner = name.to_text()
+        if owner.startswith(FOREIGN_COMMENTS):
+            owner = f"\\{ord(owner[0]):03}{owner[1:]}"
         # The SOA comes first in a file (RFC 1035 5.2).
         for rrset in sorted(entry.rrsets, key=lambda r: r.rdtype != SOA):
             head = f"{owner} {rrset.ttl} IN {type_text(rrset.rdtype)}"
@@ -216,13 +236,16 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
     dnspython collects all tokens first, which takes gigabytes for 32 MiB of one-letter tokens.
 
     Attributes:
+        report: records an error after which the entry can still be read.
         count: the number of tokens in the current entry.
         rdata_line: the first line of the record whose rdata is being parsed, otherwise 0.
         ambiguous: the line, text and wire format of relative names in rdata that look absolute.
     """
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, report: Callable[[str], None]) -> None:
         super().__init__(text, idna_codec=ASCII_NAMES)
+        self.report = report
+        self._has_ended = False
         self.count = 0
         self.rdata_line = 0
         self.ambiguous: list[tuple[int, str, bytes]] = []
@@ -234,6 +257,10 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
         relativize: bool = False,
         relativize_to: dns.name.Name | None = None,
     ) -> dns.name.Name:
+        if token.value.endswith(".@") and origin is not None:  # GoDaddy's names for SRV records
+            token = dns.tokenizer.Token(token.ttype, token.value[:-1] + str(origin).lstrip("."))
+        if token.value != "@" and _UNESCAPED_AT.search(token.value):
+            raise ValueError(f"{token.value} has an @; write a dot instead, also in a mailbox")
         name = super().as_name(token, origin, relativize, relativize_to)
         text = token.value.lower()
         if text.partition(".")[0] == "\\052":
@@ -241,8 +268,9 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
         if "." not in text or text.endswith(".") or origin in (None, dns.name.root):
             return name
         if f".{text}.".endswith(f".{origin}".lower()):
-            raise ValueError(_missing_dot(token.value, wire_of(name)))
-        if self.rdata_line and _TOP_LEVEL_DOMAIN.search(text):
+            self.report(_missing_dot(token.value, wire_of(name)))
+            return dns.name.from_text(token.value, idna_codec=ASCII_NAMES)
+        if self.rdata_line and has_public_suffix(text):
             self.ambiguous.append((self.rdata_line, token.value, wire_of(name)))
         return name
 
@@ -250,14 +278,25 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
         self.count += 1
         if self.count > _MAX_TOKENS:
             raise ValueError(f"more than {_MAX_TOKENS} words")
-        return super().get(want_leading, want_comment)
+        token = super().get(want_leading, want_comment)
+        self._has_ended = token.is_eol_or_eof()
+        if token.is_identifier() and token.value in FOREIGN_COMMENTS:
+            raise ValueError(NOT_A_COMMENT)
+        return token
+
+    def skip_entry(self) -> None:
+        """Continue after an entry that has an error. Raises if its end cannot be found."""
+        self.rdata_line = 0
+        while self.ungotten_token is not None or not self._has_ended:
+            self._has_ended = super().get().is_eol_or_eof()
 
 
 class _Reader:
     """Parses one file. For the arguments, see `read`."""
 
     def __init__(self, text: str, origin: bytes | None, on_progress: OnProgress | None) -> None:
-        self.tok = _Tokenizer(text)
+        self.tok = _Tokenizer(text, self._report)
+        self.errors: list[MasterRefused] = []
         self.on_progress = on_progress
         self.from_cloudflare = any(marker in text for marker in _CLOUDFLARE_MARKERS)
         self.zone = origin
@@ -274,15 +313,39 @@ class _Reader:
         self.sizes: dict[tuple[bytes, int], int] = {}
 
     def changes(self) -> Iterator[Change]:
-        """Parse everything. Return the changes that create the zone."""
-        try:
-            while self._entry():
-                pass
-        except MasterRefused:
-            raise
-        except (RecordRefused, dns.exception.DNSException, ValueError) as error:
-            raise self._error(str(error) or type(error).__name__) from error
+        """Parse everything, collecting `errors`. Return the changes that create the zone."""
+        has_more = True
+        while has_more and len(self.errors) < _MAX_ERRORS:
+            try:
+                has_more = self._entry()
+            except MasterRefused as error:
+                self.errors.append(error)
+                has_more = self._recover()
+            except (RecordRefused, dns.exception.DNSException, ValueError) as error:
+                self._report(str(error) or type(error).__name__)
+                has_more = self._recover()
+        if len(self.errors) >= _MAX_ERRORS:
+            self.errors.append(MasterRefused(0, f"the check stopped at line {self.line}"))
         return self._drain_changes()
+
+    def _report(self, message: str) -> None:
+        self.errors.append(self._error(message))
+
+    def _recover(self) -> bool:
+        """Move past the entry that failed, and return whether the rest is worth reading."""
+        is_over_limit = (
+            self.tok.count > _MAX_TOKENS
+            or self.records > MAX_ZONE_RECORDS
+            or self.generated > MAX_GENERATED_RECORDS
+            or self.generated_text > MAX_GENERATED_CHARS
+        )
+        if is_over_limit or self.zone is None or self.tok.quoting:
+            return False
+        try:
+            self.tok.skip_entry()
+        except dns.exception.DNSException:
+            return False
+        return not self.tok.eof
 
     def _drain_changes(self) -> Iterator[Change]:
         while self.sets:
@@ -301,9 +364,11 @@ class _Reader:
     def _entry(self) -> bool:
         """Parse one entry. Return False at the end of the file."""
         self.tok.count = 0
-        token = self.tok.get(want_leading=True)
-        # The tokenizer counts a newline as soon as it peeks at it.
-        self.line = self.tok.line_number - (self.tok.ungotten_char == "\n")
+        try:
+            token = self.tok.get(want_leading=True)
+        finally:
+            # The tokenizer counts a newline as soon as it peeks at it.
+            self.line = self.tok.line_number - (self.tok.ungotten_char == "\n")
         if token.is_whitespace():
             token = self.tok.get()
             if not token.is_eol_or_eof():
@@ -312,6 +377,8 @@ class _Reader:
             return False
         elif token.value.startswith("$") and token.is_identifier():
             self._directive(token.value.upper())
+        elif token.value.startswith(FOREIGN_COMMENTS):
+            raise self._error(NOT_A_COMMENT)
         elif not token.is_eol():
             self.owner = wire_of(self._name(token))
             self._record(self.tok.get())
@@ -339,7 +406,7 @@ class _Reader:
 
     def _ttl(self, text: str) -> int:
         if text == "1" and self.from_cloudflare:
-            raise self._error('a TTL of 1 means "automatic" only at Cloudflare; write 300 or 1s')
+            self._report('a TTL of 1 means "automatic" only at Cloudflare; write 300 or 1s')
         ttl = dns.ttl.from_text(text)
         if ttl > MAX_TTL:
             raise self._error(f"the TTL is longer than {MAX_TTL} s (RFC 2181 8)")
@@ -377,7 +444,7 @@ class _Reader:
             cause = str(error) or type(error).__name__
             raise self._error(f"invalid {type_text(rdtype)} rdata: {cause}") from error
         if feature := _PROVIDER_FEATURE.search(parsed.rdcomment or ""):
-            raise self._error(
+            self._report(
                 f"the comment {feature[0]} asks for a DNS provider's proxy or routing policy; "
                 "delete the comment to serve the record as it is"
             )

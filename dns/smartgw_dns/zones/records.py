@@ -41,6 +41,9 @@ DNSSEC_TYPES: Final = frozenset(
 _PROVIDER_ALIASES: Final = frozenset(("ALIAS", "ANAME", "AWS", "AZURE"))
 _GENERIC: Final = r"\#"
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
+_CURLY_QUOTES: Final = ("\u201c", "\u201d", "\u201e", "\u2018")
+FOREIGN_COMMENTS: Final = ("#", "//")
+NOT_A_COMMENT: Final = "comments begin with ; and not with # or //"
 _SPECIAL_CHARS: Final = re.compile('[";]')
 
 
@@ -70,11 +73,20 @@ def strings(tok: dns.tokenizer.Tokenizer) -> Strings | None:
     found, quoted = [], False
     while not token.is_eol_or_eof():
         quoted = quoted or token.is_quoted_string()
+        _check_string(token)
         found.append(token.unescape_to_bytes().value)
         token = tok.get()
     if not found:
         raise dns.exception.UnexpectedEnd
     return Strings(tuple(found), quoted, token.comment)
+
+
+def _check_string(token: dns.tokenizer.Token) -> None:
+    """Refuse what was not meant as part of the text, such as a word processor's quotes."""
+    if token.value.startswith(_CURLY_QUOTES):
+        raise ValueError('replace the curly quotes with straight ones, as in "text"')
+    if token.is_identifier() and token.value.startswith(FOREIGN_COMMENTS):
+        raise ValueError(NOT_A_COMMENT)
 
 
 def text_rdata(rdtype: int, found: Strings) -> dns.rdata.Rdata:

@@ -26,7 +26,7 @@ _FORBIDDEN = (
     (re.compile(r"\?"), "has a query"),
     (re.compile(r"#"), "has a fragment"),
     (re.compile(r"\\"), "has a backslash"),
-    (re.compile(r"//\[[^:]*\]"), "has an invalid IPv6 address in brackets"),
+    (re.compile(r"//\[[^:\]]+\]"), "has an invalid IPv6 address in brackets"),
     (re.compile(r":0[0-9]*/?\Z"), "has a port that must be 1 to 65535, without leading zeros"),
 )
 _URL = re.compile(

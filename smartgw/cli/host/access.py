@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -96,7 +97,10 @@ def describe(app: str, level: str, address: object) -> str:
     """Return a sentence with an app's local address, and with who can reach the app."""
     name = ascii(app)[1:-1]
     if level == UNKNOWN:
-        return f'App "{name}" serves {address}. To see who can reach it: smartgw apps show {name}'
+        return (
+            f'App "{name}" serves {address}. To see who can reach it: smartgw apps '
+            f"show {shlex.quote(name)}"
+        )
     warning = ": anyone can reach it" if level == "public" else ""
     return f'App "{name}" serves {address} and is {level.replace("_", " ")}{warning}.'
 
@@ -119,7 +123,7 @@ async def report_started(host: Host, url: str) -> None:
             "%s is ready and has no public URL, as expected for an internal app such as a "
             "catalog's deployment. If it should be public but has no hostname, run: %s",
             name,
-            f"smartgw apps set {name} --label NAME",
+            f"smartgw apps set {shlex.quote(name)} --label NAME",
         )
 
 

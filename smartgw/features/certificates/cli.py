@@ -3,12 +3,12 @@
 import argparse
 import errno
 import shlex
-import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from smartgw.base.documents import load_toml
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.client.client import LONG_TIMEOUT, ApiClient, action, connect, segment
 from smartgw.client.edits import edited_list, remove_option
@@ -39,7 +39,10 @@ _PATH = "/api/v3/certificates"
 
 def _renew(args: argparse.Namespace) -> int:
     connect(args).post(f"{_PATH}/{segment(args.name)}/renew")
-    text = f"Renewal requested. To check its progress, run: smartgw certs show {args.name}"
+    text = (
+        f"Renewal requested. To check its progress, run: smartgw certs show "
+        f"{shlex.quote(args.name)}"
+    )
     return print_result(args, {"name": args.name, "action": "renew"}, [text])
 
 
@@ -124,7 +127,10 @@ def _run_dns_provider(args: argparse.Namespace) -> int:
     elif args.provider and args.credentials and not args.remove:
         credentials = read_dns_credentials(args.credentials)
         set_dns_provider(connect(args), args.name, args.provider, credentials)
-        text = f"Stored the credentials. To follow the order, run: smartgw certs show {args.name}"
+        text = (
+            f"Stored the credentials. To follow the order, run: smartgw certs show "
+            f"{shlex.quote(args.name)}"
+        )
     else:
         raise CommandError("pass either --provider NAME and --credentials FILE, or --remove")
     return print_result(args, {"name": args.name, "provider": args.provider}, [text])
@@ -133,7 +139,7 @@ def _run_dns_provider(args: argparse.Namespace) -> int:
 def read_dns_credentials(path: Path) -> dict[str, str]:
     """Read a DNS provider's options from a TOML file. Raises CommandError."""
     try:
-        fields = tomllib.loads(read_file(path))
+        fields = load_toml(read_file(path))
     except ValueError:
         fields = {}  # the parser's message could quote a secret
     if not fields or not all(isinstance(value, str) for value in fields.values()):

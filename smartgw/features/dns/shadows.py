@@ -1,6 +1,7 @@
 """Finds DNS records that hide an app's hostname from the wildcard of a base domain."""
 
 import asyncio
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -51,7 +52,7 @@ class ShadowMonitor:
                     "record": f"its {', '.join(types)} record" if types else "a name below it",
                     "zone": base,
                     "app": app_id,
-                    "next": f"smartgw zones delete {base} {label} {types[0]}"
+                    "next": f"smartgw zones delete {base} {shlex.quote(label)} {types[0]}"
                     if types
                     else f"smartgw zones show {base}",
                 }

@@ -176,7 +176,7 @@ def _app_of(api: ApiClient, domain: str) -> str:
     if not live:
         raise CommandError(
             f"no app claims {domain}; see `smartgw apps` for the apps' own hostnames, or to add "
-            f"it, run: smartgw domains create {domain} --app APP"
+            f"it, run: smartgw domains create {shlex.quote(domain)} --app APP"
         )
     if len(live) > 1:
         apps = ", ".join(claim["app_id"] for claim in live)
@@ -192,7 +192,7 @@ def _add(args: argparse.Namespace) -> int:
     app = api.request("GET", f"/api/v3/apps/{segment(args.app)}")
     if app.status == 404:
         hint = suggestion(args.app, api.names("unknown_app"))
-        hint = hint or f"; to create it, run: smartgw apps create {args.app}"
+        hint = hint or f"; to create it, run: smartgw apps create {shlex.quote(args.app)}"
         raise CommandError(f"there is no app {args.app}{hint}")
     body = {"from": args.source, "labels": dict(args.label) if args.label else None}
     query = "?force=true" if args.force else ""
@@ -329,15 +329,17 @@ def _status_lines(claim: Item) -> Iterator[str]:
     # The status is written for the domain's owner, so it has no commands.
     domain, app = shlex.quote(claim["domain"]), shlex.quote(claim["app_id"])
     if source := claim.get("movable_from"):
-        move = f"smartgw domains create {domain} --app {app} --from {shlex.quote(source)}"
+        move = (
+            f"smartgw domains create {shlex.quote(domain)} --app {app} --from {shlex.quote(source)}"
+        )
         yield f"  App {source} serves the domain. To move it, run: {move}"
     elif status["reason"] == "domain_paused":
-        yield f"  To serve it, run: smartgw domains resume {domain} --app {app}"
+        yield f"  To serve it, run: smartgw domains resume {shlex.quote(domain)} --app {app}"
     elif status["reason"] in get_args(AppReason):
         yield f"  For details, run: smartgw apps show {app}"
     elif status["reason"] in get_args(CertificateReason):
         if status["reason"] != "certificate_pending":
-            yield f"  For details, run: smartgw certs show {domain}"
+            yield f"  For details, run: smartgw certs show {shlex.quote(domain)}"
     elif any(check["reason"] == "gateway_resolver" for check in claim["checks"].values()):
         yield "  For details, run: smartgw status"
 

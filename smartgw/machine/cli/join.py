@@ -7,6 +7,7 @@ the installation, and because it saves the membership last.
 
 import argparse
 import os
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -212,7 +213,7 @@ def _resume(
         return None
     machine_id, membership = saved
     machine = MembershipOverrides(directory).with_addresses(membership).machine(machine_id)
-    start_over = f"run `smartgw gateways leave --dir {directory.root}` first"
+    start_over = f"run `smartgw gateways leave --dir {shlex.quote(str(directory.root))}` first"
     if read_departure(directory) in (Departure.OUTDATED, Departure.COPY):
         raise CommandError(explain_departure(directory))
     if machine is None or machine.state in ("leaving", "removed"):

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import shlex
 import sys
 from contextlib import suppress
 from dataclasses import asdict
@@ -70,7 +71,7 @@ def confirm(args: argparse.Namespace, directory: MachineDirectory) -> None:
     ]
     lines += (
         f'It no longer serves "{host.app}". Once that app\'s data is up to date, run: '
-        f"smartgw init --app {host.app}={host.url}"
+        f"smartgw init --app {shlex.quote(host.app)}={host.url}"
         for host in LocalHost.load_all(directory).values()
     )
     report(lines, sys.stderr)

@@ -136,7 +136,8 @@ def connect_app(
     elif host is not None and not exists:
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback "
-            f"GENERATION` (see `smartgw history {app.name}`), or create it again with `smartgw "
+            f"GENERATION` (see `smartgw history {shlex.quote(app.name)}`), or "
+            f"create it again with `smartgw "
             f"apps create {app.name}` (add --policy NAME to keep it private) and repeat this "
             "command while the gateway is running"
         )
@@ -161,7 +162,8 @@ def connect_app(
         elif tenant := api.get(path)["tenant"]:
             _warn(
                 f"{app.name} was not connected, because it belongs to tenant {tenant}; choose "
-                f"another name, or connect it with `smartgw invite host --app {app.name}`"
+                f"another name, or connect it with `smartgw invite host --app "
+                f"{shlex.quote(app.name)}`"
             )
             return []
         host = None
@@ -188,7 +190,7 @@ def _sites(
     if missing := [name for name in app.hostnames if name not in served]:
         _warn(
             f"{app.name} was set up earlier, so {', '.join(missing)} was not added; run: "
-            f"smartgw apps set {app.name} --hostnames {shlex.join(missing)}"
+            f"smartgw apps set {shlex.quote(app.name)} --hostnames {shlex.join(missing)}"
         )
     return [
         Site(app=app, host_id=host.id, hostname=name, url=https_url(name, machine), access=access)
@@ -267,7 +269,9 @@ def watch(
             with suppress(CommandError):  # the gateway is restarting, or has yet to see the host
                 problem = _diagnose(api, site)
             if problem == "" and not reported and time.monotonic() > deadline:
-                problem = f"{site.url} is not served yet; run `smartgw explain {site.url}`"
+                problem = (
+                    f"{site.url} is not served yet; run `smartgw explain {shlex.quote(site.url)}`"
+                )
             if problem is None:
                 del pending[site]
                 if print_urls:

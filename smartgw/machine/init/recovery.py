@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import shlex
 import subprocess
 import sys
 import time
@@ -164,7 +165,7 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
     for app in sorted(source.local_apps - given_apps):
         print(
             f"The host of {app} ran on a lost machine. To serve the app from this machine, use: "
-            f"smartgw init --domain {source.installation.domain} --app {app}=URL",
+            f"smartgw init --domain {source.installation.domain} --app {shlex.quote(app)}=URL",
             file=sys.stderr,
         )
     for cluster in source.secrets:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 import secrets
+import shlex
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -172,7 +173,10 @@ def _store_policy(api: ApiEndpoint, path: Path, previous_text: str | None) -> st
         if response.status not in (200, 201):
             message = f"{path}: {response.error}"
             if response.detail("reason") == "needs_force":
-                message += f"; run: smartgw policies set {name} --tenant {tenant} -f {path} --force"
+                message += (
+                    f"; run: smartgw policies set {name} --tenant {tenant} -f "
+                    f"{shlex.quote(str(path))} --force"
+                )
             raise CommandError(message)
     return text
 

@@ -38,6 +38,7 @@ from smartgw.routing.rules.paths import PathPattern, has_dots, segments_of
 from smartgw.routing.rules.plugin_entry import PluginEntry, check_policy_name
 from smartgw.routing.rules.regex import MAX_LENGTH, MAX_REGEXES, Regex
 from smartgw_hosts.http.syntax import is_token, normalize_header_name
+from smartgw_hosts.protocol.addresses import split_url
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, MAX_PATH_LENGTH, check_app_id, check_path
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header, read_pinned_key
 
@@ -50,9 +51,7 @@ _MAX_PATTERN = 64
 
 _KINDS = ("hosts", "app", "urls", "status")
 _SPLITS = ("callers", "requests")
-_URL = re.compile(
-    r"(https?)://(\[[0-9A-Fa-f:.]+\]|[^/?#@:\[\]\\\s]+)(?::([0-9]{1,5}))?((?:/[^/?#\\\s]+)*)/?\Z"
-)
+_BASE_PATH = re.compile(r"((?:/[^/?#\\]+)*)/?")
 _CERTIFICATES = re.compile(
     r"\s*(?:-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----\s*)+", re.ASCII
 )
@@ -150,18 +149,16 @@ def read_url(text: str, label: Callable[[str], str]) -> UpstreamUrl:
     """Parse a URL. Raises ValueError describing the problem and how to fix it."""
     if "@" in text.partition("://")[2].partition("/")[0]:
         raise ValueError("must not contain a user name or password; store them as a secret")
-    found = _URL.match(text)
-    plain = text.isascii() and text.isprintable()
-    if found is None or not plain or has_dots(segments_of(found[4].encode())):
+    url = split_url(text)
+    found = _BASE_PATH.fullmatch(url.path) if url else None
+    if url is None or found is None or has_dots(segments_of(found[1].encode())):
         raise ValueError("must be a URL such as https://legacy.example.com:8443/v1")
-    https, host, port = found[1] == "https", found[2], int(found[3] or 0)
-    if found[3] and not 0 < port < 65_536:
-        raise ValueError(f"{port} is not a valid port; expected 1 to 65535")
-    if host[0] == "[":
-        host = host[1:-1].lower()
-    else:
+    if not url.has_valid_port:
+        raise ValueError(f"{url.port} is not a valid port; expected 1 to 65535")
+    host = url.host
+    if ":" not in host:
         host = ".".join(map(label, host.removesuffix(".").split(".")))
-    return UpstreamUrl(https, host, port or (443 if https else 80), found[4])
+    return UpstreamUrl(url.scheme == "https", host, url.port, found[1])
 
 
 MAX_BYTES: Final = 262_144

@@ -7,6 +7,7 @@ its digest, because plugin settings can contain secrets.
 import json
 import logging
 import secrets
+import shlex
 import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -387,10 +388,11 @@ def read_body(
         fix = "split it, or send it as JSON" if is_toml else "split it"
         raise BadBody(("", f"has too many values for this gateway's memory; {fix}"))
     try:
-        value = parse_object(_as_json(call.body.decode()) if is_toml else call.body)
+        text = call.body.decode("utf-8-sig")
+        value = parse_object(_as_json(text) if is_toml else text.encode())
         return value, read(value)
     except RulesRefused as refused:
-        raise _bad_rules_error(*_with_lines(refused.faults, call.body.decode())) from None
+        raise _bad_rules_error(*_with_lines(refused.faults, text)) from None
     except ValueError as error:
         raise BadBody(
             ("", f"is not {'valid TOML' if is_toml else 'a valid JSON object'}: {error}")
@@ -432,7 +434,7 @@ def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
         raise newer_version(f"app {app_id}")
     app = get_app(desired, app_id)
     if app is None:
-        message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"
+        message = f"app {app_id} is not registered; run `smartgw apps create {shlex.quote(app_id)}`"
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:

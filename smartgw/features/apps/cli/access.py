@@ -117,7 +117,7 @@ def prepared_policy(
             f"smartgw policies create POLICY{tenant_option} --user {shlex.quote(user)}"
         ) from None
     path += f"?{urlencode({'tenant': tenant})}" if tenant else ""
-    command = f"smartgw policies set {app_id}{tenant_option} --user NAME"
+    command = f"smartgw policies set {shlex.quote(app_id)}{tenant_option} --user NAME"
     current = api.request("GET", path)
     if current.status == 404:
         plugins = [{"sign_in": {"users": {user: read_hash(user)}}}]
@@ -155,7 +155,7 @@ def attach_policy(
     if app["policy"] not in (None, app_id if user_of(policy) else policy):
         raise CommandError(
             f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
-            f"smartgw apps set {app_id} --policy {shlex.quote(policy)}"
+            f"smartgw apps set {shlex.quote(app_id)} --policy {shlex.quote(policy)}"
         )
     with prepared_policy(api, policy, app_id, tenant=app["tenant"], read_hash=read_hash) as name:
         if app["policy"] is None:

@@ -2,6 +2,7 @@
 
 import argparse
 import re
+import shlex
 from contextlib import ExitStack
 from functools import cache
 from typing import Any
@@ -109,7 +110,7 @@ def _show(args: argparse.Namespace) -> int:
         "hostnames": app["served"],
         "owner": live["owner"] or app["owner"],
         "models": app["catalog"] and list(app["catalog"]["models"]),
-        "rules": rules and f"{routes}: smartgw apps rules show {args.name}",
+        "rules": rules and f"{routes}: smartgw apps rules show {shlex.quote(args.name)}",
     }
     shown = {name: value for name, value in facts.items() if value} | _changed_settings(app)
     if "max_body" in shown:
@@ -179,7 +180,9 @@ def _write(args: argparse.Namespace) -> int:
     if app["status"]["reason"] in ("tenant_suspended", "app_moving"):
         lines.append(app["status"]["message"])
     if args.action == "create":
-        lines.append(f"To connect its server, run: smartgw invite host --app {args.name}")
+        lines.append(
+            f"To connect its server, run: smartgw invite host --app {shlex.quote(args.name)}"
+        )
     return print_write_result(args, app, lines)
 
 

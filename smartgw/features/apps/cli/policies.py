@@ -215,7 +215,7 @@ def _set(args: argparse.Namespace) -> int:
     response = api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
     result = api.result(response)
     if not old:
-        hint = f"To use it, run: smartgw apps set APP --policy {args.name}"
+        hint = f"To use it, run: smartgw apps set APP --policy {shlex.quote(args.name)}"
         lines = [f"Created policy {args.name}. {hint}", *changes[-1:]]
     elif old == document["plugins"]:
         lines = [f"Policy {args.name} is unchanged.", *changes]

@@ -58,7 +58,7 @@ def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:
             return ""  # Requiring keys would lock out the people whom the app's guards admit.
         return (
             f"anyone can call app {app_id} without a key; to require one, set its callers to keys: "
-            f"smartgw apps set {app_id} --callers keys"
+            f"smartgw apps set {shlex.quote(app_id)} --callers keys"
         )
     return "" if access.keys else f"app {app_id} does not accept keys; add keys to its callers"
 

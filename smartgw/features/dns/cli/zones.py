@@ -17,7 +17,7 @@ from smartgw.client.names import already_exists
 from smartgw.client.output import (
     print_lines,
     print_result,
-    sanitize,
+    report,
     table,
 )
 from smartgw.client.parser import Command, argument
@@ -102,11 +102,13 @@ class ZoneFile:
         self.zone = infer_origin(path, text) if zone is None else zone
 
     def locate(self, error: str) -> str:
-        """Prefix an API error with the file's path and the line number, if it has one."""
-        match = re.match(r"line (\d+): ", error)
-        if match is None:
-            return f"{self.path}: {error}"
-        return f"{self.path}:{match[1]}: {error[match.end() :]}"
+        """Prefix each line of an API error with the file's path and its line number, if any."""
+        return re.sub(
+            r"^(?:line (\d+): )?",
+            lambda match: f"{self.path}:{match[1]}: " if match[1] else f"{self.path}: ",
+            error,
+            flags=re.MULTILINE,
+        )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -221,11 +223,16 @@ def _import(args: argparse.Namespace) -> int:
     paths = list(_files(args.files))
     if args.zone is not None and len(paths) != 1:
         raise CommandError("--zone can be used only with a single file")
-    files = [ZoneFile(path, args.zone) for path in paths]
     results: list[dict[str, Any]] = []
     rejected = 0
     last_progress = time.monotonic()
-    for number, file in enumerate(files, 1):
+    for number, path in enumerate(paths, 1):
+        try:
+            file = ZoneFile(path, args.zone)
+        except CommandError as error:
+            rejected += 1
+            report([str(error)], sys.stderr)
+            continue
         answer = _send_file(api, file, _query(args))
         while answer.status == 429:
             # Services are rate limited, so wait and retry.
@@ -235,31 +242,31 @@ def _import(args: argparse.Namespace) -> int:
             results.append(answer.body)
         elif answer.status in (400, 409, 413):
             rejected += 1
-            print(sanitize(file.locate(answer.error)), file=sys.stderr)
+            report(file.locate(answer.error).split("\n"), sys.stderr)
         else:
             try:
                 response_body(answer)
             except CommandError as error:
-                progress = f" ({len(results)} of {len(files)} imported)" if len(files) > 1 else ""
+                progress = f" ({len(results)} of {len(paths)} imported)" if len(paths) > 1 else ""
                 raise CommandError(f"{file.path}: {error}{progress}") from None
-        if len(files) > 1 and time.monotonic() > last_progress + PROGRESS_SECONDS:
+        if len(paths) > 1 and time.monotonic() > last_progress + PROGRESS_SECONDS:
             last_progress = time.monotonic()
-            print(f"  {number:,} of {len(files):,} zones", file=sys.stderr, flush=True)
-    if len(files) > 1 and not args.json:
+            print(f"  {number:,} of {len(paths):,} zones", file=sys.stderr, flush=True)
+    if len(paths) > 1 and not args.json:
         records = sum(item["records"] for item in results)
         summary = f"{pluralize(len(results), 'zone')} with {pluralize(records, 'record')}"
         print_lines(
             [f"{'Would import' if args.dry_run else 'Imported'} {summary}, {rejected:,} rejected"]
         )
     elif results:
-        print_result(args, results[0] if len(files) == 1 else {"zones": results}, _effects(results))
+        print_result(args, results[0] if len(paths) == 1 else {"zones": results}, _effects(results))
     return 1 if rejected else 0
 
 
 def _files(paths: Iterable[Path]) -> Iterator[Path]:
     for path in paths:
         if path.is_dir():
-            yield from sorted(item for item in path.iterdir() if item.is_file())
+            yield from sorted(item for item in path.glob("[!.]*") if item.is_file())
         else:
             yield path
 
@@ -326,7 +333,15 @@ def _rrset_path(args: argparse.Namespace) -> str:
 def _absolute(name: str, zone: str) -> str:
     if name == "@":
         return _dotted(zone)
-    return name if name.endswith(".") else f"{_dotted(name)}{_dotted(zone).lstrip('.')}"
+    if name.endswith("."):
+        return name
+    absolute = f"{_dotted(name.removesuffix('.@'))}{_dotted(zone).lstrip('.')}"
+    if f".{name}.".lower().endswith(f".{_dotted(zone)}".lower()):
+        raise CommandError(
+            f"{name} has no trailing dot, so it means {absolute}; "
+            f"write {name}. or spell out the full name"
+        )
+    return absolute
 
 
 def _dotted(name: str) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from enum import StrEnum
@@ -111,7 +112,7 @@ def read_departure(directory: MachineDirectory) -> Departure | None:
 def explain_departure(directory: MachineDirectory) -> str:
     """Say why a machine has stopped for good, and how it can join again."""
     reason = read_departure(directory)
-    leave = f"smartgw gateways leave --dir {directory.root}"
+    leave = f"smartgw gateways leave --dir {shlex.quote(str(directory.root))}"
     if reason is Departure.DELETED:
         return (
             "this machine's installation was deleted. To start a new one, run `smartgw init`. If "
@@ -133,7 +134,9 @@ def explain_departure(directory: MachineDirectory) -> str:
             "To bring it back, run `smartgw invite gateway` on another gateway, and paste its line "
             f"here. If {directory.root} still has data, you can delete it with `{leave}`"
         )
-    join = f"smartgw join TOKEN --cluster {machine.cluster} --dir {directory.root}"
+    join = (
+        f"smartgw join TOKEN --cluster {machine.cluster} --dir {shlex.quote(str(directory.root))}"
+    )
     if reason is Departure.COPY:
         return (
             f"this machine has stopped because its disk is a copy of {machine.id}, which is "

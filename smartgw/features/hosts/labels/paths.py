@@ -5,6 +5,7 @@ Safety does not depend on when a route is stored, because a container with a pat
 from an upstream that names both its path and its policy.
 """
 
+import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
@@ -199,7 +200,9 @@ class _Routes:
 
     def _add(self, route: LabeledPath, agent: Agent) -> str:
         """Add a route, or return why that is not possible."""
-        reset = f"or rebuild the routes with: smartgw apps rules delete {self.app.app_id}"
+        reset = (
+            f"or rebuild the routes with: smartgw apps rules delete {shlex.quote(self.app.app_id)}"
+        )
         if not route.path:
             return f"/ has its own containers; add the label, {reset}" if "/" in self.paths else ""
         held = self.paths.get(route.path)

@@ -3,6 +3,7 @@
 Containers are not part of the shared state, so a write is needed only when labels change.
 """
 
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
@@ -227,7 +228,7 @@ def _hostname_error(
     if policy.reserved.has_hostname(hostname):
         if policy.reserved.is_apex(hostname):
             return (
-                f"a label cannot claim a base domain; run: smartgw apps set {app_id} "
+                f"a label cannot claim a base domain; run: smartgw apps set {shlex.quote(app_id)} "
                 f"--hostnames {hostname}"
             )
         return (

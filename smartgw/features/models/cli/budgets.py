@@ -1,6 +1,7 @@
 """`smartgw budgets`: shows remaining budgets, and manages budget groups."""
 
 import argparse
+import shlex
 from functools import partial
 from typing import Final
 from urllib.parse import urlencode
@@ -86,7 +87,8 @@ def _set(args: argparse.Namespace) -> int:
     response = _GROUPS.write(args, partial(changed_fields, _OPTIONS, args), path=_path(args))
     group = response_body(response, (200, 201))
     hint = (
-        f"It limits only its keys. To add one: smartgw api-keys set KEY --budget-group {args.name}"
+        f"It limits only its keys. To add one: smartgw api-keys set KEY "
+        f"--budget-group {shlex.quote(args.name)}"
     )
     return print_result(args, group, response.changes or [*_GROUPS.details(group), hint])
 

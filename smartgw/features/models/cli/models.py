@@ -4,6 +4,7 @@ import argparse
 import json
 import math
 import re
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -87,7 +88,7 @@ def _check_protocol(args: argparse.Namespace, app: Item) -> None:
     if app and app["protocol"] != "llm":
         raise CommandError(
             f"{args.app} is not an LLM app; use another name, or convert it: "
-            f"smartgw apps set {args.app} --protocol llm"
+            f"smartgw apps set {shlex.quote(args.app)} --protocol llm"
         )
 
 

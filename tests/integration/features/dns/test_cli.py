@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.features.dns.cli.zones import infer_origin
+from smartgw.features.dns.cli.zones import ZoneFile
 from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from tests.support.api.fakes import FakeGateway
@@ -104,7 +104,12 @@ async def test_files_are_imported_compared_and_exported(run: Run, tmp_path: Path
     assert code == 1
     assert err.startswith(f"{path}:7: ")
     code, _, err = await run("zones", "import", str(tmp_path / "none"))
-    assert (code, err) == (1, f"smartgw zones: {tmp_path}/none: No such file or directory\n")
+    assert (code, err) == (1, f"{tmp_path}/none: No such file or directory\n")
+
+
+async def test_a_full_name_without_its_dot_is_refused(run: Run) -> None:
+    code, _, err = await run("zones", "set", "example.org", "WWW.example.org", "A", "192.0.2.7")
+    assert (code, "write WWW.example.org. or" in err) == (1, True)
 
 
 async def test_an_import_warns_about_a_providers_name_servers(run: Run, tmp_path: Path) -> None:
@@ -207,9 +212,12 @@ async def test_an_import_respects_the_service_rate_limit(
         ("example.com", "$ORIGIN sub\n@ 5 SOA ns. root. 1 2 3 4 5\n", "sub"),
     ],
 )
-def test_the_zone_name_is_inferred_from_the_file(name: str, text: str, zone: str) -> None:
+def test_the_zone_name_is_inferred_from_the_file(
+    tmp_path: Path, name: str, text: str, zone: str
+) -> None:
     """The name comes from the leading SOA, then $ORIGIN, then the file name."""
-    assert infer_origin(Path(name), text.encode()) == zone
+    (path := tmp_path / name).write_text(text)
+    assert ZoneFile(path).zone == zone
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,10 @@ def _issuer_error(error: keyfile.KeyFileError, action: str, path: Path) -> str:
         return error.problem
     if action == "init":
         return f"{error.problem}; choose another name"
-    return f"{error.problem}; create a key with `smartgw debug dev-tokens init {path}`"
+    return (
+        f"{error.problem}; create a key with `smartgw debug dev-tokens init "
+        f"{shlex.quote(str(path))}`"
+    )
 
 
 def _name(text: str) -> str:

@@ -1,0 +1,57 @@
+"""Which files of a directory `apply` reads. It would prune the records of a file that it missed."""
+
+from codecs import BOM_UTF8
+
+import pytest
+
+from smartgw.client.errors import CommandError
+from smartgw.features.changes.cli.files import ChangeFiles
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (path := tmp_path / "gateway").mkdir()
+    (path / "shop.toml").write_text("[apps.shop]\n")
+    return path
+
+
+def apps(folder):
+    return set(ChangeFiles([str(folder)])._document["apps"])
+
+
+def test_capitals_marks_and_links_make_no_difference(folder, tmp_path):
+    (folder / "blog.TOML").write_bytes(BOM_UTF8 + b"[apps.blog]\r\n")
+    (common := tmp_path / "common").mkdir()
+    (common / "wiki.Json").write_text('{"apps": {"wiki": {}}}')
+    for link in (folder / "common", folder / "again", common / "loop"):
+        link.symlink_to(common)
+    assert apps(folder) == {"shop", "blog", "wiki"}
+
+
+def test_the_other_files_of_a_repository_are_left_alone(folder):
+    (folder / "README.md").write_text("apps: see below")
+    (folder / "mkdocs.yml").write_text("site_name: docs\nplugins: []\n")
+    (folder / "shop.yaml").write_text("apps:\n  shop: {}\n")
+    assert apps(folder) == {"shop"}
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("blog.yaml", b"apps:\n  blog: {}\n", "blog.yaml: YAML is not supported"),
+        ("blog.toml.txt", b"[apps.blog]\n", "remove .txt"),
+        ("blog.toml", "[apps.blog]".encode("utf-16"), "blog.toml: not UTF-8"),
+        ("blog.toml", b"a." * 15_000 + b"a = 1", "blog.toml: "),
+    ],
+    ids=["YAML", "Notepad", "UTF-16", "long key"],
+)
+def test_a_change_that_cannot_be_read_is_refused(folder, name, content, message):
+    (folder / name).write_bytes(content)
+    with pytest.raises(CommandError, match=message):
+        apps(folder)
+
+
+def test_a_broken_link_is_refused(folder):
+    (folder / "common").symlink_to("missing")
+    with pytest.raises(CommandError, match="common: No such file"):
+        apps(folder)
