@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import shlex
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -789,7 +790,8 @@ class CertificateControl(Endpoints, tag="certificates"):
                 404,
                 "unknown_certificate",
                 f"{name} has no upload that can be deleted; replace a certificate that is in use "
-                f"with `smartgw certs renew {name}`, or remove a file from certs.files",
+                f"with `smartgw certs renew {shlex.quote(name)}`, or remove a file from "
+                f"certs.files",
             )
         await self._audit_change(call, "certificate.delete", name, before=_audit_summary(deleted))
         return Reply(None, 204)

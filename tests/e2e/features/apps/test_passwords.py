@@ -58,7 +58,8 @@ def test_the_documented_commands_manage_who_gets_in(clusters: Federation, cli: C
         gateways = clusters.gateways.values()
         wait_until(lambda: {status(entry, "shop", login) for entry in gateways} == {expected})
 
-    invitation = cli("invite host --app shop --cluster c1 --policy user:anna", "sésame: 1\n")
+    from_notepad = "\ufeffsésame: 1\r\n"
+    invitation = cli("invite host --app shop --cluster c1 --policy user:anna", from_notepad)
     assert 'App "shop" is private. Every request needs a password.' in invitation
     token = JoinToken.parse(invitation.split("--join ")[1].split()[0])
     with (

@@ -390,7 +390,7 @@ def test_other_set_commands_edit_lists(api: ApiClient, cli: Cli) -> None:
     cli(f"api-keys set {key['id']} --app c --remove-app a --day none")
     key = api.get(f"{V3}/keys/{key['id']}")
     assert (key["apps"], key["budget"]) == (["b", "c"], {"caller": 1, "day": None, "month": None})
-    assert f'-> ["{DOMAIN}", "b.test"]' in cli("config set base_domains+=b.test")
+    assert f'-> ["{DOMAIN}", "b.test"]' in cli("config set base_domains+=B.Test.")
     assert "apps lose their hostnames under b.test" in cli("config set base_domains-=b.test")
     assert "does not contain" in cli("config set base_domains-=b.test", 1)
 
