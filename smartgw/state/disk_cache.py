@@ -35,6 +35,7 @@ from smartgw.state.disk.bundle import (
     malformed,
     read_bundle,
     read_lines,
+    signer_of,
     write_bundle,
     write_lines,
 )
@@ -51,7 +52,11 @@ JOURNAL_ENTRY_FORMAT: Final = SignedFormat(
 SMALL_BUNDLE_RECORDS: Final = 1_000
 """A bundle with at most this many records is rewritten soon after each change."""
 _MIN_JOURNAL_BYTES: Final = 1 << 20
-"""The journal is compacted once it is larger than both this size and its bundle."""
+"""The journal is compacted once it exceeds both this size and a share of its bundle."""
+_BUNDLE_PER_JOURNAL: Final = 4
+_SIGNATURE_COST_BYTES: Final = 1_000
+"""Verifying an entry at a restart takes as long as loading this many bytes of records."""
+_DIGEST_MODULUS: Final = 16 ** len(ConfigState().digest)
 _YIELD_EVERY: Final = 64
 
 
@@ -118,14 +123,16 @@ def read(
     if bundle.head.scope.tenants != ALL_TENANTS:
         raise SnapshotRefused(FileRejectReason.FOREIGN_SCOPE, "the bundle covers only some tenants")
     bundle.head.check_sums(Checksums().with_changes(bundle.values))
-    saved: SavedState | None = None
-    for entry in JOURNAL_ENTRY_FORMAT.split(changes):
-        before = ConfigState() if saved is None else saved.state
-        saved = _apply_entry(
-            before, JOURNAL_ENTRY_FORMAT.body(entry, *keys), bundle.values, cluster
-        )
-    if saved is None:
-        draft = Draft(ConfigState())
+    draft = Draft(ConfigState())
+    if entries := [*JOURNAL_ENTRY_FORMAT.split(changes)]:
+        bodies = (JOURNAL_ENTRY_FORMAT.body(entry, *keys) for entry in entries)
+        try:
+            saved = _replay(draft, bodies, bundle.values, cluster)
+        except SnapshotRefused:
+            raise
+        except ValueError as error:
+            raise malformed(error) from None
+    else:
         for name, value in yielding_gil(bundle.values.items()):
             draft.set_entry(name, parse_bundle_value(name, value or b"", 0, bundle.head.time))
         saved = SavedState(draft.build(bundle.head.generation, "")[0], bundle.head.time)
@@ -133,28 +140,49 @@ def read(
     return saved
 
 
-def _apply_entry(
-    before: ConfigState, body: bytes, values: RecordValues, cluster: str
+def _replay(
+    draft: Draft, bodies: Iterable[bytes], values: RecordValues, cluster: str
 ) -> SavedState:
-    """Apply a journal entry. `values` supplies the values that the entry's lines omit."""
-    draft = Draft(before)
-    try:
+    """Apply a journal, decoding only the last version of each record. Raises ValueError.
+
+    `values` supplies the values that the journal's lines omit.
+    """
+    latest: dict[str, bytes] = {}
+    total = 0
+    for body in bodies:
         head, lines = read_lines(body)
         stamp, bucket = stamp_of(head), head.get("bucket")
         revision = _count(head, "revision")
         draft.generation_offset = _count(head, "generation_offset")
         draft.restored_at = float(str(head.get("restored_at", 0)))
-        if not isinstance(bucket, str) or (head.get("after") or _EMPTY_DIGEST) != before.digest:
+        follows = int(str(head.get("after") or 0), 16) == total % _DIGEST_MODULUS
+        if not isinstance(bucket, str) or not follows:
             raise ValueError("the journal entry does not follow the previous entry")
-        for key, line in yielding_gil(lines.items()):
-            draft.set_entry(key, None if line is None else _record(key, line, values))
-    except ValueError as error:
-        raise malformed(error) from None
-    check_stamp(stamp, cluster, 0)
-    return SavedState(draft.build(revision, bucket)[0], stamp.time)
+        check_stamp(stamp, cluster, 0)
+        for key, line in lines.items():
+            total += _digest_part(line) - _digest_part(latest.pop(key, None))
+            if line is not None:
+                latest[key] = line
+    # Records of one kind are decoded faster together, because they share code and data.
+    for key in yielding_gil(sorted(latest)):
+        draft.set_entry(key, _record(key, latest[key], values))
+    return SavedState(draft.build(revision, str(bucket))[0], stamp.time)
 
 
-_EMPTY_DIGEST: Final = ConfigState().digest
+def _digest_part(line: bytes | None) -> int:
+    if line is None:
+        return 0
+    _revision, _written, digest_part, *_value = line.split(b" ", 3)
+    return int(digest_part, 16)
+
+
+def _journal_allowance(bundle: bytes) -> int:
+    """Return the `_cost` of later entries at which the journal is compacted."""
+    return max(len(bundle) // _BUNDLE_PER_JOURNAL, _MIN_JOURNAL_BYTES)
+
+
+def _cost(entry: bytes) -> int:
+    return len(entry) + _SIGNATURE_COST_BYTES
 
 
 def _count(head: Mapping[str, Any], name: str) -> int:
@@ -199,12 +227,19 @@ class StateFileWriter(BundleWriter[SavedState]):
         self._get_state = state
         self._saved: ConfigState | None = None
         self._journal_bytes_left = 0
+        self._loaded_journal: tuple[str, int] | None = None
+        """The name and size of the journal that `restored` came from, if it may be continued."""
 
     def read(self) -> SavedState | None:
         cluster, keys = self._scope.cluster, self._files.trusted_keys()
-        saved = self._files.load(
-            lambda data, changes, seen: read(data, changes, seen, cluster, *keys)
-        )
+
+        def decode(data: bytes, changes: bytes, seen: HighestSeen) -> SavedState:
+            saved = read(data, changes, seen, cluster, *keys)
+            if len(saved.state.records) > SMALL_BUNDLE_RECORDS:
+                self._note_journal(data, changes)
+            return saved
+
+        saved = self._files.load(decode)
         if saved is not None:
             count, age = len(saved.state.records), self._wall() - saved.time
             _log.info(
@@ -213,6 +248,15 @@ class StateFileWriter(BundleWriter[SavedState]):
                 age,
             )
         return saved
+
+    def _note_journal(self, bundle: bytes, changes: bytes) -> None:
+        """Plan to append to the loaded journal, instead of writing all records again."""
+        entries = [*JOURNAL_ENTRY_FORMAT.split(changes)]
+        is_whole = bool(entries) and sum(map(len, entries)) == len(changes)
+        signers = {signer_of(file) for file in (bundle, *entries)}
+        if is_whole and signers == {self._files.identity().public_key.key_id}:
+            self._loaded_journal = self._files.journal_of(bundle), len(changes)
+            self._journal_bytes_left = _journal_allowance(bundle) - sum(map(_cost, entries[1:]))
 
     def prepare_write(self) -> Callable[[float], None]:
         return self._checkpoint
@@ -225,7 +269,7 @@ class StateFileWriter(BundleWriter[SavedState]):
     def _checkpoint(self, now: float) -> None:
         state = self._get_state()
         if len(state.records) <= SMALL_BUNDLE_RECORDS:
-            self._saved = None
+            self._saved = self._loaded_journal = None
         self._write_state(state, now)
         self._files.record_generation(HighestSeen(state.generation), now)
 
@@ -236,6 +280,9 @@ class StateFileWriter(BundleWriter[SavedState]):
         files.lock()
         # After a failed write, the journal's tail is unknown, so the next write must start over.
         before, self._saved = self._saved, None
+        journal, self._loaded_journal = self._loaded_journal, None
+        if journal is not None and self.restored is not None and files.resume(*journal):
+            before = self.restored.state
         identity = files.identity()
         if before is None or self._journal_bytes_left < 0 or state.generation < before.generation:
             bundle = bundle_of(state, self._scope, current_at, identity)
@@ -244,9 +291,9 @@ class StateFileWriter(BundleWriter[SavedState]):
                     HighestSeen(state.generation), now
                 )  # the bucket is the source of truth
             files.replace(bundle, _entry(state, before=None, stamp=stamp, identity=identity))
-            self._journal_bytes_left = max(len(bundle), _MIN_JOURNAL_BYTES)
+            self._journal_bytes_left = _journal_allowance(bundle)
         else:
             entry = _entry(state, before, stamp, identity)
             files.append(entry)
-            self._journal_bytes_left -= len(entry)
+            self._journal_bytes_left -= _cost(entry)
         self._saved = state

@@ -315,12 +315,12 @@ class BundleFolder(StateFolder):
     def read_files(self) -> tuple[bytes, bytes]:
         """Return the bundle and its journal without modifying the directory. Raises OSError."""
         bundle = self._read(self.name)
-        if not (self.path / self._changes_of(bundle)).exists():
+        if not (self.path / self.journal_of(bundle)).exists():
             # Another process may have just replaced both files.
             bundle = self._read(self.name)
         changes = b""
         with contextlib.suppress(FileNotFoundError):
-            changes = self._read(self._changes_of(bundle))
+            changes = self._read(self.journal_of(bundle))
         return bundle, changes
 
     def highest_seen(self) -> HighestSeen:
@@ -342,12 +342,21 @@ class BundleFolder(StateFolder):
 
     def replace(self, bundle: bytes, changes: bytes) -> None:
         """Replace the bundle and its changes atomically."""
-        self._changes = self._changes_of(bundle)
+        self._changes = self.journal_of(bundle)
         write_atomic(self.path / self._changes, changes)
         write_atomic(self.path / self.name, bundle)
         for path in self.path.glob(f"{self._CHANGES}*"):
             if path.name != self._changes:
                 path.unlink()
+
+    def resume(self, journal: str, size: int) -> bool:
+        """Have `append` continue a loaded journal. Return False if the files have changed since."""
+        with contextlib.suppress(OSError):
+            is_current = self.journal_of(self._read(self.name, MAX_HEADER_BYTES)) == journal
+            if is_current and (self.path / journal).stat().st_size == size:
+                self._changes = journal
+                return True
+        return False
 
     def append(self, changes: bytes) -> None:
         """Append to the journal and sync it to disk. After a failure, call `replace` instead."""
@@ -360,7 +369,8 @@ class BundleFolder(StateFolder):
         os.utime(self.path / self._generation_file, (wall, wall))
         self.generation = seen.generation
 
-    def _changes_of(self, bundle: bytes) -> str:
+    def journal_of(self, bundle: bytes) -> str:
+        """Return the name of a bundle's journal. Only the bundle's first line is needed."""
         return self._CHANGES + sha256(bundle[: bundle.find(b"\n")]).hexdigest()[:16]
 
 
