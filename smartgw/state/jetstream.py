@@ -5,6 +5,7 @@ The buckets are compatible with `nats kv` in both directions. This module does n
 
 import base64
 import json
+import math
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -56,6 +57,7 @@ _AUTHOR = re.compile(rb"\r\nSmartgw-Author: *([^\r]*)\r\n")
 _WRITTEN = re.compile(rb"\r\nSmartgw-Written: *([0-9]{1,10}\.[0-9]{1,20})\r\n")
 _SEQUENCE = re.compile(rb"\r\nNats-Sequence: *([0-9]{1,18})\r\n")
 _STAMP = re.compile(rb"\r\nNats-Time-Stamp: *([^\r]+)\r\n")
+_TTL = re.compile(rb"\r\nNats-TTL: *([0-9]{1,10})s?\r\n", re.IGNORECASE)
 _FORMAT_METADATA: Final = "smartgw.format"
 _NO_VALUE: Final = 404
 _NS_PER_SECOND = 1_000_000_000
@@ -100,6 +102,7 @@ class Bucket:
         identity: A value that changes when the bucket is recreated under the same name.
         revision: The revision of the last write.
         key_count: The number of keys, including those that have only a deletion marker.
+        superseded: The number of stored writes that are not the last one of their key.
         replicas: The number of servers that store the bucket.
         expires_deletions: Whether deletion markers can expire.
         write_prefix: The subject prefix for writes, which points to the origin for a mirror.
@@ -109,6 +112,7 @@ class Bucket:
     identity: str
     revision: int
     key_count: int
+    superseded: int
     replicas: int
     expires_deletions: bool
     write_prefix: str
@@ -209,20 +213,39 @@ def create_bucket_request(
     return f"$JS.API.STREAM.CREATE.{stream(bucket)}", _json(config)
 
 
+def direct_get_subject(bucket: str, key: str) -> str:
+    """Return the subject that requests the last write of a key from any replica."""
+    return f"$JS.API.DIRECT.GET.{stream(bucket)}.{subject(bucket, key)}"
+
+
 def direct_entry(key: str, payload: bytes, headers: bytes) -> KeyValueEntry | None:
     """Parse the response to a direct get. Return None if the key has no value.
 
     Raises:
         JetStreamError: The response is an error.
     """
+    entry, _ = last_write(key, payload, headers)
+    return None if entry is None or entry.value is None else entry
+
+
+def last_write(key: str, payload: bytes, headers: bytes) -> tuple[KeyValueEntry | None, float]:
+    """Like `direct_entry`, but also return a deletion, and the Unix time of the write's expiry."""
     code, text = status(headers) or (0, "")
-    if code == _NO_VALUE or _DELETE_MARKER.search(headers):
-        return None
+    if code == _NO_VALUE:
+        return None, 0.0
     stamp = _STAMP.search(headers)
     if code or stamp is None:
         raise JetStreamError(0, text or "invalid key-value message from JetStream")
-    time = _write_time(headers, datetime.fromisoformat(stamp[1].decode()).timestamp())
-    return KeyValueEntry(key, payload, header_number(_SEQUENCE, headers), time)
+    stored_at = datetime.fromisoformat(stamp[1].decode()).timestamp()
+    value = None if _DELETE_MARKER.search(headers) else payload
+    revision = header_number(_SEQUENCE, headers)
+    written = KeyValueEntry(key, value, revision, _write_time(headers, stored_at))
+    return written, expiry(headers, stored_at)
+
+
+def expiry(headers: bytes, stored_at: float) -> float:
+    """Return the Unix time at which NATS removes a message, which is infinite for most."""
+    return stored_at + (header_number(_TTL, headers) or math.inf)
 
 
 def _write_time(headers: bytes, stored_at: float) -> float:
@@ -261,6 +284,7 @@ def parse_bucket_info(response: Mapping[str, Any]) -> Bucket:
             identity=str(response["created"]),
             revision=int(state["last_seq"]),
             key_count=int(state.get("num_subjects", 0)),
+            superseded=int(state.get("messages", 0)) - int(state.get("num_subjects", 0)),
             replicas=int(config["num_replicas"]),
             expires_deletions=bool(config.get("allow_msg_ttl", False)),
             write_prefix=_write_prefix(str(config["name"]), config.get("mirror")),
@@ -443,8 +467,8 @@ def delete_headers(bucket: Bucket, *header_groups: Mapping[str, str], key_revisi
     The deletion also purges earlier versions, which would otherwise reappear when the marker
     expires.
     """
-    expiry = {"Nats-TTL": f"{DELETE_MARKER_TTL}s", **ROLLUP} if bucket.expires_deletions else {}
-    return put_headers(DELETION, expiry, *header_groups, key_revision=key_revision)
+    expiring = {"Nats-TTL": f"{DELETE_MARKER_TTL}s", **ROLLUP} if bucket.expires_deletions else {}
+    return put_headers(DELETION, expiring, *header_groups, key_revision=key_revision)
 
 
 def history_headers(replaces: int, author: Authorship | None) -> dict[str, str]:

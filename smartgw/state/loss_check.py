@@ -87,14 +87,15 @@ class LossCheck:
             digest_part = digest_part_of(write.key, write.revision, write.value)
             self._is_forked = stored is None or stored.digest_part != digest_part
 
-    def latest_record(self, keys: Iterable[str]) -> tuple[int, str]:
-        """Return the revision and key of the last data record among `keys`. This is O(n)."""
+    def latest_record(self, keys: Iterable[str]) -> tuple[int, str] | None:
+        """Return the revision and key of the last data record among `keys`, if there is one."""
         entries = ((key, self.copy.records.get(key)) for key in keys)
-        return max(
+        records = (
             (stored.revision, key)
             for key, stored in entries
             if stored is not None and BucketKind.STATE.is_data(key)
         )
+        return max(records, default=None)
 
     def check_history(self, write: PastWrite, bucket_revision: int) -> None:
         """Compare a record with the bucket's first write to it from the record's revision on.

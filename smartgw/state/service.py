@@ -21,7 +21,7 @@ from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.tasks import cancel_and_wait
 
 RESYNC_SECONDS = 300.0
-"""The interval between full reads of the bucket, which pick up missed changes."""
+"""The interval between comparisons of the state with the bucket, which find missed changes."""
 WRITE_CHECK_SECONDS = 5.0
 """The interval between checks that a change could be stored."""
 
@@ -191,6 +191,7 @@ class SharedState(SyncedState):
             on_change=self._handle_change,
             on_loaded=on_loaded,
             is_disk_full=is_disk_full,
+            hints_file=settings.state.dir and settings.state.dir / "state.hints",
         )
         self._on_change = on_change
         self._unsaved = asyncio.Event()

@@ -10,6 +10,7 @@ import heapq
 import time
 from collections.abc import Awaitable, Callable, Container, Iterator
 from itertools import chain, islice
+from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -89,7 +90,8 @@ class JetStreamStore:
     Args:
         nats: A dedicated connection, so that reading a large state does not delay heartbeats.
         inbox: This gateway's subject for responses.
-        reconcile: The interval in seconds between full reads of the bucket.
+        reconcile: The interval in seconds between comparisons of the state with the bucket.
+        hints_file: See `BucketComparison`.
         on_change: See `StateCache`.
         on_loaded: See `StateCache`.
         is_disk_full: Returns whether a full disk explains a failed write.
@@ -107,6 +109,7 @@ class JetStreamStore:
         on_change: OnChange,
         on_loaded: Callable[[], None] = lambda: None,
         is_disk_full: Callable[[], bool] = lambda: False,
+        hints_file: Path | None = None,
     ) -> None:
         self.reserved = reserved
         self.checks: list[ChangeCheck] = []
@@ -126,6 +129,8 @@ class JetStreamStore:
             replicas=replicas,
             sink=self._view,
             reconcile=reconcile,
+            copy=self._view,
+            hints_file=hints_file,
         )
         self._writer = BucketWriter(nats, self.requests, bucket, self._follower, self._view)
         self._restored_at: float | None = None

@@ -8,7 +8,7 @@ import asyncio
 import heapq
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -22,6 +22,7 @@ from smartgw.state.config_state import (
     Skipped,
     StateDiff,
     Stored,
+    digest_part_of,
 )
 from smartgw.state.loss_check import LossCheck
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -74,6 +75,7 @@ class StateCache:
         self._revision = 0
         self._streamed_revision = 0
         self._complete_revision = 0
+        self._last_gap_revision = 0
         self._restored_at = 0.0
         self._partial = False
         self._pause_revision = 0
@@ -157,7 +159,8 @@ class StateCache:
 
     @property
     def record_count(self) -> int:
-        """The number of records in the active state."""
+        """The number of records, after applying the complete changes that have arrived."""
+        self._flush()
         return len(self.state.records)
 
     def loss_check(self) -> LossCheck | None:
@@ -184,7 +187,9 @@ class StateCache:
                 self._complete_revision = entry.revision
             # The bucket dropped a superseded write, so its change is complete only once the later
             # writes arrive.
-            self._partial |= entry.revision > self._streamed_revision + 1
+            if entry.revision > self._streamed_revision + 1:
+                self._partial = True
+                self._last_gap_revision = entry.revision
             self._streamed_revision = entry.revision
             if entry.commit:
                 self._pause_revision = 0
@@ -223,6 +228,7 @@ class StateCache:
         # The last write may be a deletion that has expired.
         self._streamed_revision = self._revision = max(self._revision, full_sync.floor)
         self._complete_revision = self._revision
+        self._last_gap_revision = 0
         self._draft.restored_at = self._restored_at
         self._full_sync = None
         self._flush()
@@ -243,6 +249,23 @@ class StateCache:
             self.loaded = True
             memory.freeze_heap()
             self._on_loaded()
+
+    # ---- the `LocalCopy` interface ----
+
+    def revisions(self) -> Iterable[tuple[str, int]]:
+        self._flush()
+        return ((key, entry.revision) for key, entry in self.state.records.items())
+
+    def matches(self, key: str, entry: KeyValueEntry | None) -> bool:
+        stored = self.entry_at(key)
+        if stored is None or entry is None:
+            return stored is None and entry is None
+        return stored.digest_part == digest_part_of(key, entry.revision, entry.value or b"")
+
+    def confirm(self, revision: int) -> None:
+        # Later writes that arrived meanwhile continue the sequence only if none was skipped.
+        is_contiguous = self._last_gap_revision <= revision
+        self._complete_revision = self._streamed_revision if is_contiguous else revision
 
     # ---- applying collected changes ----
 

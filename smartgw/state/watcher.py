@@ -1,7 +1,8 @@
-"""Watches a JetStream bucket, streaming each write and periodically rereading everything.
+"""Watches a JetStream bucket, streaming each write and periodically checking the result.
 
-A consumer delivers every write. The full bucket is read after a lost message, after the bucket is
-replaced, and every `reconcile` seconds. The writes of a batch are delivered to the sink together.
+A consumer delivers every write, and those of a batch reach the sink together. After an interruption
+and every `reconcile` seconds, `comparison.py` compares the sink's records with the bucket. The full
+bucket is read only if they may differ, if the bucket was replaced, or if the sink has no copy.
 A read that lacks writes which the sink already has is rejected, unless it follows a restore.
 """
 
@@ -12,10 +13,12 @@ import secrets
 import time
 from collections.abc import Coroutine
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeVar
 
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
+from smartgw.state.comparison import BucketComparison, LocalCopy
 from smartgw.state.config_state import FullSync, KeyValueEntry
 from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.interface import PastWrite
@@ -28,7 +31,7 @@ from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import BackgroundService, wait_at_most
 
 HEARTBEAT_INTERVAL: Final = 1.0
 """The heartbeat interval of an idle consumer, in seconds."""
@@ -67,11 +70,12 @@ _REPLICA_RECHECKS: Final = 12
 INCOMPLETE_BATCH_TIMEOUT: Final = 60.0
 """Seconds after which the missing end of a batch is assumed to have been purged."""
 RESYNC_JITTER_SECONDS: Final = 30.0
-"""After a NATS outage, each gateway does a full read at a random time within this many seconds."""
+"""After a NATS outage, each gateway checks its copy at a random time within this many seconds."""
 _MIN_RESYNC_SECONDS: Final = 0.5
 _RESTORE_HINT: Final = "restore it with `smartgw backup restore --from-gateway`"
 
 _log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 
 class WatchInterrupted(Exception):
@@ -220,6 +224,8 @@ class BucketFollower(BackgroundService):
         bucket: The latest bucket information from JetStream.
         kv: The client for requests to the bucket.
         raw: Whether to read the bucket even while it is being restored.
+        copy: The sink's records. Without them, every check is a full read.
+        hints_file: See `BucketComparison`.
     """
 
     def __init__(
@@ -234,6 +240,8 @@ class BucketFollower(BackgroundService):
         reconcile: float,
         kind: BucketKind = BucketKind.STATE,
         raw: bool = False,
+        copy: LocalCopy | None = None,
+        hints_file: Path | None = None,
     ) -> None:
         self._kind = kind
         self._raw = raw
@@ -248,6 +256,9 @@ class BucketFollower(BackgroundService):
         self._nats = nats
         self.kv = KeyValue(requests, bucket, kind, timeout=RESPONSE_TIMEOUT)
         self._sink = sink
+        self._comparison: BucketComparison | None = None
+        if copy is not None:
+            self._comparison = BucketComparison(requests, self.kv, kind, copy, hints_file)
         self._name = bucket
         self._replicas = replicas
         self._reconcile = reconcile
@@ -256,11 +267,14 @@ class BucketFollower(BackgroundService):
         self._sync_consumer: BucketConsumer | None = None
         self._interrupted: asyncio.Future[None] | None = None
         self._initial_read = False
+        self._check_due = asyncio.Event()
         self._log = RateLimitedLogger(30.0, _log)
         self.fault = "the bucket has not been read yet"
         self.lost_at: float | None = None
         self.bucket: Bucket | None = None
-        self.counters: dict[str, int] = dict.fromkeys(("sessions", "resyncs", "watch_gaps"), 0)
+        self.counters: dict[str, int] = dict.fromkeys(
+            ("sessions", "comparisons", "resyncs", "watch_gaps"), 0
+        )
         nats.subscribe_raw(f"{self._inbox}.*", self._on_message, 2 * INITIAL_READ_WINDOW)
 
     @property
@@ -284,6 +298,12 @@ class BucketFollower(BackgroundService):
         self.bad_reads = 0
         self._task = asyncio.create_task(self._run(), name="durable state")
 
+    async def stop(self) -> None:
+        """Stop watching the bucket."""
+        await super().stop()
+        if self._comparison is not None:
+            await self._comparison.stop()
+
     def disconnected(self) -> None:
         """Restart after a lost connection, because messages may be missing."""
         self.interrupt(WatchInterrupted("no connection to NATS"))
@@ -293,6 +313,12 @@ class BucketFollower(BackgroundService):
         if self._interrupted is not None and not self._interrupted.done():
             self._interrupted.set_exception(error)
             self._interrupted.exception()  # mark it as retrieved in case the session ends first
+
+    def distrust_copy(self) -> None:
+        """Read the full bucket soon, because the sink's records may be damaged."""
+        if self._comparison is not None:
+            self._comparison.require_full_read()
+        self._check_due.set()
 
     async def wait_for_revision(self, revision: int) -> None:
         """Wait until all writes up to this revision have been processed.
@@ -353,6 +379,8 @@ class BucketFollower(BackgroundService):
             if resume and (check := await self._begin_check()):
                 resume = check.can_resume(bucket)
             if resume:
+                if self._comparison is not None:
+                    await self._comparison.load(bucket.identity)
                 self._tail = await self._open(revision)
                 await self._run_while_healthy(self.wait_for_revision(bucket.revision))
             else:
@@ -368,14 +396,34 @@ class BucketFollower(BackgroundService):
             self._sink.caught_up()
             delay = self._resync_delay() if resume else self._reconcile_delay()
             while True:
-                await self._run_while_healthy(asyncio.sleep(max(delay, _MIN_RESYNC_SECONDS)))
-                await self._read_all(replace=False, throttle=True)
+                pause = wait_at_most(self._check_due, max(delay, _MIN_RESYNC_SECONDS))
+                await self._run_while_healthy(pause)
+                self._check_due.clear()
+                if not await self._run_while_healthy(self._is_copy_intact()):
+                    await self._read_all(replace=False, throttle=True)
                 delay = self._reconcile_delay()
         finally:
             self._nats.queue.hurry = self._initial_read = False
             self._interrupted.cancel()
             self._close(self._tail)
             self._tail = None
+
+    async def _is_copy_intact(self) -> bool:
+        """Return whether a comparison shows that the bucket need not be read again."""
+        if self._comparison is None or self._rechecks or self.has_damaged_replica:
+            return False
+        seen = self.seen
+        bucket = await self.kv.info()
+        if self.bucket is None or bucket.identity != self.bucket.identity or bucket.revision < seen:
+            return False
+        self.bucket = bucket
+        await self.wait_for_revision(bucket.revision)
+        # The last write never arrives if it has been purged.
+        if self._sink.position[1] < bucket.revision:
+            return False
+        is_intact = await self._comparison.agrees(bucket, self.seen)
+        self.counters["comparisons"] += is_intact
+        return is_intact
 
     def _count_bad_read(self, error: BadRead) -> WatchInterrupted:
         """Return the error to report, which is BucketLost once a lag no longer explains it."""
@@ -440,6 +488,8 @@ class BucketFollower(BackgroundService):
         full_sync = FullSync(bucket.identity, bucket.revision, replace=replace)
         self._sink.begin_sync(full_sync)
         self._check = check
+        if self._comparison is not None:
+            self._comparison.begin_full_read()
         try:
             reader = self._sync_consumer = await self._open(None)
             reader.pause = BACKGROUND_READ_PAUSE if throttle else 0.0
@@ -467,6 +517,8 @@ class BucketFollower(BackgroundService):
             self.has_damaged_replica = False
             self._lost_keys = frozenset()
             self._rechecks = 0
+        if self._comparison is not None:
+            await self._comparison.end_full_read(bucket)
         if full_sync.rewound:
             _log.warning("state: the bucket %s was rolled back to an earlier state", self._name)
             await self._read_all(replace=True)
@@ -481,8 +533,11 @@ class BucketFollower(BackgroundService):
         elif self.bucket is not None and self.bucket.revision == check.copy.revision:
             check.record_gap()
         # The last write is often a presence record, which the next one removes from the bucket.
-        keys = yielding_gil(check.copy.records)
-        revision, key = await asyncio.to_thread(check.latest_record, keys)
+        latest = check.latest_record(self._comparison.latest_keys if self._comparison else ())
+        if latest is None:
+            latest = await asyncio.to_thread(check.latest_record, yielding_gil(check.copy.records))
+        assert latest is not None, "there is no check for a copy without data"
+        revision, key = latest
         if write := await self._past_write(revision, key):
             check.check_history(write, (await self.kv.info()).revision)
         else:
@@ -562,7 +617,7 @@ class BucketFollower(BackgroundService):
         count = delivered.get("consumer_seq") if isinstance(delivered, dict) else None
         return info.get("num_pending") == 0 and count == reader.count
 
-    async def _run_while_healthy(self, operation: Coroutine[Any, Any, None]) -> None:
+    async def _run_while_healthy(self, operation: Coroutine[Any, Any, T]) -> T:
         """Run `operation`, raising an error if the watch is interrupted before it finishes."""
         assert self._interrupted is not None
         task = asyncio.create_task(operation)
@@ -582,7 +637,7 @@ class BucketFollower(BackgroundService):
                     continue  # the loop may have stalled, with heartbeats waiting unread
                 if self._silence(now) > HEARTBEAT_TIMEOUT:
                     raise WatchInterrupted("no heartbeat from the JetStream consumer")
-            task.result()
+            return task.result()
         finally:
             task.cancel()
 
@@ -669,6 +724,8 @@ class BucketFollower(BackgroundService):
                 self._release(reader)  # the end of the held batch was overwritten
             if entry is not None:
                 reader.held.append(entry)
+                if self._comparison is not None:
+                    self._comparison.observe(entry, delivery.headers, metadata.time)
             if last:
                 self._release(reader)
                 reader.advance_to(metadata.revision)

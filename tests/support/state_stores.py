@@ -111,6 +111,7 @@ class GatewayStore:
             reconcile=reconcile,
             reserved=options.pop("reserved", RESERVED),
             on_change=self._on_change,
+            hints_file=options.pop("hints_file", None),
         )
 
     async def start(self) -> None:

@@ -125,8 +125,9 @@ def test_a_full_resync_under_load(cluster: Cluster, monkeypatch: pytest.MonkeyPa
     gateway = shared_state_gateway(cluster)
     with_frequent_resyncs = (
         "from smartgw.cli.main import main\n"
-        "from smartgw.state import service\n"
+        "from smartgw.state import comparison, service\n"
         "service.RESYNC_SECONDS = 0.2\n"
+        "comparison.SMALL_BUCKET_KEYS = 1_000_000\n"
         f"main(['serve', '--config', '{gateway.config}'])"
     )
     monkeypatch.setattr(gateway, "command", lambda: [sys.executable, "-c", with_frequent_resyncs])
