@@ -8,12 +8,13 @@ import contextlib
 import logging
 import sqlite3
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
 from smartgw.base.os import disk
 from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
+from smartgw.features.certificates.data.cache import LOOKUP_TTL_SECONDS
 from smartgw.features.certificates.records import expiry_of, must_survive, with_certificate_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
@@ -67,9 +68,13 @@ class RecordBucket:
         self._revision = revision
         self._previous_revision = self._revision
         self._dirty = False
+        # A read is stored in one transaction, so a file with any record has had all of them.
+        self._usable_from: float | None = 0.0 if identity or len(records) else None
         self._caught_up = self._announced = False
         self._tasks: list[asyncio.Task[None]] = []
         self._full_sync: FullSync | None = None
+        self._during_commit: list[KeyValueEntry] | None = None
+        """The writes that arrive while the file is busy with the commit of a full read."""
         self._requests = NatsRequester(nats, f"{inbox}.r")
         self._kv = KeyValue(self._requests, name, timeout=WRITE_TIMEOUT)
         self._follower = BucketFollower(
@@ -81,6 +86,8 @@ class RecordBucket:
             sink=self,
             reconcile=reconcile,
             kind=BucketKind.CERTS,
+            copy=self,
+            hints_file=records.path.with_suffix(".hints"),
         )
 
     def start(self) -> None:
@@ -115,6 +122,11 @@ class RecordBucket:
     def loaded(self) -> bool:
         """Whether the whole bucket has been read since startup and passed to `on_change`."""
         return self._caught_up and self._announced
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether handshakes find the certificates, possibly in a copy from an earlier run."""
+        return self._usable_from is not None and time.monotonic() >= self._usable_from
 
     def faults(self) -> Iterator[Finding]:
         """Yield a finding if the bucket has to be restored."""
@@ -197,6 +209,8 @@ class RecordBucket:
             await asyncio.sleep(ANNOUNCE_DELAY_SECONDS)
             try:
                 await asyncio.to_thread(self.records.check)
+                if await asyncio.to_thread(self.records.has_unverified_values):
+                    self._follower.distrust_copy()
                 self._write_back.update(await asyncio.to_thread(self.records.unstored_keys))
                 self._on_change(await asyncio.to_thread(self.records.keys_except))
             except sqlite3.Error as error:
@@ -243,6 +257,7 @@ class RecordBucket:
         self.persist_error = f"cannot be saved to {self.records.path} ({error})"
         if is_corruption(error):
             self._caught_up = False
+            self._usable_from = None
             with contextlib.suppress(sqlite3.Error):
                 self.records.reset()
         return WatchInterrupted(f"the bucket {self.persist_error}")
@@ -273,6 +288,9 @@ class RecordBucket:
         self._previous_revision = before
 
     def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None:
+        if self._during_commit is not None:
+            self._during_commit.append(entry)
+            return
         sweep = self._full_sync
         self._revision = max(self._revision, entry.revision)
         replaced = sweep is not None and sweep.replace
@@ -285,6 +303,8 @@ class RecordBucket:
             if entry.revision <= old and not is_damaged:
                 if sweep is not None and from_sync and entry.revision < old <= sweep.floor:
                     sweep.rewound = True
+                elif from_sync and entry.revision == old:
+                    self.records.verify(entry)
                 return
             self._write_back.discard(entry.key)
             self.records.put(self._keep_certificate(entry, replaced=replaced or is_damaged))
@@ -331,9 +351,13 @@ class RecordBucket:
             ]
             retained = [key for key in removed if self._keep_or_drop(key)]
             if full_sync.replace:
-                self.records.end(keep=True)
+                self._during_commit = []
+                await self.records.commit()
         except sqlite3.Error as error:
             raise self._on_write_error(error) from None
+        if self._usable_from is None:
+            # Every process briefly remembers that it found no certificate for a name.
+            self._usable_from = time.monotonic() + (LOOKUP_TTL_SECONDS if full_sync.seen else 0.0)
         self._identity = full_sync.bucket
         self._full_sync = None
         self._dirty = True
@@ -346,6 +370,9 @@ class RecordBucket:
         if full_sync.replace:
             self._announce_urgent()
         self._on_change([*full_sync.seen, *removed] if full_sync.replace else removed)
+        arrived, self._during_commit = self._during_commit, None
+        for entry in arrived or ():
+            self.add_entry(entry, from_sync=False)
 
     def _keep_or_drop(self, key: str) -> bool:
         """Handle a record that is missing from the bucket. Return whether it is retained."""
@@ -359,10 +386,24 @@ class RecordBucket:
     def abort_sync(self) -> None:
         if self._full_sync is not None and self._full_sync.replace:
             self._revision = self._previous_revision
-            self.records.end(keep=False)
-        self._full_sync = None
+            self.records.roll_back()
+        self._full_sync = self._during_commit = None
 
     def caught_up(self) -> None:
         if not self._caught_up:
             self._caught_up = True
             self._on_change(())
+
+    # ---- comparison.LocalCopy ----
+
+    def revisions(self) -> Iterable[tuple[str, int]]:
+        return self.records.iter_revisions()
+
+    def matches(self, key: str, entry: KeyValueEntry | None) -> bool:
+        local = self.records.get(key)
+        if local is None or entry is None:
+            return local is None and entry is None
+        return (local.revision, local.value) == (entry.revision, entry.value)
+
+    def confirm(self, revision: int) -> None:
+        """Do nothing, because only a loss check needs to know."""

@@ -9,7 +9,8 @@ import contextlib
 import logging
 import os
 import sqlite3
-from collections.abc import Callable, Collection
+import zlib
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -24,11 +25,13 @@ _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS records
     (key TEXT PRIMARY KEY, revision INTEGER NOT NULL, time REAL NOT NULL, value BLOB NOT NULL);
 CREATE INDEX IF NOT EXISTS urgent ON records (key) WHERE instr(value, '"holder":""') = 0;
+CREATE TABLE IF NOT EXISTS checksums (key TEXT PRIMARY KEY, crc INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS bucket
     (one INTEGER PRIMARY KEY, identity TEXT NOT NULL, revision INTEGER NOT NULL);
 INSERT OR IGNORE INTO bucket VALUES (1, '', 0);
 """
 _SET_POSITION: Final = "UPDATE bucket SET identity = ?, revision = ?"
+_SET_CHECKSUM: Final = "INSERT OR REPLACE INTO checksums VALUES (?, ?)"
 _MAX_QUEUED: Final = 2
 """One write and its rollback. Further rollbacks would have no effect."""
 _COMMIT_SECONDS_PER_WRITE: Final = 0.0005
@@ -120,15 +123,15 @@ class RecordCache(RecordReader):
         self._writer.submit(self._write.close)
         self._writer.wait()
 
-    def _require_idle_writer(self, extra_seconds: float = 0.0) -> None:
-        if not self._writer.wait(disk.STALL_SECONDS + extra_seconds):
+    def _require_idle_writer(self) -> None:
+        if not self._writer.wait(disk.STALL_SECONDS):
             raise sqlite3.OperationalError("the disk is not responding")
 
-    def _modify(self, write: Callable[[], object], extra_seconds: float = 0.0) -> None:
+    def _modify(self, write: Callable[[], object]) -> None:
         """Run a write in the writer thread, so that a stalled disk cannot hold the event loop."""
         self._require_idle_writer()
         written = self._writer.submit(write)
-        self._require_idle_writer(extra_seconds)
+        self._require_idle_writer()
         written.result()
 
     def _execute(self, statement: str, parameters: tuple[object, ...] = ()) -> None:
@@ -179,32 +182,52 @@ class RecordCache(RecordReader):
     def put(self, entry: KeyValueEntry) -> None:
         """Write or delete a record."""
         self._writes_since_begin += 1
+        self._modify(lambda: self._put(entry))
+
+    def _put(self, entry: KeyValueEntry) -> None:
         if entry.value is None:
-            self._execute("DELETE FROM records WHERE key = ?", (entry.key,))
+            self._write.execute("DELETE FROM records WHERE key = ?", (entry.key,))
+            self._write.execute("DELETE FROM checksums WHERE key = ?", (entry.key,))
             return
         row = (entry.key, entry.revision, entry.time, entry.value)
-        self._execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)", row)
+        self._write.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)", row)
+        self._write.execute(_SET_CHECKSUM, (entry.key, zlib.crc32(entry.value)))
+
+    def verify(self, entry: KeyValueEntry) -> None:
+        """Store the checksum of a record that the file already has, if it is missing or wrong."""
+        row = (entry.key, zlib.crc32(entry.value or b""))
+        query = "SELECT 1 FROM checksums WHERE key = ? AND crc = ?"
+        if self._connection.execute(query, row).fetchone() is None:
+            self._execute(_SET_CHECKSUM, row)
 
     def begin(self) -> None:
-        """Begin a transaction that replaces all records. Readers see the old ones until `end`."""
+        """Begin a transaction that replaces all records. Readers see the old ones meanwhile."""
         self._writes_since_begin = 0
         try:
             self._execute("BEGIN IMMEDIATE")
         except sqlite3.Error:
-            self.end(keep=False)  # the transaction may still begin when the disk recovers
+            self.roll_back()  # the transaction may still begin when the disk recovers
             raise
 
-    def end(self, *, keep: bool) -> None:
-        """Commit the transaction, or roll it back if `keep` is false."""
-        if keep:
-            self._modify(self._write.commit, self._writes_since_begin * _COMMIT_SECONDS_PER_WRITE)
-        elif self._writer.queued < _MAX_QUEUED:
+    async def commit(self) -> None:
+        """Commit the transaction. Nothing else may be written meanwhile."""
+        self._require_idle_writer()
+        committed = asyncio.wrap_future(self._writer.submit(self._write.commit))
+        seconds = disk.STALL_SECONDS + self._writes_since_begin * _COMMIT_SECONDS_PER_WRITE
+        try:
+            await asyncio.wait_for(asyncio.shield(committed), seconds)
+        except TimeoutError:
+            raise sqlite3.OperationalError("the disk is not responding") from None
+
+    def roll_back(self) -> None:
+        """Discard the transaction, if there is one."""
+        if self._writer.queued < _MAX_QUEUED:
             self._writer.submit(self._write.rollback)
             self._writer.wait()
 
     def reset(self) -> None:
         """Reset a corrupt file in place, so that other processes can keep it open."""
-        self.end(keep=False)
+        self.roll_back()
         self._modify(self._overwrite_with_empty)
 
     def _overwrite_with_empty(self) -> None:
@@ -219,6 +242,17 @@ class RecordCache(RecordReader):
         (result,) = self._column("PRAGMA quick_check(1)")
         if result != "ok":
             raise sqlite3.DatabaseError(result.splitlines()[-1])
+
+    def has_unverified_values(self) -> bool:
+        """Return whether a value lacks a matching checksum. SQLite does not notice such damage."""
+        query = "SELECT CAST(value AS BLOB), crc FROM records LEFT JOIN checksums USING (key)"
+        with contextlib.closing(connect(self.path)) as database:
+            return any(zlib.crc32(value) != crc for value, crc in database.execute(query))
+
+    def iter_revisions(self) -> Iterator[tuple[str, int]]:
+        """Yield the key and revision of every record."""
+        with contextlib.closing(connect(self.path)) as database:
+            yield from database.execute("SELECT key, revision FROM records").fetchall()
 
     def keys_except(self, seen: Collection[str] = ()) -> list[str]:
         """Return all keys that are not in `seen`."""

@@ -66,6 +66,7 @@ class CertificatesFeature(Feature):
         self._dns = dns
         self._receiver: CertificateReceiver | None = None
         self._receiver_error = ""
+        self._has_run_without_ca = False
         self.on_change: list[Callable[[str], None]] = []
         """Callbacks that get a hostname, a wildcard or "*" whose `coverage` may have changed."""
         self._served = ServedCertificates(context, lambda: self.service)
@@ -145,6 +146,7 @@ class CertificatesFeature(Feature):
     async def reload(self) -> None:
         """Start, reconfigure or stop ordering. Existing certificates stay in use."""
         if not self._enabled:
+            self._has_run_without_ca |= self.context.resolver.shared is not None
             await self._stop_ordering()
         elif self.service is not None:
             self.service.configure()
@@ -193,9 +195,23 @@ class CertificatesFeature(Feature):
             }
             return [Finding(SETTING_MISSING, facts)]
         service = self.service
-        return (
-            () if service is None else bucket_findings(self.context.nats_client, service.faults())
-        )
+        if service is None:
+            return ()
+        faults = service.faults(is_awaited=not self._has_run_without_ca)
+        return bucket_findings(self.context.nats_client, faults)
+
+    def missing(self) -> Sequence[str]:
+        if self._receiver is not None:
+            reason = self._receiver.missing()
+        elif not self._enabled or self._has_run_without_ca:
+            # Choosing a CA must not make all gateways of a working installation unready at once.
+            reason = ""
+        else:
+            reason = "starting" if self.service is None else self.service.missing()
+        return (f"certificates: {reason}",) if reason else ()
+
+    def is_ready_for_handover(self) -> bool:
+        return not self.missing()
 
     async def status(self) -> Mapping[str, Any]:
         return {"certificates": None if self.service is None else self.service.status()}

@@ -50,7 +50,7 @@ from smartgw_hosts.protocol import addresses
 
 _LOAD_SECONDS: Final = 5.0
 _RESYNC_FACTOR: Final = 12
-"""Certificate records are about 12 times as large as state records, so resync less often."""
+"""Certificate records are about 12 times as large as state records, so compare less often."""
 
 
 class CertificateService:
@@ -248,10 +248,21 @@ class CertificateService:
         """Return the metrics."""
         return self.scheduler.overview.families(time.time())
 
-    def faults(self) -> Iterator[Finding]:
-        """Yield the current findings for certificates and their storage."""
+    def missing(self) -> str:
+        """Return why handshakes cannot find the stored certificates yet, or ""."""
+        if self._bucket.is_usable:
+            return ""
+        return self._bucket.fault or "still loading the stored certificates"
+
+    def faults(self, *, is_awaited: bool = False) -> Iterator[Finding]:
+        """Yield the current findings for certificates and their storage.
+
+        Args:
+            is_awaited: Whether readiness reports `missing`. Until then, no name has a certificate.
+        """
         yield from self._bucket.faults()
-        yield from self.view.faults()
+        if self._bucket.is_usable or not is_awaited:
+            yield from self.view.faults()
         if reason := self._persist_error or self._bucket.persist_error:
             yield Finding(DISK_FULL, {"why": f"the certificates {reason}"})
 

@@ -193,7 +193,8 @@ class HostnameStatuses:
     def tick(self, now: float) -> None:
         """Evaluate the names that startup, new settings, new clusters or a deadline affect."""
         settings = self._context.settings
-        self._has_started |= self._context.readiness.complete and self._context.reloaded.is_set()
+        is_loaded = self._context.readiness.complete and self._context.reloaded.is_set()
+        self._has_started |= is_loaded and not self._certificates.missing()
         inputs = (
             self._has_started,
             settings.base_domains,
@@ -350,6 +351,8 @@ class HostnameStatuses:
         # Nobody expects a suspended or retired app to be reachable.
         is_expected = not app_id or self._context.apps.is_active(app_id)
         is_expected = is_expected and (claim is None or claim.admits_visitors)
+        # Until the certificates have been read, every name seems to lack one.
+        is_expected = is_expected and (self._has_started or not self._certificates.missing())
         self.problems.update(
             name,
             reachability if is_expected else None,

@@ -22,7 +22,7 @@ from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _MAX_CACHED: Final = 1_000
-_LOOKUP_TTL_SECONDS: Final = 0.5
+LOOKUP_TTL_SECONDS: Final = 0.5
 """Seconds to cache a lookup. Handshakes arrive in bursts, while certificates rarely change."""
 
 _Reader = Callable[[str, int], Certificate | None]
@@ -52,7 +52,7 @@ class CertificateCache:
         now = time.monotonic()
         if now > self._lookups_expire_at or len(self._lookups) >= _MAX_CACHED:
             self._lookups = {}
-            self._lookups_expire_at = now + _LOOKUP_TTL_SECONDS
+            self._lookups_expire_at = now + LOOKUP_TTL_SECONDS
         matches = self._lookups.get(hostname)
         if matches is None:
             matches = self._lookups[hostname] = self._covering(hostname, self._load)

@@ -17,6 +17,7 @@ from typing import Final
 
 from smartgw.base.os import disk
 from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
+from smartgw.features.certificates.data.cache import LOOKUP_TTL_SECONDS
 from smartgw.features.certificates.data.records import (
     CertificateRecord,
     certificate_key,
@@ -74,12 +75,16 @@ class CertificateReceiver:
         self._own_key = self._client.identity.public_key
         if self._records.known[0] != self._own_key.key_id:
             self._clear()  # any stored private keys were encrypted for another key
+        self._usable_from: float | None = None
+        if self._records.known[1] or len(self._records):
+            self._usable_from = 0.0
         self._serve = serve
         self._wait_served = wait_served
         self._index_version = ""
         self._orders_version = ""
         self._orders: Mapping[str, PendingOrder] = {}
         self._missing: dict[str, None] = {}
+        self._requested: set[str] = set()
         self._fault = ""
         self._report_at = 0.0
         self._task: asyncio.Task[None] | None = None
@@ -105,6 +110,20 @@ class CertificateReceiver:
         if self._fault and time.monotonic() >= self._report_at:
             yield Finding(CERTIFICATE_SYNC_FAILING, {"why": self._fault})
 
+    def missing(self) -> str:
+        """Return why a gateway that started without a copy lacks its certificates, or ""."""
+        if self._usable_from is not None and time.monotonic() >= self._usable_from:
+            return ""
+        return self._fault or "still receiving the certificates"
+
+    def _mark_complete(self) -> None:
+        if self._usable_from is None:
+            # Every process briefly remembers that it found no certificate for a name.
+            self._usable_from = time.monotonic() + (LOOKUP_TTL_SECONDS if len(self._records) else 0)
+            # The revision tells the next process that an empty file is a complete copy too.
+            with contextlib.suppress(sqlite3.Error):
+                self._records.set_position(self._own_key.key_id, 1)
+
     async def _run(self) -> None:
         while True:
             try:
@@ -114,6 +133,7 @@ class CertificateReceiver:
                 pause = _RETRY_SECONDS
                 if error.status == 404:
                     self._fault = ""
+                    self._mark_complete()
                     pause = _UNSUPPORTED_RETRY_SECONDS
                 else:
                     self._failed(str(error), is_temporary=error.status != 409)
@@ -161,6 +181,12 @@ class CertificateReceiver:
             self._index_version = response.index_version
         if response.index is not None or response.certificates:
             await disk.run(self._records.checkpoint)
+        if self._usable_from is None:
+            self._requested.update(request.names)
+            # A certificate that the source withholds must not keep all others from being served.
+            if self._index_version and self._requested.issuperset(self._missing):
+                self._requested.clear()
+                self._mark_complete()
         return _RETRY_SECONDS if withheld else _POLL_PAUSE
 
     async def _apply_orders(self, response: CertificateResponse) -> None:

@@ -334,7 +334,7 @@ def test_a_large_commit_is_not_mistaken_for_a_stalled_disk(tmp_path: Path) -> No
         for number in range(5_000):
             records.put(KeyValueEntry(f"key-{number}", b"value", revision=1, time=0.0))
         records._write.set_trace_callback(lambda _: time.sleep(STALL_SECONDS * 1.2))
-        records.end(keep=True)
+        await records.commit()
         assert len(records) == 5_000
     finally:
         records.close()
