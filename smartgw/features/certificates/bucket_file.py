@@ -215,7 +215,8 @@ class RecordCache(RecordReader):
         committed = asyncio.wrap_future(self._writer.submit(self._write.commit))
         seconds = disk.STALL_SECONDS + self._writes_since_begin * _COMMIT_SECONDS_PER_WRITE
         try:
-            await asyncio.wait_for(asyncio.shield(committed), seconds)
+            async with asyncio.timeout(seconds):
+                await asyncio.shield(committed)
         except TimeoutError:
             raise sqlite3.OperationalError("the disk is not responding") from None
 

@@ -52,6 +52,14 @@ def reports_loss(gateway):
     return any(finding.type is BUCKET_LOST for finding in gateway.store.findings())
 
 
+def damage_write(server, text):
+    (file,) = Path(server.folder).glob(f"**/{STREAM}/msgs/1.blk")
+    assert file.read_bytes().count(text) == 1
+    file.write_bytes(file.read_bytes().replace(text, text.upper()))
+    # As after a crash, NATS then checks its files.
+    file.with_name("index.db").unlink(missing_ok=True)
+
+
 async def purge(gateways, app_id):
     only_app = {"filter": jetstream.subject(BUCKET, app_key(app_id))}
     await gateways.jetstream_request(f"$JS.API.STREAM.PURGE.{STREAM}", only_app)
@@ -122,11 +130,7 @@ async def test_the_next_comparison_finds_a_loss(gateways, tmp_path: Path, loss, 
         await purge(gateways, "app-60")
     else:
         gateways.nats.terminate()
-        (file,) = Path(gateways.nats.folder).glob(f"**/{STREAM}/msgs/1.blk")
-        assert file.read_bytes().count(b'"limit":1,') == 1
-        file.write_bytes(file.read_bytes().replace(b'"limit":1,', b'"limit":2,'))
-        for index in file.parent.glob("index.db"):
-            index.unlink()  # as after a crash, so that NATS checks its files
+        damage_write(gateways.nats, b'"limit":1,')
         await gateways.nats.start_async()
     if not is_running:
         options = {"reconcile": 0.02, "hints_file": tmp_path / "hints", "wait": False}
