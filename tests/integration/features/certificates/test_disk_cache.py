@@ -326,7 +326,7 @@ async def test_a_stalled_write_fails_and_leaves_the_records_readable(tmp_path: P
 
 
 @pytest.mark.extended
-def test_a_large_commit_is_not_mistaken_for_a_stalled_disk(tmp_path: Path) -> None:
+async def test_a_large_commit_is_not_mistaken_for_a_stalled_disk(tmp_path: Path) -> None:
     """An error would restart the full sync, whose commit would then fail in the same way."""
     records = RecordCache(tmp_path / "records.db")
     try:
