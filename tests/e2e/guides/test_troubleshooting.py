@@ -29,6 +29,18 @@ def crash_the_app(operator: Operator, guide: Guide) -> None:
     assert status.startswith("critical")
     assert "unhealthy (app_unreachable)" in operator.run(guide.next("smartgw status events"))
 
+    # The fault has only just begun.
+    for words, expected in (
+        ("status outages", "(app_unreachable)"),
+        ("status events --app", "unhealthy (app_unreachable)"),
+        ("requests --app", "REQUEST ID"),
+    ):
+        operator.get(SHOP)
+        command = guide.next(words)
+        operator.repeat(
+            replace(command, line=command.line.replace("yesterday 3pm", "1m")), expected
+        )
+
     response = operator.run(guide.next("curl"))
     assert "proxy-status: smartgw; error=destination_unavailable" in response
     (request_id,) = re.findall(r"x-request-id: (\S+)", response)

@@ -1,10 +1,12 @@
 """The API for the history of outages."""
 
+import asyncio
 import contextlib
 import time
 from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal
 from urllib.parse import urlsplit
+from weakref import WeakValueDictionary
 
 from pydantic import Field, ValidationError
 
@@ -45,6 +47,8 @@ from smartgw.features.status.outages.records import (
 from smartgw.features.status.outages.service import OutageRecording
 from smartgw.telemetry.status_reasons import StatusReason
 
+_MAX_CONCURRENT: Final = 8
+"""Keeps one gateway from using up the others' `queries.MAX_RUNNING`."""
 _PEER_QUERY: Final = Operation(
     name="gateway_outages",
     method="GET",
@@ -139,6 +143,8 @@ class OutagesApi(Endpoints, tag="gateway"):
     def __init__(self, context: Context, recording: OutageRecording) -> None:
         self._context = context
         self._recording = recording
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._turns = WeakValueDictionary[frozenset[str] | None, asyncio.Lock]()
         context.api.relay.register(_PEER_QUERY, self._answer_peer)
 
     @endpoint(
@@ -159,7 +165,7 @@ class OutagesApi(Endpoints, tag="gateway"):
         call.require_permission()
         now = time.time()
         selection, unknown_target = self._selection(call, query, now)
-        histories = await self._histories(selection)
+        histories = await self._histories(selection, call)
         missing = self._gateways() - histories.keys()
         permissions = call.service.permissions
         found = [
@@ -241,11 +247,19 @@ class OutagesApi(Endpoints, tag="gateway"):
         """Return whether a name that no longer exists had an outage at any time."""
         now = time.time()
         always = selection.model_copy(update={"since": now - RETENTION_SECONDS, "until": now})
-        histories = (await self._histories(always)).values()
+        histories = (await self._histories(always, call)).values()
         covers_app = call.service.permissions.covers_app
         return any(covers_app(item.app_id) for history in histories for item in history.outages)
 
-    async def _histories(self, selection: Selection) -> Mapping[str, GatewayHistory]:
+    async def _histories(
+        self, selection: Selection, call: ApiRequest
+    ) -> Mapping[str, GatewayHistory]:
+        """Query all gateways. A tenant's queries take turns, so that they delay nobody else's."""
+        turn = self._turns.setdefault(call.tenants, asyncio.Lock())
+        async with contextlib.nullcontext() if call.tenants is None else turn, self._slots:
+            return await self._query_all(selection)
+
+    async def _query_all(self, selection: Selection) -> Mapping[str, GatewayHistory]:
         relay = self._context.api.relay
         histories = {}
         bodies = await relay.query_all(_PEER_QUERY, {}, selection.model_dump())

@@ -1,10 +1,11 @@
 """Records outages as they happen, and keeps the evidence for them across restarts."""
 
 import asyncio
+import contextlib
 import logging
 import sqlite3
 import time
-from collections import Counter
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -22,11 +23,18 @@ from smartgw.features.status.outages.downtime import (
     downtime,
     downtime_before_start,
 )
-from smartgw.features.status.outages.records import GatewayHistory, Outage, Selection
-from smartgw.features.status.outages.store import FILE_NAME, Batch, OutageStore, Previous
+from smartgw.features.status.outages.records import SUSPENSIONS, GatewayHistory, Outage, Selection
+from smartgw.features.status.outages.store import (
+    FILE_NAME,
+    Batch,
+    OutageStore,
+    Previous,
+    is_temporary,
+)
 from smartgw.features.status.outages.tracker import APP_REASONS, OutageTracker, Subject
 from smartgw.features.tenants.records import DELETED_TENANTS
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.telemetry.app_outcomes import ABANDONED
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import cancel_and_wait
@@ -44,6 +52,8 @@ _PRUNE_SECONDS: Final = 3_600.0
 _PRUNE_WRITES: Final = 20_000
 _MAX_UNWRITTEN: Final = 50_000
 """Further outages are lost while the disk is full or stalled."""
+_MAX_UNCOUNTED: Final = 30
+_REOPEN_SECONDS: Final = 5.0
 _READ_SECONDS: Final = 1.2
 _CLOSE_SECONDS: Final = 2.0
 _LATE_SECONDS: Final = 60.0
@@ -82,6 +92,7 @@ class OutageRecording:
         """The latest statuses from while the gateway could not tell its own faults from others'."""
         self._has_run: dict[str, str] = {}
         """The tenant of each app that is past its setup."""
+        self._uncounted: deque[tuple[TrafficCounts, float]] = deque(maxlen=_MAX_UNCOUNTED)
         self._deleted_at: dict[str, float] = {}
         self._batch = Batch()
         self._last_event = 0
@@ -136,21 +147,26 @@ class OutageRecording:
             self._observe(self._tracker, subject, transition.before, after)
 
     def on_traffic(self, counts: TrafficCounts) -> None:
-        if (tracker := self._tracker) is None:
-            return
-        now = time.time()
-        refused = Counter[str]()
+        if self._tracker is not None:
+            self._uncounted.append((counts, time.time()))
+
+    def _count(self, tracker: OutageTracker, counts: TrafficCounts, now: float) -> Iterator[None]:
         for (app_id, reason), count in counts.errors.items():
-            if reason in _REFUSALS:
-                refused[app_id] += count
-        for app_id, count in refused.items():
-            if app_id in self._has_run:
+            yield
+            if reason in _REFUSALS and self._context.apps.tenant(app_id) is not None:
                 tracker.count(app_id, 0, count, now)
         for app_id, outcomes in counts.outcomes.items():
-            if app_id in self._has_run:
-                failed = sum(group.count for group in outcomes.failed.values())
-                tracker.count(app_id, outcomes.served.count, failed, now)
-                self._has_served |= outcomes.served.count > 0
+            yield
+            if (tenant := self._has_run.get(app_id)) is None:
+                continue
+            served = outcomes.served.count
+            failed = errors = 0
+            for reason, group in outcomes.failed.items():
+                failed += group.count
+                errors += 0 if reason == ABANDONED else group.count
+            tracker.count(app_id, served, failed, now)
+            tracker.count_errors(app_id, tenant, served, errors, now)
+            self._has_served |= served > 0
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         """Keep the next tenant of a name from seeing the history of the previous one."""
@@ -196,27 +212,29 @@ class OutageRecording:
     async def _run(self) -> None:
         while not self._context.heartbeat.reporting:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        previous = await self._in_thread(self._open)
-        self._resume(previous)
+        self._resume(await self._open())
         self._checked_at = time.monotonic()
         # Two tasks, so that a stalled disk does not look like a stalled gateway.
         writing = repeat(self._write, _TICK_SECONDS, _log, "failed to store outages")
         self._tasks.append(asyncio.create_task(writing, name="outage writer"))
         await repeat(self._check, _TICK_SECONDS, _log, "failed to record outages")
 
-    def _open(self) -> Previous:
-        """Open the file. Neither a damaged file nor a full disk may keep a gateway from working."""
-        for can_discard in (True, False):
+    async def _open(self) -> Previous:
+        """Open the file. Replace it if it is damaged, and wait while the disk is full."""
+        last_error = ""
+        while True:
             try:
-                return self._store.open(self._name, time.time())
+                return await self._in_thread(lambda: self._store.open(self._name, time.time()))
             except _STORE_ERRORS as error:
-                _log.warning("cannot read the history of outages in %s: %s", self._path, error)
-                if not can_discard or isinstance(error, (OSError, sqlite3.OperationalError)):
-                    break
-                self._store.discard()
-        self._store.close()
-        self._store = OutageStore(None)
-        return self._store.open(self._name, time.time())
+                is_repeated = str(error) == last_error
+                last_error = str(error)
+                if not is_repeated:
+                    _log.warning("cannot read the history of outages in %s: %s", self._path, error)
+                if is_repeated or is_temporary(error):
+                    await asyncio.sleep(_REOPEN_SECONDS)
+                if not is_temporary(error):
+                    with contextlib.suppress(OSError):
+                        await self._in_thread(self._store.discard)
 
     def _resume(self, previous: Previous) -> None:
         of_apps = (outage for outage in previous.interrupted if outage.app_id)
@@ -244,9 +262,9 @@ class OutageRecording:
         self._checked_at += paused
         if paused >= _STALL_SECONDS:
             self._add(downtime(self._name, "gateway_stalled", now - paused + _TICK_SECONDS, now))
+        await slices.run(self._catch_up(tracker))
         down = {outage.name: outage for outage in self._gateways_down(now)}
         self._add(*self._downtimes.update(down, now))
-        await slices.run(self._catch_up(tracker))
         async for outage in slices.sliced(tracker.changes(now, at_once=is_last)):
             if outage is not None and outage.start > self._deleted_at.get(outage.tenant, 0.0):
                 self._add(outage)
@@ -267,6 +285,8 @@ class OutageRecording:
                 tracker, (app_id, hostname), None, status if hostname else statuses.app(app_id)
             )
             yield
+        while self._uncounted:
+            yield from self._count(tracker, *self._uncounted.popleft())
 
     def _gateways_down(self, now: float) -> Iterator[Outage]:
         context = self._context
@@ -365,4 +385,4 @@ class OutageRecording:
 def _is_being_set_up(status: Status) -> bool:
     """Return whether an app may never have had a host. Its hostnames do not matter here."""
     is_waiting = status.state is LiveState.PENDING and status.reason in APP_REASONS
-    return is_waiting or status.reason == "hosts_unknown"
+    return is_waiting or status.reason in ("hosts_unknown", *SUSPENSIONS)

@@ -106,12 +106,14 @@ class OutageStore:
         """Open or create the history, and end the outages that the previous process left open."""
         last_alive = now
         if self._path is not None:
+            self._database.close()
             os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, 0o600))
             last_alive = min(now, self._path.stat().st_mtime)
-            self._database.close()
             self._database = sqlite3.connect(self._path, timeout=1.0, check_same_thread=False)
         database = self._database
         database.execute("PRAGMA cache_size = -512")
+        if (verdict := database.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+            raise sqlite3.DatabaseError(verdict)
         database.executescript(_SCHEMA)
         with database:
             notes = dict(database.execute("SELECT name, value FROM notes"))
@@ -246,6 +248,12 @@ class OutageStore:
             f"DELETE FROM outages WHERE {_SUBJECT} AND start = ?",
             (outage.key for outage in older[keep - newest :]),
         )
+
+
+def is_temporary(error: Exception) -> bool:
+    """Return whether an error is due to the disk or a lock, and not to the file's content."""
+    name = getattr(error, "sqlite_errorname", "").removeprefix("SQLITE_")
+    return isinstance(error, OSError) or name.startswith(("BUSY", "CANTOPEN", "FULL", "IOERR"))
 
 
 def fair_cuts(sizes: Mapping[K, int], capacity: int) -> Iterator[tuple[K, int]]:

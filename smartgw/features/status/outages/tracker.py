@@ -5,7 +5,12 @@ from dataclasses import dataclass
 from typing import Final, cast, get_args
 
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status
-from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS, WINDOW_SECONDS
+from smartgw.features.status.apps.decide import (
+    MIN_FAILURES,
+    REQUESTS_FAILING,
+    SUSTAINED_SECONDS,
+    WINDOW_SECONDS,
+)
 from smartgw.features.status.outages.records import SUSPENSIONS, Outage, OutageState, worse
 from smartgw.telemetry.status_reasons import AppReason, OwnershipReason, RoutingReason
 
@@ -20,6 +25,8 @@ _COUNT_WRITE_SECONDS: Final = 10.0
 """How often the growing count of an ongoing outage is stored."""
 _RESUME_SECONDS: Final = 600.0
 """How long after a start an outage may be found to have continued."""
+_QUIET_SECONDS: Final = 3_600.0
+"""The failures of a quiet app belong to one outage if they are at most this far apart."""
 APP_REASONS: Final = frozenset(get_args(AppReason))
 _OWNERSHIP_REASONS: Final = frozenset(get_args(OwnershipReason))
 _DETECTED_LATE: Final = frozenset(
@@ -71,6 +78,8 @@ class OutageTracker:
         """By app, and then by hostname."""
         self._just_ended: dict[str, _Tracked] = {}
         self._failures: dict[str, _Failures] = {}
+        self._only_errors: dict[str, _Tracked] = {}
+        """The apps whose latest requests have all failed, although their status is live."""
         self._changed: dict[_Tracked, None] = {}
 
     def observe(
@@ -124,12 +133,36 @@ class OutageTracker:
             failures.last = now
             failures.count += failed
 
+    def count_errors(self, app_id: str, tenant: str, served: int, errors: int, now: float) -> None:
+        """Find the outages of an app with too few requests for its status to show them.
+
+        Nothing is known between its requests, so such an outage ends with the latest error.
+
+        Args:
+            errors: The failed requests, except those that their clients abandoned.
+        """
+        if served or "" in self._ongoing.get(app_id, ()) or app_id in self._just_ended:
+            self._only_errors.pop(app_id, None)
+        elif errors:
+            tracked = self._only_errors.get(app_id)
+            if tracked is None or now - tracked.last_failure > _QUIET_SECONDS:
+                message = f'Every request to "{app_id}" failed with a server error.'
+                outage = Outage(app_id, "", tenant, now, now, "down", REQUESTS_FAILING, message)
+                tracked = self._only_errors[app_id] = _Tracked(outage, is_provisional=False)
+            tracked.last_failure = now
+            outage = tracked.outage._replace(end=now, failed=tracked.outage.failed + errors)
+            tracked.outage = outage
+            if outage.failed >= MIN_FAILURES and now - outage.start >= WINDOW_SECONDS:
+                self._failures.pop(app_id, None)  # so that no later outage counts them again
+                self._changed[tracked] = None
+
     def forget(self, app_id: str, now: float) -> None:
         """End the outages of an app that was deleted, or that now belongs to another tenant."""
         for tracked in list(self._ongoing.get(app_id, {}).values()):
             self._end(tracked, now)
         self._just_ended.pop(app_id, None)
         self._failures.pop(app_id, None)
+        self._only_errors.pop(app_id, None)
 
     def changes(self, now: float, *, at_once: bool = False) -> Iterator[Outage | None]:
         """Yield the outages to store, and None for each that has to wait.
@@ -160,6 +193,7 @@ class OutageTracker:
         tracked = _Tracked(outage, is_provisional=is_starting and not is_suspension)
         if not hostname:
             self._just_ended.pop(app_id, None)
+            self._only_errors.pop(app_id, None)
             # Requests begin to fail before a health check or the error rate shows it.
             failures = self._failures.pop(app_id, None)
             if failures and now - failures.last <= SUSTAINED_SECONDS and not is_suspension:

@@ -27,7 +27,10 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
             listed = platform.call_ok("GET", "outages?app=shop")["outages"]
             return [outage["end"] is not None for outage in listed]
 
-        platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme", "state": "suspended"})
+        platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme"})
+        platform.cluster.host(app="shop")
+        wait_until(lambda: platform.call_ok("GET", "apps/shop")["status"]["live"])
+        platform.call_ok("PATCH", "apps/shop?wait=30", {"state": "suspended"})
         wait_until(lambda: ends() == [False])
         gateway.terminate()
         gateway.start()

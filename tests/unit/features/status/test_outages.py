@@ -1,6 +1,7 @@
 """How outages are recognized, stored and merged."""
 
 import os
+import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from smartgw.features.status.outages.records import (
     OutageKey,
     Selection,
 )
-from smartgw.features.status.outages.store import MAX_PER_SUBJECT, Batch, OutageStore
+from smartgw.features.status.outages.store import MAX_PER_SUBJECT, Batch, OutageStore, is_temporary
 from smartgw.features.status.outages.tracker import STARTUP_SECONDS, OutageTracker
 
 LIVE = Status(state=LiveState.LIVE, message="", since=0)
@@ -51,6 +52,7 @@ class Story:
         for _ in range(int(seconds)):
             self.now += 1
             self.tracker.count("shop", served, failed, self.now)
+            self.tracker.count_errors("shop", "acme", served, failed, self.now)
             for item in filter(None, self.tracker.changes(self.now)):
                 self.stored[item.key] = item
                 self.writes += 1
@@ -72,6 +74,16 @@ def test_an_app_that_answers_only_errors_is_down_from_the_first_to_the_last() ->
     story = Story().stays(LIVE, 15, failed=1).stays(status("requests_failing"), 45, failed=1)
     story.stays(status("requests_failing", "degraded"), 15, served=1).stays(LIVE, 5)
     assert story.summary == [(1001, 1060, "requests_failing", 60)]
+
+
+@pytest.mark.parametrize(
+    ("served", "expected"), [(0, [(1001, 1601, "requests_failing", 7)]), (1, [])]
+)
+def test_a_quiet_app_is_down_if_all_its_requests_fail(served: int, expected: list[object]) -> None:
+    story = Story()
+    for _ in range(7):
+        story.stays(LIVE, 1, failed=1).stays(LIVE, 1, served=served).stays(LIVE, 98)
+    assert story.summary == expected
 
 
 def test_a_suspension_is_an_outage_of_its_own() -> None:
@@ -192,6 +204,20 @@ def test_a_crash_ends_outages_when_the_gateway_was_last_alive(
     os.utime(tmp_path / "outages.db", (50, 50))
     previous = store.open("a", 100)
     assert (previous.ending, previous.interrupted) == (Ending.CRASHED, [outage(10, 50)])
+
+
+def test_damage_is_told_apart_from_a_disk_error(store: OutageStore, tmp_path: Path) -> None:
+    path = tmp_path / "outages.db"
+    path.write_bytes(path.read_bytes()[:5000])
+    with pytest.raises(sqlite3.Error) as damage:
+        store.open("a", 100)
+    assert not is_temporary(damage.value)
+    store.discard()
+    assert store.open("a", 100).ending is Ending.REPLACED
+    store._database.execute("PRAGMA max_page_count = 1")
+    with pytest.raises(sqlite3.Error) as full:
+        put(store, *(outage(n, n + 1) for n in range(400)))
+    assert is_temporary(full.value)
 
 
 def test_a_copy_of_the_file_is_not_another_gateways_history(store: OutageStore) -> None:
