@@ -5,6 +5,8 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from smartgw.base import pacing
+
 _SLICE_SECONDS: Final = 0.004
 _SLICE_PAUSE: Final = 0.016
 """Seconds to yield to other tasks between two slices of work."""
@@ -45,7 +47,7 @@ class Backlog:
         self._due.clear()
 
     def _run_slice(self) -> None:
-        end = time.monotonic() + _SLICE_SECONDS
+        end = time.monotonic() + (0.0 if pacing.is_starting() else _SLICE_SECONDS)
         try:
             while self._due and time.monotonic() < end:
                 (handle, key), _ = self._due.popitem()

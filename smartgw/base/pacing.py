@@ -3,9 +3,14 @@
 Domain checks, certificate orders and probes share the event loop with requests. Each of them awaits
 `turn` before it starts. Turns are granted one at a time, and the more the loop lags, the further
 apart they are. Jobs never stop entirely, so that certificates are renewed under any load.
+
+A gateway that restarts with a large state also postpones whatever requests do not need, such as the
+status of every app, until it serves again.
 """
 
 import asyncio
+import contextlib
+from collections.abc import Iterator
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -54,8 +59,36 @@ class _Pacer:
 _pacers: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, _Pacer]()
 
 
+_starting: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Event]()
+
+
+@contextlib.contextmanager
+def starting() -> Iterator[None]:
+    """Hold back the background work of this event loop for the duration of a block."""
+    loop = asyncio.get_running_loop()
+    started = _starting[loop] = asyncio.Event()
+    try:
+        yield
+    finally:
+        started.set()
+        if _starting.get(loop) is started:
+            del _starting[loop]
+
+
+def is_starting() -> bool:
+    """Return whether background work is being held back."""
+    return asyncio.get_running_loop() in _starting
+
+
+async def after_start() -> None:
+    """Wait while background work is being held back."""
+    if (started := _starting.get(asyncio.get_running_loop())) is not None:
+        await started.wait()
+
+
 async def turn() -> None:
     """Wait until the event loop has room for another background job."""
+    await after_start()
     loop = asyncio.get_running_loop()
     if loop not in _pacers:
         _pacers[loop] = _Pacer()

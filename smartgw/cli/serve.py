@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import gc
 import logging
 import os
 import signal
@@ -45,6 +46,7 @@ def run(args: argparse.Namespace) -> int:
     # Record a SIGHUP that arrives during startup, which would otherwise kill the process.
     early_sighups: list[int] = []
     signal.signal(signal.SIGHUP, lambda number, _: early_sighups.append(number))
+    gc.disable()  # imports leave little garbage, and `tune_for_traffic` enables it again
     import uvloop
 
     from smartgw.base.os.memory import use_one_arena

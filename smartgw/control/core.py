@@ -232,7 +232,9 @@ class Core(Context):
 
     async def restore_state(self) -> None:
         """Apply the shared state that is cached on disk."""
-        self.applier.start(await self.shared.load())
+        restored = await self.shared.load()
+        await self.readiness.hurry(0 if restored is None else len(restored.records))
+        self.applier.start(restored)
 
     async def start(self) -> None:
         """Connect to NATS in the background, and start the workers and the health monitor."""

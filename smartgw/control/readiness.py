@@ -1,10 +1,13 @@
 """Tracks whether the routing table is complete and the gateway ready."""
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+from smartgw.base import pacing
+from smartgw.base.os import memory
 from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.control.services import Services
@@ -18,6 +21,10 @@ from smartgw.telemetry.readiness import (
 )
 
 _SETTLE_MARGIN = 1.0
+_LARGE_STATE_RECORDS = 2_000
+_MAX_HOLD_SECONDS = 5.0
+"""How long background work waits for readiness, once the routing table has all apps."""
+_POLL_SECONDS = 0.05
 _log = logging.getLogger("smartgw.app")
 
 
@@ -36,12 +43,29 @@ class ReadinessTracker:
         self._initial_wait = InitialTableWait()
         self._connected_at: float | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._hurrying: asyncio.Task[None] | None = None
 
     @property
     def complete(self) -> bool:
         """Whether all hosts and the shared state are known."""
         shared = self._context.shared
         return self.discovery_complete and (shared.loaded)
+
+    async def hurry(self, records: int) -> None:
+        """Postpone all other work until a large restored state is served. Call this first."""
+        if records >= _LARGE_STATE_RECORDS:
+            self._hurrying = asyncio.create_task(self._hold_background_work(), name="starting")
+            await asyncio.sleep(0)
+
+    async def _hold_background_work(self) -> None:
+        with pacing.starting():
+            with memory.loading():
+                while not self._context.data_plane.loaded:  # noqa: ASYNC110 - no event
+                    await asyncio.sleep(_POLL_SECONDS)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_MAX_HOLD_SECONDS):
+                    while not self.ready:  # noqa: ASYNC110 - no event
+                        await asyncio.sleep(_POLL_SECONDS)
 
     def on_nats_state(self, connected: bool) -> None:
         """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""
@@ -50,16 +74,18 @@ class ReadinessTracker:
 
     def configure(self) -> None:
         """Schedule the end of the heartbeat interval according to the current settings."""
-        self.stop()
+        if self._timer is not None:
+            self._timer.cancel()
         if self._connected_at is not None and not self.discovery_complete:
             delay = self._context.settings.discovery.heartbeat_interval + _SETTLE_MARGIN
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(self._connected_at + delay, self._interval_ended)
 
     def stop(self) -> None:
-        """Cancel the heartbeat interval."""
-        if self._timer is not None:
-            self._timer.cancel()
+        """Stop waiting for anything."""
+        for pending in (self._timer, self._hurrying):
+            if pending is not None:
+                pending.cancel()
 
     def _interval_ended(self) -> None:
         self.discovery_complete = True

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
+from smartgw.base.os import memory
 from smartgw.base.reserved_names import Reserved
 from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -209,7 +210,8 @@ class SharedState(SyncedState):
     async def load(self) -> ConfigState | None:
         if self._disk_cache is None:
             return None
-        restored = await self._disk_cache.restore()
+        with memory.loading():
+            restored = await self._disk_cache.restore()
         if restored is None:
             return None
         self.store.restore(restored.state, restored.time)

@@ -56,6 +56,18 @@ def tune_for_traffic() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD, 20, 50)
+    gc.enable()
+
+
+@contextlib.contextmanager
+def loading() -> Iterator[None]:
+    """Suspend garbage collection while loading data that stays, and then exclude that data."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def freeze_heap() -> None:

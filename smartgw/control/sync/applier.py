@@ -18,6 +18,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from smartgw.base import pacing
 from smartgw.base.encryption import Encryptor, sealed_by
 from smartgw.base.os import disk
 from smartgw.control.health.heartbeat import (
@@ -413,6 +414,7 @@ class ChangeApplier(BackgroundService):
         min_pause, max_pause = REPORT_PAUSE_SECONDS
         while True:
             await self._due.wait()
+            await pacing.after_start()  # the first report computes a checksum of every record
             self._due.clear()
             if self._unapplied is not None:
                 continue

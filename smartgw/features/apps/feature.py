@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
+from smartgw.base import pacing
 from smartgw.base.encryption import Encryptor
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -124,6 +125,8 @@ class AppsFeature(Feature):
         return await asyncio.to_thread(_unreadable_rules, self.context.state, keys)
 
     async def check(self, now: float) -> Sequence[Finding]:
+        if pacing.is_starting():
+            return ()
         mistakes = await self._mistakes.check(self.context.state)
         return [*await self._monitor.check(), *mistakes]
 

@@ -356,6 +356,7 @@ class DomainWatcher:
     # ---- checking ----
 
     async def _run(self) -> None:
+        await pacing.after_start()
         # Load the public suffix list in a thread, because it would block the event loop.
         await asyncio.to_thread(is_public_suffix, "com")
         while True:

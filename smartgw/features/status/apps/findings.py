@@ -1,5 +1,6 @@
 """Reports the apps whose requests fail as problems, each of which lasts until its app recovers."""
 
+import math
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
@@ -51,6 +52,7 @@ RESTART_SECONDS: Final = 10.0
 """How long an app may be down before it is reported, so that a restart pages nobody."""
 _FIRST_REPORT_SECONDS: Final = 30.0
 """How long a cluster that is reachable again may take to report its hosts."""
+_THRESHOLDS: Final = sorted((RESTART_SECONDS, SUSTAINED_SECONDS, _FIRST_REPORT_SECONDS))
 MAX_SEPARATE: Final = 40
 """Further apps share a problem for each owner, or they would crowd out all other problems."""
 _NOT_REPORTED: Final = ("tenant_suspended", "app_suspended", "app_retired", "fixed_error")
@@ -69,6 +71,14 @@ class AppProblems:
         self._hosts = hosts
         self._subjects: dict[_Entry, Subject] = {}
         """The subject of the problem that covers each entry, in the order in which they began."""
+        self._separate: list[tuple[ProblemType, Subject, Status]] = []
+        self._shared: list[Finding] = []
+        self._valid = (0.0, 0.0)
+        """The Unix times between which only a change of an app can alter the two lists."""
+
+    def covers(self, app_id: str) -> bool:
+        """Return whether the last findings included an app."""
+        return (APP_DOWN, app_id) in self._subjects or (APP_FAILING, app_id) in self._subjects
 
     async def findings(
         self,
@@ -77,6 +87,8 @@ class AppProblems:
         routable: Mapping[str, Status],
         now: float,
         lost_quorum: LostQuorum | None = None,
+        *,
+        is_unchanged: bool = False,
     ) -> list[Finding]:
         """Return the findings about apps. `now` is in Unix seconds.
 
@@ -86,7 +98,27 @@ class AppProblems:
                 state last changed.
             routable: The status of every app, regardless of the outcomes of its requests.
             lost_quorum: The operator's choices, which a status omits because tenants read it.
+            is_unchanged: Whether the apps in `down` and `failing` are as in the previous call. In
+                a large outage, visiting them every second would take a fifth of a core.
         """
+        if not is_unchanged or not self._valid[0] <= now < self._valid[1]:
+            await self._classify(down, failing, routable, now)
+        first_with_advice: dict[tuple[str, str], ProblemKey] = {}
+        own = [
+            self._own_finding(kind, subject, status, lost_quorum, first_with_advice)
+            async for kind, subject, status in slices.sliced(self._separate)
+        ]
+        return [*own, *self._shared]
+
+    async def _classify(
+        self,
+        down: Mapping[str, Status],
+        failing: Mapping[str, Status],
+        routable: Mapping[str, Status],
+        now: float,
+    ) -> None:
+        """Decide which apps have a problem, and which problem covers each."""
+        valid_until = math.inf
         statuses = {**down, **failing}
         async for _, app_id in slices.sliced(list(self._subjects)):
             if (status := routable.get(app_id)) and _awaits_report(status, now):
@@ -95,20 +127,21 @@ class AppProblems:
         async for app_id, status in slices.sliced(statuses.items()):
             kinds = self._problems_of(app_id, status, now, is_failing=app_id in failing)
             entries.update((kind, app_id) for kind in kinds)
+            valid_until = min(valid_until, _next_threshold(status, now))
+        if entries != self._subjects.keys():
+            valid_until = now  # an app's problems also depend on those that it had before
         await self._assign_subjects(entries)
         covered: dict[tuple[ProblemType, Subject], list[str]] = {}
         async for (kind, app_id), subject in slices.sliced(self._subjects.items()):
             covered.setdefault((kind, subject), []).append(app_id)
-        findings = []
-        first_with_advice: dict[tuple[str, str], ProblemKey] = {}
+        self._separate = []
+        self._shared = []
         async for (kind, subject), apps in slices.sliced(covered.items()):
             if subject.kind == SubjectKind.APP:
-                status = statuses[subject.name]
-                finding = self._own_finding(kind, subject, status, lost_quorum, first_with_advice)
+                self._separate.append((kind, subject, statuses[subject.name]))
             else:
-                finding = _shared_finding(kind, subject, apps, statuses.__getitem__)
-            findings.append(finding)
-        return findings
+                self._shared.append(_shared_finding(kind, subject, apps, statuses.__getitem__))
+        self._valid = now, valid_until
 
     def _problems_of(
         self, app_id: str, status: Status, now: float, *, is_failing: bool
@@ -191,6 +224,14 @@ class AppProblems:
         outage = context.heartbeat.outages.get(status.lost_cluster)
         where = f" through {context.settings.gateway}" if outage and outage.is_running else ""
         return f"{requests} to {app_id}{where} fail."
+
+
+def _next_threshold(status: Status, now: float) -> float:
+    """Return when a status will have lasted long enough to be reported differently."""
+    for seconds in _THRESHOLDS:
+        if now < status.since + seconds:
+            return status.since + seconds
+    return math.inf
 
 
 def _awaits_report(status: Status, now: float) -> bool:

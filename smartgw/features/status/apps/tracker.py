@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from smartgw.base import slices
+from smartgw.base import pacing, slices
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, LostApps, Status, Transition
 from smartgw.features.apps.going_back import CLOSED_RECORDS
@@ -105,6 +105,7 @@ class AppStatuses(BackgroundService):
         self._failing: dict[str, Status] = {}
         self._clusters: object = None
         self._has_quorum = True
+        self._have_problems_changed = True
         self._counts: Counter[LiveState] = Counter()
 
     def start(self) -> None:
@@ -177,6 +178,7 @@ class AppStatuses(BackgroundService):
 
     async def _refresh(self) -> None:
         context = self._context
+        await pacing.after_start()
         await self._upstreams.refresh(has_urls=bool(self._dependents))
         # A gateway that starts without a quorum serves its saved state for as long as that lasts.
         has_started = context.readiness.discovery_complete and context.shared.known
@@ -208,8 +210,15 @@ class AppStatuses(BackgroundService):
             self._update(app_id)
         await self._find_lost_apps()
         if has_started:
+            is_unchanged = not self._have_problems_changed
+            self._have_problems_changed = False
             self.findings = await self._problems.findings(
-                self._down, self._failing, self._routable, time.time(), lost_quorum
+                self._down,
+                self._failing,
+                self._routable,
+                time.time(),
+                lost_quorum,
+                is_unchanged=is_unchanged,
             )
 
     async def _find_lost_apps(self) -> None:
@@ -240,6 +249,9 @@ class AppStatuses(BackgroundService):
         served_before = self._serving.get(app_id)
         before = self._statuses.get(app_id)
         after = None
+        had_problem = (
+            app_id in self._down or app_id in self._failing or self._problems.covers(app_id)
+        )
         self._down.pop(app_id, None)
         self._failing.pop(app_id, None)
         if (app := get_app(self._context.state, app_id)) is None:
@@ -262,6 +274,9 @@ class AppStatuses(BackgroundService):
             if failing is not None:
                 self._failing[app_id] = replace(failing, since=self._serving[app_id].since)
             self._counts[after.state] += 1
+        self._have_problems_changed |= (
+            had_problem or app_id in self._down or app_id in self._failing
+        )
         if before is not None:
             self._counts[before.state] -= 1
         if self._serving.get(app_id) != served_before:
