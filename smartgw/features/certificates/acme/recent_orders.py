@@ -1,7 +1,7 @@
 """Counts the recent orders for new names, from the records that all gateways have stored."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,6 +14,7 @@ from smartgw_certs.limits import Limit, Refusal, Usage, allowed_at, refused_limi
 from smartgw_certs.schedule import CLOCK_TOLERANCE
 
 _ANY_DOMAIN: Final = ""
+_CLEANING_SECONDS: Final = 600
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,9 @@ class _Ledger:
         self.limit = limit
         self._spent: dict[str, tuple[Sequence[int], str]] = {}
         self._refusals: dict[str, Refusal] = {}
+        self._names: dict[str, set[str]] = {}
+        """The names in `_spent` and `_refusals`, by each of the domains that they are in."""
+        self._cleaned_at = -math.inf
 
     def track(self, record: CertificateRecord, times: Sequence[int], now: float) -> None:
         """Note when a name has used tokens, and whether the CA has refused it one."""
@@ -47,24 +51,26 @@ class _Ledger:
             self._spent[name] = times, record.tenant
         if refused_limit(record.reason) is self.limit and self._counts(record.failed_at, now):
             self._refusals[name] = Refusal(record.failed_at, record.retry_after)
+        if name in self._spent or name in self._refusals:
+            for domain in _domains_of(name):
+                self._names.setdefault(domain, set()).add(name)
 
     def usage(
         self, domain: str, attempts: dict[str, _Attempt], now: float, *, by_tenant: bool = True
     ) -> Usage:
         """Return the usage of the names in a registered domain, or of all names."""
-        suffix = f".{domain}"
-
-        def matches(name: str) -> bool:
-            return domain in (_ANY_DOMAIN, name) or name.endswith(suffix)
-
-        self._forget(now - self.limit.period)
-        running = [attempt for name, attempt in attempts.items() if matches(name)]
-        refusals = (refusal for name, refusal in self._refusals.items() if matches(name))
+        self._forget(now)
+        names = self._names.get(domain, ())
+        running = [attempt for name, attempt in attempts.items() if domain in _domains_of(name)]
+        refusals = (
+            refusal
+            for refusal in map(self._refusals.get, names)
+            if refusal is not None and refusal.at > now - self.limit.period
+        )
         return Usage(
             spent=[
                 (at, tenant if by_tenant else "")
-                for name, (times, tenant) in self._spent.items()
-                if matches(name)
+                for times, tenant in filter(None, map(self._spent.get, names))
                 for at in times
                 if self._counts(at, now)
             ],
@@ -76,11 +82,33 @@ class _Ledger:
     def _counts(self, at: float, now: float) -> bool:
         return now - self.limit.period < at <= now + CLOCK_TOLERANCE
 
-    def _forget(self, cutoff: float) -> None:
-        for name in [name for name, (times, _) in self._spent.items() if max(times) <= cutoff]:
+    def _forget(self, now: float) -> None:
+        """Free the names that no longer count. This visits all of them, so it runs rarely."""
+        if abs(now - self._cleaned_at) < _CLEANING_SECONDS:
+            return
+        self._cleaned_at = now
+        cutoff = now - self.limit.period
+        old = {name for name, (times, _) in self._spent.items() if max(times) <= cutoff}
+        for name in old:
             del self._spent[name]
         for name in [name for name, refusal in self._refusals.items() if refusal.at <= cutoff]:
             del self._refusals[name]
+            old.add(name)
+        for name in old:
+            if name in self._spent or name in self._refusals:
+                continue
+            for domain in _domains_of(name):
+                self._names[domain].remove(name)
+                if not self._names[domain]:
+                    del self._names[domain]
+
+
+def _domains_of(name: str) -> Iterator[str]:
+    """Yield a name and every domain above it, ending with `_ANY_DOMAIN`."""
+    while name:
+        yield name
+        name = name.partition(".")[2]
+    yield _ANY_DOMAIN
 
 
 class RecentOrders:
