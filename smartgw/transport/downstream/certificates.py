@@ -13,6 +13,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from smartgw.transport.downstream.certificate_budget import MIN_CACHED
 from smartgw_certs.selection import Certificate, CertificateIndex, choose
 from smartgw_hosts.key_exchange import (
     GROUPS,
@@ -24,7 +25,6 @@ from smartgw_hosts.key_exchange import (
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 """Python builds that target old systems, such as conda's, lack `os.memfd_create`."""
 _MFD_CLOEXEC: Final = 1
-_MAX_CONTEXTS: Final = 1_000
 MAX_SESSIONS: Final = 64
 """How many sessions OpenSSL may cache for each key exchange group. Each takes 1.1 KB."""
 _CIPHERS: Final = (
@@ -74,6 +74,7 @@ class ServerCertificates:
         """The certificates from the operator's files. The sequence is replaced, never mutated."""
         self.on_change: list[Callable[[str], None]] = []
         """Callbacks that get each name of a changed certificate, or "*" after `set_lookup`."""
+        self._capacity = MIN_CACHED
         self._placeholder: ssl.SSLContext | None = None
         self._placeholder_without_sni = False
         self._ordered_names: frozenset[str] = frozenset()
@@ -99,6 +100,17 @@ class ServerCertificates:
         """Release the contexts of a certificate that new clients no longer get."""
         for group in GROUPS:
             self._contexts.pop((certificate, group), None)
+
+    @property
+    def cached(self) -> int:
+        """The number of contexts in memory."""
+        return len(self._contexts)
+
+    def resize(self, capacity: int) -> None:
+        """Set how many contexts stay in memory, and drop the least recently used ones."""
+        self._capacity = capacity
+        while len(self._contexts) > capacity:
+            self._contexts.popitem(last=False)
 
     def _notify(self, certificate: Certificate) -> None:
         for listener in self.on_change:
@@ -213,7 +225,7 @@ class ServerCertificates:
             loaded = certificate if certificate.load is None else certificate.load()
             if loaded is None:
                 return None
-            if len(self._contexts) >= _MAX_CONTEXTS:
+            if len(self._contexts) >= self._capacity:
                 self._contexts.popitem(last=False)
             context = self._contexts[certificate, group] = self._context(group)
             load_pem(context, loaded.chain + loaded.key)

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from smartgw.base.os import memory
 from smartgw.features.certificates.data.files import POLL_SECONDS, WatchedCertificates
 from smartgw.features.certificates.data.supplied import ServedCertificate
 from smartgw.features.certificates.settings import AcmeConfig, CertificateFiles, CertsConfig
@@ -19,6 +20,7 @@ from smartgw.proxy.worker.topics import merge_into
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.telemetry.problem import Finding
+from smartgw.transport.downstream.certificate_budget import MIN_CACHED, cache_capacity
 from smartgw.transport.downstream.certificates import ServerCertificates, silence_invalid_names
 from smartgw.transport.downstream.https import ALPN_PROTOCOLS, HttpsServer
 from smartgw.transport.downstream.tls_server import Handshakes
@@ -148,10 +150,19 @@ class Https(Extension):
         """Return the findings for the watched certificate files."""
         return self._watched.faults()
 
+    def _fit_caches(self) -> None:
+        """Let the certificates in use take spare memory, and give it back when it gets scarce."""
+        if (cached := self._certificates.cached) < MIN_CACHED:
+            return
+        limit = self._listener.overload.pressure.limit
+        capacity = cache_capacity(cached, memory.used(limit), limit)
+        self._certificates.resize(capacity)
+
     async def _watch_files(self) -> None:
         files = self._files
         while True:
             await next_tick(POLL_SECONDS)
+            self._fit_caches()
             try:
                 # Use a thread, because reading thousands of files would stall traffic.
                 if self._files != files:
