@@ -5,6 +5,8 @@ from typing import Any, Final
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import all_kinds
+from smartgw.state.lookups import BY_TENANT
 from smartgw.state.settings import SharedSettings, stored_settings
 
 _GRANTS: Final = "oidc.grants"
@@ -53,6 +55,13 @@ def _subject(grant: dict[str, Any]) -> tuple[object, object]:
 def _has_tenants(state: ConfigState, grants: list[dict[str, Any]]) -> bool:
     if any(grant.get("tenant") for grant in grants):
         return True
-    # A tenant needs no record of its own. This is O(n), but only for a new grant without a tenant.
-    owners = (name for key in state.records for name in state.tenants_of(state.record(key)))
+    # A tenant needs no record of its own.
+    owners = (
+        name
+        for kind in all_kinds()
+        for listed in state.lookups.names(BY_TENANT, kind.prefix)
+        for key in state.find_keys(kind.prefix, BY_TENANT, listed)
+        if listed != DEFAULT_TENANT
+        for name in state.tenants_of(state.record(key))
+    )
     return any(name != DEFAULT_TENANT for name in owners)

@@ -83,7 +83,7 @@ class TenantWrites:
         self._trust = EnrollmentRegistry("c1")
         gateway.on_change = self._apply_update
         self.store.checks += (
-            *tenant_checks(lambda: (), self._trust, lambda _: True, pending_changes, Ledger()),
+            *tenant_checks(lambda _: False, self._trust, lambda _: True, pending_changes, Ledger()),
             check_pins,
         )
         view: Any = SimpleNamespace(

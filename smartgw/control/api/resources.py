@@ -6,11 +6,10 @@ It is applied atomically, or rejected with 409, 412 or 503.
 
 import asyncio
 import time
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 from typing import Any, Final
 
 from pydantic import BaseModel
@@ -18,6 +17,7 @@ from pydantic import BaseModel
 from smartgw.base import slices
 from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import split_hostname_key
+from smartgw.base.persistent_map import PersistentMap
 from smartgw.control.api.models import Page, page_of
 from smartgw.control.api.operations import (
     Access,
@@ -44,6 +44,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import (
     ConfigState,
+    Entry,
     Skipped,
     StateChange,
     Stored,
@@ -59,6 +60,7 @@ from smartgw.state.interface import (
     note_unchanged,
 )
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, kind_at, kind_for
+from smartgw.state.lookups import BY_LABEL, BY_TENANT, Keys
 from smartgw.state.store import JetStreamStore
 from smartgw_hosts.protocol.ids import check_id
 
@@ -68,7 +70,8 @@ _CATCH_UP_SECONDS: Final = 0.05
 _ROWS_PER_BATCH: Final = 4
 _RECORDS_PER_BATCH: Final = 128
 """On a busy gateway, each yield takes milliseconds, so smaller batches make a scan take seconds."""
-_KEYS_PER_SLICE: Final = 128
+_MAX_UNSLICED_KEYS: Final = 2_000
+"""Sorting so many keys takes about a millisecond."""
 _STATE_NOT_LOADED: Final = (
     "the shared state has not been loaded yet because NATS has not been reachable"
 )
@@ -109,9 +112,8 @@ class Records:
         self._shown = shown
         self._with_etag = with_etag
         self._exists = exists
-        self._keys: list[str] = []
-        self._sorted_keys: list[str] = []
-        self._keys_version: object = None
+        self._sorted: tuple[PersistentMap[str, Entry], list[str]] = PersistentMap(), []
+        """The keys of this kind in the records that were last listed."""
 
     def json(self, state: ConfigState, stored: Stored) -> dict[str, Any]:
         """Return a record's JSON representation for responses and the audit log."""
@@ -140,18 +142,28 @@ class Records:
         return Reply(self.json(store.state, stored), 200, etag, fields)
 
     async def page(
-        self, call: ApiRequest, members: str, predicate: Callable[[Any], bool] | None = None
+        self,
+        call: ApiRequest,
+        members: str,
+        predicate: Callable[[Any], bool] | None = None,
+        among: Keys | None = None,
     ) -> Reply:
         """Return a page of the records that match `predicate`, sorted by key.
 
         `members` is the name of the list field, and the call's query must be a `Page`. Without a
         predicate, any additional query fields filter the records by attribute value.
+
+        `among` holds the keys of all records that can match. By default, these are the records of
+        the query's or the caller's tenants, so a kind that inherits its tenant must pass it.
         """
         call.require_permission()
         cursor, limit, store = call.query.cursor, call.query.limit, loaded_store(self._context)
         state = store.state
         accepts = predicate or _filter(call.query)
-        keys = await self._keys_in(state)
+        if among is None:
+            among = self._candidates(call, state)
+        is_few = among is not None and len(among) <= _MAX_UNSLICED_KEYS
+        keys = sorted(among or ()) if is_few else await self._keys_in(state)
         first = bisect_right(keys, f"{self._kind}.{cursor}")
         rows: list[tuple[str, Stored]] = []
         async for start in slices.sliced(range(first, len(keys), _RECORDS_PER_BATCH)):
@@ -177,22 +189,35 @@ class Records:
         }
         return Reply(body, 200, etag=None, headers=self._age(store))
 
+    def _candidates(self, call: ApiRequest, state: ConfigState) -> Keys | None:
+        """Return the keys that a list's tenants or label narrow it down to, or None for all."""
+        if (tenants := tenants_listed(call)) is not None:
+            return {key for name in tenants for key in state.find_keys(self._kind, BY_TENANT, name)}
+        label = getattr(call.query, "label", None) or ""
+        if "=" in label and BY_LABEL in kind_at(self._kind).lookups:
+            return state.find_keys(self._kind, BY_LABEL, label)
+        return None
+
     async def _keys_in(self, state: ConfigState) -> list[str]:
-        """Return this kind's sorted keys. Dashboards poll lists, so scan only a changed state."""
-        version = (state.bucket, state.revision, state.total)
-        if version == self._keys_version:
-            return self._sorted_keys
+        """Return all keys of this kind in order, at the cost of the changes since the last call."""
+        before, keys = self._sorted
+        if state.records is before:
+            return keys
         prefix = f"{self._kind}."
-        keys: list[str] = []
-        remaining = iter(state.records)
-        while batch := list(islice(remaining, _KEYS_PER_SLICE)):
-            keys += [key for key in batch if key.startswith(prefix)]
-            await asyncio.sleep(0)
-        if keys != self._keys:
-            self._sorted_keys = await slices.sort(keys, key=str)
-            self._keys = keys
-        self._keys_version = version
-        return self._sorted_keys
+        changed = await slices.select(
+            state.records.changed_keys(before), lambda key: key.startswith(prefix)
+        )
+        if len(changed) > _RECORDS_PER_BATCH:
+            present = await slices.select({*keys, *changed}, state.records.__contains__)
+            keys = await slices.sort(present, key=str)
+        elif changed:
+            keys = keys.copy()  # another call may still be reading the list
+            for key in changed:
+                position = bisect_left(keys, key)
+                end = position + (key in before)
+                keys[position:end] = [key] if key in state.records else []
+        self._sorted = state.records, keys
+        return keys
 
     async def put(self, call: ApiRequest, record: Record, subject: dict[str, str]) -> Reply:
         """Create or replace a record. Writing an identical record is a no-op.
@@ -471,6 +496,12 @@ class Resource:
             versioned=not is_list,
             scope=self.scope,
         )
+
+
+def tenants_listed(call: ApiRequest) -> Collection[str] | None:
+    """Return the tenants that a list is limited to by its query or its caller, or None."""
+    tenant = getattr(call.query, "tenant", None)
+    return call.tenants if tenant is None else (tenant,)
 
 
 def _filter(query: Page) -> Callable[[Any], bool]:

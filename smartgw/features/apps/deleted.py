@@ -224,8 +224,5 @@ DELETED_APP_KIND: Final = LinkedKind(
 class AppDeletions(Protocol):
     """Finds the records that depend on an app."""
 
-    async def prepare(self, desired: ConfigState) -> None:
-        """Build the index that `cascade` needs."""
-
     def cascade(self, app_id: str, desired: ConfigState) -> StateChange:
         """Return the records to delete with an app. Raises an error if it must stay."""

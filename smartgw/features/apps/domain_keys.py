@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Final, Protocol, runtime_checkable
 
-from smartgw.features.apps.queries import app_of_claim
 from smartgw.features.apps.records import app_of_key
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.lookups import BY_APP
 
 DOMAINS: Final = "domains"
 
@@ -37,14 +37,12 @@ def claim_of_key(key: str) -> tuple[str, str] | None:
 
 
 def domains_of(state: ConfigState, app_id: str) -> Iterator[str]:
-    """Yield an app's verified and pending custom domains. O(n)."""
-    suffix = f".{app_id.encode().hex()}"
-    claims = (state.record(key) for key in state.listed(DOMAINS) if key.endswith(suffix))
+    """Yield an app's verified and pending custom domains."""
+    claims = map(state.record, state.find_keys(DOMAINS, BY_APP, app_id))
     return (claim.domain for claim in claims if isinstance(claim, _Claim) and not claim.has_ended)
 
 
 def without_claims(state: ConfigState, change: StateChange) -> StateChange:
-    """Return deletions for the claims of the apps that a change deletes. O(n) if there are any."""
-    deleted = {app_of_key(key) for key, record in change.items() if record is None} - {None}
-    keys = state.listed(DOMAINS) if deleted else ()
-    return {key: None for key in keys if app_of_claim(key) in deleted}
+    """Return deletions for the claims of the apps that a change deletes."""
+    deleted = filter(None, (app_of_key(key) for key, record in change.items() if record is None))
+    return {key: None for app_id in deleted for key in state.find_keys(DOMAINS, BY_APP, app_id)}

@@ -9,10 +9,12 @@ from collections.abc import Iterator, Set
 from operator import attrgetter
 from typing import Final
 
+from smartgw.base.hostnames import wildcard_of
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import find_secret_references
 from smartgw.features.apps.deleted import DELETED_APP_KIND, was_deleted
+from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.facts import with_facts, with_later_facts
 from smartgw.features.apps.going_back import (
@@ -30,7 +32,8 @@ from smartgw.features.apps.policy_history import (
     updated_histories,
 )
 from smartgw.features.apps.queries import (
-    APP_POLICIES,
+    BY_POLICY,
+    BY_WILDCARD,
     DEPLOYED,
     DISAGREEMENTS,
     MOVING,
@@ -54,6 +57,7 @@ from smartgw.features.apps.queries import (
 )
 from smartgw.features.apps.records import (
     APPS,
+    LABELED_HOSTNAMES,
     PLATFORM,
     PLATFORM_KEY,
     POLICIES,
@@ -87,8 +91,8 @@ from smartgw.state.config_state import (
     record_of,
 )
 from smartgw.state.interface import NameTaken
-from smartgw.state.kinds import HasFile, Record
-from smartgw.state.lookups import BY_APP
+from smartgw.state.kinds import HasFile, Record, claims_of
+from smartgw.state.lookups import BY_APP, BY_LABEL
 from smartgw.state.placements import PLACED, PLACEMENTS
 from smartgw_hosts.protocol.ids import check_app_id
 
@@ -139,10 +143,6 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
     _count_registration(draft, before, -1)
     _count_registration(draft, after, 1)
     _index_placement(draft, before, after)
-    if isinstance(after, App) and after.policy_key is not None:
-        draft.index(APP_POLICIES).put(after.app_id, after.policy_key)
-    elif isinstance(before, App) and before.policy is not None:
-        draft.index(APP_POLICIES).drop(before.app_id)
     if isinstance(after, App) and after.moving_to is not None:
         draft.index(MOVING).put(after.app_id, after.owner_epoch)
     elif isinstance(before, App) and before.moving_to is not None:
@@ -239,13 +239,19 @@ def _index_placement(draft: Draft, before: Record | None, after: Record | None) 
 
 
 def _apps_under_wildcards_of(desired: ConfigState, app_ids: Set[str]) -> Iterator[str]:
-    return apps_under_wildcards(desired, lambda wildcard: name_holder(desired, wildcard) in app_ids)
+    keys = [*map(app_key, app_ids)]
+    for prefix in (DOMAINS, LABELED_HOSTNAMES):
+        keys += (key for app_id in app_ids for key in desired.find_keys(prefix, BY_APP, app_id))
+    names = (name for key in keys for name in claims_of(desired.record(key)))
+    return apps_under_wildcards(desired, names)
 
 
-def _is_listed(app: App) -> bool:
-    """Return whether to index an app: a catalog, or a tenant app that has hostnames."""
-    is_catalog = app.access is not None and app.access.catalog is not None
-    return is_catalog or (bool(app.hostnames) and app.effective_tenant != DEFAULT_TENANT)
+def _covering_wildcards(app: App) -> list[str]:
+    return [] if app.effective_tenant == DEFAULT_TENANT else [*map(wildcard_of, app.hostnames)]
+
+
+def _is_catalog(app: App) -> bool:
+    return app.access is not None and app.access.catalog is not None
 
 
 def _app_references(_: ConfigState, app: App) -> Iterator[str]:
@@ -319,7 +325,12 @@ KINDS: Final = (
         describe=lambda name: f"app {check_app_id(bytes.fromhex(name).decode())}",
         tenants=lambda app: (app.effective_tenant,),
         references=_app_references,
-        listed=_is_listed,
+        lookups={
+            BY_POLICY: lambda app: (app.policy_key,) if app.policy_key else (),
+            BY_LABEL: lambda app: [*map("=".join, app.labels)],
+            BY_WILDCARD: _covering_wildcards,
+        },
+        listed=_is_catalog,
         index=_index_app,
         claims=attrgetter("claims"),
         claimant=app_of_claim,

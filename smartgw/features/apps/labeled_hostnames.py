@@ -50,9 +50,10 @@ def _index(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> Non
 
 def of_deleted_apps(state: ConfigState, change: StateChange) -> StateChange:
     """Delete an app's hostnames with it, so that the next app with its ID does not get them."""
-    deleted = {app_of_key(key) for key, record in change.items() if record is None} - {None}
-    held = state.listed_records(LABELED_HOSTNAMES, LabeledHostname) if deleted else ()
-    return {record.key: None for record in held if record.app_id in deleted}
+    deleted = filter(None, (app_of_key(key) for key, record in change.items() if record is None))
+    return {
+        held.key: None for app_id in deleted for held in state.find(LabeledHostname, BY_APP, app_id)
+    }
 
 
 KIND: Final = LinkedKind(

@@ -34,6 +34,7 @@ from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.kinds import claims_of
+from smartgw.state.lookups import BY_TENANT
 
 ORPHANED_HOSTNAMES: Final = "orphaned_hostnames"
 
@@ -87,8 +88,8 @@ def _index(draft: Draft, _key: str, old: Entry | None, new: Entry | None) -> Non
 
 
 def _keys_of_tenants(state: ConfigState, tenants: Collection[str]) -> Iterator[str]:
-    markers = state.listed_records(ORPHANED_HOSTNAMES, OrphanedHostname)
-    return (marker.key for marker in markers if marker.tenant in tenants)
+    for tenant in tenants:
+        yield from state.find_keys(ORPHANED_HOSTNAMES, BY_TENANT, tenant)
 
 
 ORPHANED_HOSTNAME_KIND: Final = LinkedKind(
@@ -96,6 +97,7 @@ ORPHANED_HOSTNAME_KIND: Final = LinkedKind(
     model=OrphanedHostname,
     key=attrgetter("key"),
     describe=lambda name: f"orphaned hostname {bytes.fromhex(name).decode()}",
+    lookups={BY_TENANT: lambda marker: (marker.tenant,)},
     listed=lambda _: True,
     index=_index,
     implied=orphan_markers,

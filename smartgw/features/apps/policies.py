@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from smartgw.features.apps.expansion import LeakingPolicy, MissingPolicy
 from smartgw.features.apps.holders import SERVED_LABEL, SITE_PREFIX, is_controller_app
 from smartgw.features.apps.queries import (
+    BY_POLICY,
     apps_to_validate,
     apps_with_policies,
     create_policy_command,
@@ -26,7 +27,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.apps.references import policy_names
 from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.credentials import credentials_in
+from smartgw.state.credentials import find_credentials
 from smartgw.state.effects import name_some
 from smartgw.state.interface import ChangeRefused, authorship
 from smartgw.state.kinds import describe_key, kind_of
@@ -54,7 +55,7 @@ def require_policy(
 def policy_users(state: ConfigState, key: str, now: float) -> Iterator[str]:
     """Describe the apps that use a policy, and the valid credentials that reference it."""
     yield from (f"app {app_id}" for app_id in apps_with_policies(state, {key}))
-    for other, credential in credentials_in(state).items():
+    for other, credential in find_credentials(state, BY_POLICY, key.rpartition(".")[2]).items():
         is_valid = credential.expires is None or credential.expires > now
         if is_valid and key in state.references(other):
             yield str(credential)

@@ -48,7 +48,7 @@ from smartgw.state.config_state import (
     record_of,
 )
 from smartgw.state.kinds import HasFile, Record, kind_at, kind_of
-from smartgw.state.lookups import BY_APP, BY_TENANT
+from smartgw.state.lookups import BY_APP, BY_TENANT, Lookup
 
 T = TypeVar("T")
 
@@ -86,8 +86,10 @@ DISAGREEMENTS: Final = Index[Disagreement]()
 """The sites whose Kubernetes controllers want different content, by app ID."""
 TENANT_CONFIGS: Final = Index[TenantConfig]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
-APP_POLICIES: Final = Index[str]()
-"""The `App.policy_key` of each app that has one."""
+BY_POLICY: Final = Lookup()
+"""Apps by their `policy_key`, and join tokens by the name of their policy."""
+BY_WILDCARD: Final = Lookup()
+"""Tenants' apps, by the wildcard that would cover each of their hostnames."""
 ORPHANS: Final = Index[str]()
 """The former tenant of each name that wildcard apps don't get, because its app was deleted."""
 _DEFAULT_TENANT_CONFIG: Final = TenantConfig()
@@ -231,11 +233,9 @@ def app_names(desired: ConfigState, app: App) -> tuple[str | None, tuple[str, ..
     return label, tuple(name for name in owned if not _is_overridden(desired, app, name))
 
 
-def apps_under_wildcards(desired: ConfigState, is_changed: Callable[[str], bool]) -> Iterator[str]:
-    """Yield the apps that have a hostname under a wildcard for which `is_changed` is true."""
-    for app in desired.listed_records(APPS, App):
-        if any(map(is_changed, map(wildcard_of, app.hostnames))):
-            yield app.app_id
+def apps_under_wildcards(desired: ConfigState, wildcards: Iterable[str]) -> Iterator[str]:
+    """Yield the tenants' apps that have a hostname directly under any of these wildcards."""
+    return (app.app_id for name in wildcards for app in desired.find(App, BY_WILDCARD, name))
 
 
 def _is_overridden(desired: ConfigState, app: App, hostname: str) -> bool:
@@ -338,12 +338,31 @@ def apps_with_policies(desired: ConfigState, keys: Iterable[str]) -> set[str]:
     policies = {key for key in keys if kind_of(key) == POLICIES}
     if not policies:
         return set()
-    apps = {app_id for app_id, key in desired.index(APP_POLICIES).items() if key in policies}
-    tenants = set(map(tenant_of_policy_key, policies))
-    for app_id in filter(None, map(app_of_rules_key, desired.listed(RULES))):
-        if app_tenant(desired, app_id) in tenants and policies & policy_keys_of(desired, app_id):
-            apps.add(app_id)
+    apps = {app.app_id for key in policies for app in desired.find(App, BY_POLICY, key)}
+    for tenant in filter(None, set(map(tenant_of_policy_key, policies))):
+        for app_id in _apps_with_references(desired, tenant):
+            if policies & policy_keys_of(desired, app_id):
+                apps.add(app_id)
     return apps
+
+
+def _apps_with_references(desired: ConfigState, tenant: str) -> Iterator[str]:
+    """Yield a tenant's apps whose own rules or catalog may name a policy or a secret."""
+    rules = desired.listed(RULES)
+    catalogs = desired.listed(APPS)
+    keys = desired.find_keys(APPS, BY_TENANT, tenant)
+    if len(keys) > len(rules) + len(catalogs):  # the default tenant may have nearly all apps
+        keys = {*map(app_key, filter(None, map(app_of_rules_key, rules))), *catalogs}
+    for key in keys:
+        app = desired.get(key, App)
+        if app is None or app.effective_tenant != tenant:
+            continue
+        if rules_key(app.app_id) in rules or key in catalogs:
+            yield app.app_id
+
+
+def _tenants_of_secrets(secret_keys: Set[str]) -> set[str]:
+    return {key.partition(".")[2].partition(".")[0] for key in secret_keys}
 
 
 def apps_to_validate(desired: ConfigState, change: StateChange) -> set[str]:
@@ -374,7 +393,8 @@ def apps_to_validate(desired: ConfigState, change: StateChange) -> set[str]:
 
 def policies_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
     """Yield the keys of the policies that reference any of the given secrets."""
-    for policy in desired.listed_records(POLICIES, Policy):
+    tenants = _tenants_of_secrets(secret_keys)
+    for policy in (each for name in tenants for each in desired.find(Policy, BY_TENANT, name)):
         names = find_secret_references(policy.content)
         if any(secret_key(policy.tenant, name) in secret_keys for name in names):
             yield policy.key
@@ -414,11 +434,11 @@ def apps_using(desired: ConfigState, secret_keys: Set[str]) -> Iterator[str]:
     """Yield the apps whose rules, policies or catalogs reference any of the given secrets."""
     through_policies = apps_with_policies(desired, policies_using(desired, secret_keys))
     yield from through_policies
-    catalogs = (app.app_id for app in desired.listed_records(APPS, App) if providers_of(app))
-    for app_id in {*map(app_of_rules_key, desired.listed(RULES)), *catalogs} - through_policies:
-        if app_id is not None and not secret_keys.isdisjoint(
-            secret_keys_of(desired, app_id).values()
-        ):
+    candidates = {PLATFORM}
+    for tenant in _tenants_of_secrets(secret_keys):
+        candidates.update(_apps_with_references(desired, tenant))
+    for app_id in candidates - through_policies:
+        if not secret_keys.isdisjoint(secret_keys_of(desired, app_id).values()):
             yield app_id
 
 

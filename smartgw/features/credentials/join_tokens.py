@@ -3,11 +3,13 @@
 import secrets
 import time
 from collections import Counter
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
+from smartgw.base import slices
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import (
     AppId,
@@ -52,9 +54,11 @@ from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
     reserved_hosts,
-    suspended_tokens,
+    suspended_tokens_of,
     token_key,
     token_tenant,
+    tokens_of_app,
+    tokens_of_tenant,
     unfilled_tokens,
 )
 from smartgw.features.hosts.registration import guard_invited
@@ -76,6 +80,7 @@ from smartgw.features.hosts.tokens import (
 )
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.joining.token import MAX_URLS, JoinToken, parse_urls
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
@@ -269,18 +274,24 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         store = loaded_store(self._context)
         if query.app is not None:
             _tenant(call, store.state, query.app)
-        tokens = [
-            token
-            for token in store.state.listed_records(TOKENS, EnrollmentToken)
-            if token.token_id > query.cursor
-            and query.app in (None, token.app_id)
-            and query.cluster in (None, token.cluster)
-            and _is_visible(call, store.state, token)
-        ]
-        page = sorted(tokens, key=attrgetter("token_id"))[: query.limit]
+        state = store.state
+
+        def matches(token: EnrollmentToken) -> bool:
+            return (
+                token.token_id > query.cursor
+                and query.cluster in (None, token.cluster)
+                and _is_visible(call, state, token)
+            )
+
+        tokens: Iterable[EnrollmentToken] = state.listed_records(TOKENS, EnrollmentToken)
+        if query.app is not None:
+            tokens = tokens_of_app(state, query.app)
+        elif (tenants := call.service.permissions.tenants) is not None:
+            tokens = (token for tenant in tenants for token in tokens_of_tenant(state, tenant))
+        page, total, _ = await slices.top_rows(tokens, attrgetter("token_id"), query.limit, matches)
         body = {
             "tokens": [_token_json(token) for token in page],
-            "next_cursor": page[-1].token_id if len(tokens) > len(page) else None,
+            "next_cursor": page[-1].token_id if total > len(page) else None,
             "age_seconds": round(store.age or 0.0, 3),
         }
         return Reply(body)
@@ -507,16 +518,19 @@ def _plan_creation(
     cutoff = now if tenant else now - DEFAULT_TTL
     unused = [
         token_key(other.token_id)
-        for other in unfilled_tokens(state)
+        for other in (tokens_of_tenant(state, tenant) if tenant else unfilled_tokens(state))
         if other.expires <= cutoff and not other.hosts and token_tenant(state, other) == tenant
     ]
+    if tenant:
+        suspended = suspended_tokens_of(state, tenant)
+        unused += (token_key(t.token_id) for t in suspended if t.expires <= now and not t.hosts)
     pruned = [*_excess_suspended(state, tenant), *unused][:_MAX_PRUNED]
     return {**dict.fromkeys(pruned), token_key(token.token_id): token}
 
 
 def _excess_suspended(state: ConfigState, tenant: str | None) -> list[str]:
     """Return the keys of a tenant's oldest suspended tokens, which no quota limits."""
-    own = (token for token in suspended_tokens(state) if token.suspended_for == tenant)
+    own = suspended_tokens_of(state, tenant) if tenant else ()
     keys = (token_key(token.token_id) for token in own)
     by_age = sorted((stored.revision, key) for key in keys if (stored := state.stored(key)))
     return [key for _, key in by_age[:-MAX_SUSPENDED_TOKENS]]
@@ -527,7 +541,8 @@ def _check_limits(
 ) -> None:
     """Check that an app and its tenant have room for another token."""
     app_id = token.app_id
-    others = (other for other in unfilled_tokens(state) if other.app_id == app_id)
+    named = state.find(EnrollmentToken, BY_APP, token.apps[0])
+    others = (other for other in named if other.app_id == app_id and other.used < other.uses)
     if sum(not other.is_exhausted(now) for other in others) >= MAX_OPEN_TOKENS:
         raise state_conflict(
             f"app {app_id} already has {MAX_OPEN_TOKENS} unused join tokens; revoke one"

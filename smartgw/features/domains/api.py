@@ -35,7 +35,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.quotas import DnsQuota
-from smartgw.control.api.resources import Records, loaded_store, no_state
+from smartgw.control.api.resources import Records, loaded_store, no_state, tenants_listed
 from smartgw.control.api.responses import ApiError, forbidden, require_app, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, StatusView
@@ -65,6 +65,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import Conflict, StateStore
 from smartgw.state.kinds import Record, key_of
+from smartgw.state.lookups import BY_APP, BY_TENANT, Keys
 from smartgw.state.service import reserved_names
 
 _MAX_CURSOR_LENGTH = 2_000
@@ -315,11 +316,18 @@ class Domains(Endpoints, tag="domains"):
                 and (query.status is None or self._status(record).state is query.status)
             )
 
-        reply = await self._records.page(call, "domains", matches)
+        state = self._gateway.state
+        among: Keys | None = None
+        if query.app_id is not None:
+            among = state.find_keys(DOMAINS, BY_APP, query.app_id)
+        elif (tenants := tenants_listed(call)) is not None:
+            apps = (app for tenant in tenants for app in state.find(App, BY_TENANT, tenant))
+            among = [key for app in apps for key in state.find_keys(DOMAINS, BY_APP, app.app_id)]
+        reply = await self._records.page(call, "domains", matches, among)
         assert isinstance(reply.body, dict)
         has_apex = any(item["domain"] == item["zone"] for item in reply.body["domains"])
         if has_apex and await self._addresses.refresh():
-            reply = await self._records.page(call, "domains", matches)
+            reply = await self._records.page(call, "domains", matches, among)
             assert isinstance(reply.body, dict)
         for item in reply.body["domains"]:
             self._add_move(call, item)

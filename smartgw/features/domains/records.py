@@ -4,7 +4,7 @@ A check result is written only when it differs from the previous result, so each
 claim's current state and the last result change for each cluster.
 """
 
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Final
 
@@ -39,7 +39,7 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import Kind, claims_of
-from smartgw.state.lookups import BY_APP
+from smartgw.state.lookups import BY_APP, BY_LABEL
 
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
@@ -202,11 +202,7 @@ def _index_claim(draft: Draft, _key: str, old: Entry | None, new: Entry | None) 
     for domain in (*old_claims, *new_claims):
         draft.mark(ROUTING, domain_id(domain))
         if old_claims != new_claims and domain.startswith(WILDCARD):
-            draft.mark_later(ROUTING, _below_wildcards, domain)
-
-
-def _below_wildcards(state: ConfigState, wildcards: Set[str]) -> Iterator[str]:
-    return apps_under_wildcards(state, wildcards.__contains__)
+            draft.mark_later(ROUTING, apps_under_wildcards, domain)
 
 
 def _claim_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -250,7 +246,10 @@ KINDS: Final = (
         version_of=lambda claim: 2 if claim.paused or claim.redirect_to else 1,
         claims=lambda claim: claim.claims,
         claimant=app_of_claim,
-        lookups={BY_APP: lambda claim: (claim.app_id,)},
+        lookups={
+            BY_LABEL: lambda claim: [*map("=".join, claim.labels)],
+            BY_APP: lambda claim: (claim.app_id,),
+        },
         listed=lambda _: True,
         quota="domains",
         path=lambda key: (

@@ -16,8 +16,9 @@ from smartgw.features.apps.queries import is_unconfigured
 from smartgw.features.apps.records import App, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.records import TOKENS
-from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.hosts.records import (
+    tokens_naming,
+)
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw_hosts.tasks import BackgroundService
@@ -58,7 +59,6 @@ class AppExpiry(BackgroundService):
         due = [app_id for app_id, since in self._idle_since.items() if now >= since + IDLE_SECONDS]
         for app_id in due[:_MAX_PER_SWEEP]:
             try:
-                await deletions.prepare(store.state)
                 if not await self._pins.has_hosts(app_id):
                     with without_markers():
                         if (await store.commit(partial(_expire, deletions, app_id))).change:
@@ -78,7 +78,7 @@ def _unconfigured_apps(state: ConfigState) -> set[str]:
 def _expire(deletions: AppDeletions, app_id: str, state: ConfigState) -> StateChange:
     if not is_unconfigured(state, app_id) or was_deleted(state, app_id):
         return {}
-    invited = any(app_id in token.apps for token in state.listed_records(TOKENS, EnrollmentToken))
+    invited = any(tokens_naming(state, app_id))
     dependents = deletions.cascade(app_id, state)
     # Any rules come from labels, which would write them again.
     if invited or dependents.keys() - {rules_key(app_id)}:

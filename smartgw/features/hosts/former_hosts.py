@@ -9,7 +9,7 @@ enrollments and join tokens lose its ID. A rollback of the move reverses both.
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -30,18 +30,21 @@ from smartgw.features.apps.deleted import (
 from smartgw.features.apps.queries import DEPLOYED, app_tenant
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.records import (
-    TOKENS,
+    BY_WILDCARD_TENANT,
     reserved_hosts,
-    suspended_tokens,
+    suspended_tokens_of,
     token_key,
     token_tenant,
+    tokens_naming,
+    tokens_of_tenant,
 )
 from smartgw.features.hosts.tokens import AGENT_TOKEN_PREFIX, EnrollmentToken
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState, Skipped, StateChange
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import ChangeRefused, warn
-from smartgw.state.kinds import Record, all_kinds, describe_key, key_of, kind_at
+from smartgw.state.kinds import Record, describe_key, key_of, kind_at
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 
 MAX_LATER_GRANTS: Final = 100
@@ -101,7 +104,7 @@ def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange
             return False
         return _reaches(grant, marker.tenant) or _reaches(grant, apps[app_id].effective_tenant)
 
-    return _without_patterns(state, change, is_revoked) if moved or replaced else {}
+    return _without_patterns(state, change, _grants(state, {*moved, *replaced}), is_revoked)
 
 
 def _can_be_suspended(grant: _Grant) -> bool:
@@ -205,7 +208,7 @@ def warn_about_grants(state: ConfigState, change: StateChange) -> None:
     }
     # Each type has its own warning, because a tenant may not see the platform's records.
     stopped = defaultdict[tuple[str, type], list[str]](list)
-    for grant in _grants(state) if deleted else ():
+    for grant in _grants(state, deleted):
         if isinstance(grant, EnrollmentToken) and grant.app_id is not None:
             continue  # suspending it has its own warning
         for app_id in deleted.keys() & grant.apps:
@@ -221,8 +224,7 @@ def warn_about_grants(state: ConfigState, change: StateChange) -> None:
 
 def has_grants(state: ConfigState, app: App) -> bool:
     """Return whether a grant names an app exactly."""
-    naming = (grant for grant in _grants(state) if app.app_id in grant.apps)
-    return any(_reaches(grant, app.effective_tenant) for grant in naming)
+    return any(_reaches(grant, app.effective_tenant) for grant in _grants(state, (app.app_id,)))
 
 
 def revoke_tenant_grants(state: ConfigState, change: StateChange, tenants: Set[str]) -> StateChange:
@@ -235,14 +237,23 @@ def revoke_tenant_grants(state: ConfigState, change: StateChange, tenants: Set[s
                 return True
         return not isinstance(grant, ApiKey) and split_pattern(pattern)[1] in tenants
 
-    return _without_patterns(state, change, is_revoked) if tenants else {}
+    grants: list[_Grant] = []
+    for tenant in sorted(tenants):
+        grants += tokens_of_tenant(state, tenant)
+        grants += suspended_tokens_of(state, tenant)
+        grants += state.find(EnrollmentToken, BY_WILDCARD_TENANT, tenant)
+        grants += state.find(Enrollment, BY_WILDCARD_TENANT, tenant)
+    return _without_patterns(state, change, grants, is_revoked)
 
 
 def _without_patterns(
-    state: ConfigState, change: StateChange, is_revoked: Callable[[_Grant, str], bool]
+    state: ConfigState,
+    change: StateChange,
+    grants: Iterable[_Grant],
+    is_revoked: Callable[[_Grant, str], bool],
 ) -> StateChange:
     revoked: dict[str, Record | None] = {}
-    for grant in _grants(state):
+    for grant in grants:
         apps = tuple(app for app in grant.apps if not is_revoked(grant, app))
         if apps == grant.apps or (key := key_of(grant)) in change:
             continue
@@ -268,8 +279,8 @@ def is_own_deleted_app(state: ConfigState, app: App) -> bool:
         return False
     has_later_hosts = any(
         key_of(grant) in marker.later_grants or _is_full(marker)
-        for grant in _grants(state)
-        if app.app_id in grant.apps and not isinstance(grant, ApiKey)
+        for grant in _grants(state, (app.app_id,))
+        if not isinstance(grant, ApiKey)
     )
     return app.app_id not in state.index(DEPLOYED) and not has_later_hosts
 
@@ -283,11 +294,14 @@ def _reaches(grant: _Grant, tenant: str) -> bool:
     return not isinstance(grant, ApiKey) or grant.tenant == tenant
 
 
-def _grants(state: ConfigState) -> Iterator[_Grant]:
-    yield from suspended_tokens(state)
-    for kind in all_kinds():
-        if issubclass(kind.model, _Grant):
-            yield from state.listed_records(kind.prefix, kind.model)
+def _grants(state: ConfigState, app_ids: Iterable[str]) -> Iterable[_Grant]:
+    """Return the grants that name any of these apps exactly, except for revoked API keys."""
+    grants: list[_Grant] = []
+    for app_id in sorted(app_ids):
+        grants += state.find(Enrollment, BY_APP, app_id)
+        grants += state.find(EnrollmentToken, BY_APP, app_id)
+        grants += (key for key in state.find(ApiKey, BY_APP, app_id) if key.revoked is None)
+    return {key_of(grant): grant for grant in grants}.values()
 
 
 def _moves(state: ConfigState, app: App) -> bool:
@@ -309,7 +323,7 @@ def stop_app_tokens(state: ConfigState, change: StateChange) -> StateChange:
         if isinstance(before := state.record(key), App) and _loses_hosts(before, after)
     }
     stopped: dict[str, Record | None] = {}
-    for token in state.listed_records(TOKENS, EnrollmentToken) if lost else ():
+    for token in (token for app_id in lost for token in tokens_naming(state, app_id)):
         if not _can_be_suspended(token) or (app_id := token.apps[0]) not in lost:
             continue
         key = token_key(token.token_id)
@@ -334,7 +348,9 @@ def resume_app_tokens(state: ConfigState, change: StateChange) -> dict[str, Enro
         if old.effective_tenant != app.effective_tenant
     }
     tokens: dict[str, EnrollmentToken | None] = {}
-    for token in suspended_tokens(state) if created or moved else ():
+    for token in _grants(state, {*created, *moved}):
+        if not isinstance(token, EnrollmentToken) or not token.suspended_for:
+            continue
         if (key := token_key(token.token_id)) in change:
             continue
         if app := created.get(token.apps[0]):

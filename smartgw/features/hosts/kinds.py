@@ -13,6 +13,7 @@ from smartgw.control.api.models import (
     AppPatterns,
     Id,
 )
+from smartgw.features.apps.queries import BY_POLICY
 from smartgw.features.apps.records import app_key
 from smartgw.features.hosts.former_hosts import (
     record_later_grants,
@@ -23,6 +24,7 @@ from smartgw.features.hosts.former_hosts import (
 from smartgw.features.hosts.going_back import keep_enrollment, keep_join_token
 from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
+    BY_WILDCARD_TENANT,
     DRAINS,
     ENROLLMENT_FIELDS,
     ENROLLMENTS,
@@ -46,7 +48,7 @@ from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.kinds import Credential, Kind
 from smartgw.state.lookups import BY_APP, BY_TENANT
-from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
 
 
 def _credential(token: EnrollmentToken) -> Credential:
@@ -80,6 +82,10 @@ def _index(draft: Draft, key: str, _old: Entry | None, new: Entry | None) -> Non
         draft.index(SUSPENDED_TOKENS).put(key, None)
     else:
         draft.index(SUSPENDED_TOKENS).drop(key)
+
+
+def _wildcard_tenants(grant: Enrollment | EnrollmentToken) -> list[str]:
+    return [tenant for _, tenant in map(split_pattern, grant.apps) if tenant]
 
 
 def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -159,6 +165,8 @@ TOKEN_KIND: Final = LinkedKind(
     is_restored=lambda key: not key.startswith(token_key(ID_PREFIXES["gateway"])),
     lookups={
         BY_APP: attrgetter("apps"),
+        BY_WILDCARD_TENANT: _wildcard_tenants,
+        BY_POLICY: lambda token: (token.policy,) if token.policy else (),
         BY_TENANT: lambda token: (token.suspended_for,) if token.suspended_for else (),
     },
     listed=lambda token: not token.suspended_for,
@@ -177,7 +185,7 @@ KINDS: Final = (
         history="kept",
         credential=_enrollment_credential,
         keep_closed=keep_enrollment,
-        lookups={BY_APP: attrgetter("apps")},
+        lookups={BY_APP: attrgetter("apps"), BY_WILDCARD_TENANT: _wildcard_tenants},
         listed=lambda _: True,
     ),
     TOKEN_KIND,

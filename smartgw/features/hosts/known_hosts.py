@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence, Set
 from dataclasses import replace
 from typing import Final
 
@@ -50,6 +50,8 @@ class KnownHosts:
         self._followers: list[set[str]] = []
         self._routed_apps: dict[str, tuple[str, ...]] = {}
         self._routed_by_app: dict[str, set[str]] = {}
+        self._announced_apps: dict[str, tuple[str, ...]] = {}
+        self._announcers: dict[str, set[str]] = {}
         self._state = state
         self._pool = state.pool
         self._dialed = dialed
@@ -69,6 +71,19 @@ class KnownHosts:
             records = [entry for entry in records if entry.host_id not in tunneled_ids]
             records += dialed
         return records
+
+    def announcing(self, app_ids: Iterable[str]) -> list[HostRecord]:
+        """Like `announced`, but only the hosts that name any of these apps, even in vain."""
+        host_ids = {host_id for app_id in app_ids for host_id in self._announcers.get(app_id, ())}
+        return [*filter(None, map(self._record, sorted(host_ids)))]
+
+    def of_apps(self, app_ids: Iterable[str]) -> Sequence[HostRecord]:
+        """Like `all`, but only the hosts that name any of these apps, even in vain."""
+        return self._for_display(self.announcing(app_ids))
+
+    def is_announced(self, app_id: str) -> bool:
+        """Return whether a host announces an app that its enrollment matches."""
+        return any(app_id in host.apps for host in self.announcing((app_id,)))
 
     def follow(self) -> set[str]:
         """Return a set that collects the IDs of changed hosts. Empty it with `take_changed`."""
@@ -96,6 +111,10 @@ class KnownHosts:
             changed.update((record.host_id for record in records), removed)
         for host_id in removed:
             self._index(host_id, ())
+            _reindex(self._announced_apps, self._announcers, host_id, ())
+        for record in records:
+            named = (*record.apps, *(app_id for app_id, _ in record.refused_apps))
+            _reindex(self._announced_apps, self._announcers, record.host_id, named)
         for update in updates:
             self._index(update.host_id, update.apps if update.routed else ())
         self._route(records, updates, removed)
@@ -106,14 +125,7 @@ class KnownHosts:
 
     def _index(self, host_id: str, apps: tuple[str, ...]) -> None:
         """Record the apps for which a host is healthy and not drained."""
-        for app_id in set(self._routed_apps.pop(host_id, ())):
-            self._routed_by_app[app_id].remove(host_id)
-            if not self._routed_by_app[app_id]:
-                del self._routed_by_app[app_id]
-        if apps:
-            self._routed_apps[host_id] = apps
-        for app_id in apps:
-            self._routed_by_app.setdefault(app_id, set()).add(host_id)
+        _reindex(self._routed_apps, self._routed_by_app, host_id, apps)
 
     def has_other_hosts(self, app_id: str, host_id: str) -> bool:
         """Return whether a healthy, undrained host other than `host_id` serves an app."""
@@ -205,6 +217,25 @@ class KnownHosts:
         if self.drained:
             records = [with_drain_state(record, self.drained) for record in records]
         return records
+
+
+def _reindex(
+    by_host: dict[str, tuple[str, ...]],
+    by_app: dict[str, set[str]],
+    host_id: str,
+    apps: tuple[str, ...],
+) -> None:
+    """Set a host's apps in an index and in its reverse."""
+    if by_host.get(host_id, ()) == apps:
+        return
+    for app_id in set(by_host.pop(host_id, ())):
+        by_app[app_id].remove(host_id)
+        if not by_app[app_id]:
+            del by_app[app_id]
+    if apps:
+        by_host[host_id] = apps
+    for app_id in apps:
+        by_app.setdefault(app_id, set()).add(host_id)
 
 
 # Reasons for which all connections to an unhealthy host are closed.

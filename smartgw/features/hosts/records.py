@@ -25,7 +25,7 @@ from smartgw.features.hosts.tokens import (
     canonical_hostname_pattern,
 )
 from smartgw.state.config_state import ConfigState, Index
-from smartgw.state.lookups import BY_APP
+from smartgw.state.lookups import BY_APP, BY_TENANT, Lookup
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
@@ -36,6 +36,8 @@ UNFILLED_TOKENS: Final[Index[None]] = Index()
 """The keys of the join tokens that have uses left or no hosts."""
 SUSPENDED_TOKENS: Final[Index[None]] = Index()
 """The keys of the join tokens of deleted and moved apps."""
+BY_WILDCARD_TENANT: Final = Lookup()
+"""Join tokens and enrollments, by the tenant in each of their patterns such as `shop-*@acme`."""
 
 HostId = Annotated[str, Field(pattern=f"^{HOST_ID_PATTERN}$")]
 HostnamePatterns = list[
@@ -59,21 +61,26 @@ def suspended_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
     return filter(None, (state.get(key, EnrollmentToken) for key in state.index(SUSPENDED_TOKENS)))
 
 
-def app_tokens(state: ConfigState) -> Iterator[EnrollmentToken]:
-    """Yield the join tokens of all apps, in arbitrary order."""
-    return (token for token in state.listed_records(TOKENS, EnrollmentToken) if token.app_id)
+def tokens_naming(state: ConfigState, app_id: str) -> Iterator[EnrollmentToken]:
+    """Yield the join tokens that name an app exactly, except for suspended ones."""
+    tokens = state.find(EnrollmentToken, BY_APP, app_id)
+    return (token for token in tokens if not token.suspended_for)
 
 
 def tokens_of_app(state: ConfigState, app_id: str) -> Iterator[EnrollmentToken]:
     """Yield an app's own join tokens, except for suspended ones."""
-    tokens = state.find(EnrollmentToken, BY_APP, app_id)
-    return (token for token in tokens if token.app_id and not token.suspended_for)
+    return (token for token in tokens_naming(state, app_id) if token.app_id)
 
 
 def tokens_of_tenant(state: ConfigState, tenant: str) -> Iterator[EnrollmentToken]:
     """Yield the join tokens of a tenant's apps, except for suspended ones."""
     tokens = of_tenant_apps(state, EnrollmentToken, tenant)
     return (token for token in tokens if token.app_id and not token.suspended_for)
+
+
+def suspended_tokens_of(state: ConfigState, tenant: str) -> Iterator[EnrollmentToken]:
+    """Yield the join tokens of the apps that a tenant has deleted or lost."""
+    return state.find(EnrollmentToken, BY_TENANT, tenant)
 
 
 def token_tenant(state: ConfigState, token: EnrollmentToken) -> str | None:

@@ -5,8 +5,7 @@ Because the store runs them, they apply equally to PUT requests, changes, rollba
 The store commits a write only if the state has not changed since the checks passed.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable
 from urllib.parse import urlsplit
 
 from smartgw.base.hostnames import kubernetes_service
@@ -16,6 +15,8 @@ from smartgw.control.tenants.refusals import TenantSuspended
 from smartgw.features.apps.holders import is_controller_app
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
+    DEPLOYED,
+    SENDERS,
     app_tenant,
     get_rules,
     is_tenant_suspended,
@@ -24,7 +25,6 @@ from smartgw.features.apps.queries import (
     referenced_apps,
 )
 from smartgw.features.apps.records import (
-    APPS,
     App,
     Policy,
     RulesHead,
@@ -35,20 +35,19 @@ from smartgw.features.apps.records import (
 from smartgw.features.apps.references import missing_file_in
 from smartgw.features.apps.restricted_urls import url_uses
 from smartgw.features.hosts.former_hosts import is_own_deleted_app
-from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.tenants.entitlements import NotEntitled, check_hostnames
 from smartgw.features.tenants.grants import (
     NotAllowed,
     UnknownApp,
     check_grants,
-    deployed_apps,
     manages,
 )
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, NameTaken, authorship
 from smartgw.state.kinds import HasFile, describe_key
+from smartgw.state.lookups import BY_APP
 
 
 def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
@@ -73,11 +72,11 @@ def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
 class SelfService:
     """Restricts the changes that can be made with a tenant token.
 
-    `hosted` yields the IDs of all apps that a host announces or is enrolled to serve.
+    `is_hosted` returns whether a host announces an app, or is enrolled to serve it.
     """
 
-    def __init__(self, hosted: Callable[[], Iterable[str]], has_file: HasFile) -> None:
-        self._hosted = hosted
+    def __init__(self, is_hosted: Callable[[str], bool], has_file: HasFile) -> None:
+        self._is_hosted = is_hosted
         self._has_file = has_file
 
     def check(self, desired: ConfigState, change: StateChange) -> None:
@@ -114,7 +113,7 @@ class SelfService:
         _check_deletions(after, change)
         # The platform may have prepared hosts or catalogs for an app that has no record yet.
         if names and not author.permissions.can_access(DEFAULT_TENANT):
-            used = names.intersection(chain(self._hosted(), _reserved_app_ids(desired)))
+            used = (name for name in names if self._is_hosted(name) or _is_reserved(desired, name))
             for name in sorted(used):
                 app = change.get(app_key(name))
                 if not (isinstance(app, App) and is_own_deleted_app(desired, app)):
@@ -134,11 +133,10 @@ class SelfService:
             )
 
 
-def _reserved_app_ids(desired: ConfigState) -> Iterator[str]:
-    """Yield the app IDs referenced by catalogs or enrollment tokens, even without hosts."""
-    yield from deployed_apps(desired)
-    for token in desired.listed_records(TOKENS, EnrollmentToken):
-        yield from token.apps
+def _is_reserved(desired: ConfigState, app_id: str) -> bool:
+    """Return whether a catalog or a join token references an app ID, even without hosts."""
+    tokens = desired.find(EnrollmentToken, BY_APP, app_id)
+    return app_id in desired.index(DEPLOYED) or any(not token.suspended_for for token in tokens)
 
 
 def _check_deletions(after: ConfigState, change: StateChange) -> None:
@@ -148,7 +146,8 @@ def _check_deletions(after: ConfigState, change: StateChange) -> None:
     """
     keys = (key for key, record in change.items() if record is None)
     if deleted := {*filter(None, map(app_of_key, keys))}:
-        for key in (*map(rules_key, deleted), *after.listed(APPS)):
+        senders = (key for app_id in deleted for key in after.index(SENDERS).get(app_id) or ())
+        for key in (*map(rules_key, deleted), *filter(app_of_key, senders)):
             for app_id in deleted & referenced_apps(after, key):
                 raise ChangeRefused("in_use", f"app {app_id} is needed by {describe_key(key)}")
 

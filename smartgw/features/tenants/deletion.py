@@ -6,16 +6,21 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.tenants.records import DeletedTenant, is_tenant_deleted
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.credentials import credential_of, credentials_in
+from smartgw.state.credentials import credential_of, find_credentials
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Credential, Record, all_kinds
+from smartgw.state.lookups import BY_TENANT
 
 
 def credentials_of(state: ConfigState, tenant: str) -> dict[str, Credential]:
     """Return a tenant's credentials by key. Those of the default tenant are the platform's."""
     if tenant == DEFAULT_TENANT:
         return {}
-    return {key: found for key, found in credentials_in(state).items() if tenant in found.tenants}
+    return {
+        key: found
+        for key, found in find_credentials(state, BY_TENANT, tenant).items()
+        if tenant in found.tenants
+    }
 
 
 def records_of(state: ConfigState, tenant: str) -> list[str]:
@@ -23,11 +28,10 @@ def records_of(state: ConfigState, tenant: str) -> list[str]:
     if tenant == DEFAULT_TENANT:
         return []
     return [
-        kind.key(record)
+        key
         for kind in all_kinds()
         if kind.ends_with_tenant
-        for record in state.listed_records(kind.prefix, kind.model)
-        if tenant in kind.tenants(record)
+        for key in state.find_keys(kind.prefix, BY_TENANT, tenant)
     ]
 
 

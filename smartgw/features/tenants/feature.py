@@ -1,7 +1,7 @@
 """Connects the tenants feature to the gateway."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -16,7 +16,6 @@ from smartgw.features.apps.queries import app_tenant, apps_of_keys
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import token_tenant, tokens_of_tenant
-from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.tenants.admission import TenantAdmission
@@ -115,7 +114,7 @@ class TenantsFeature(Feature):
         context = self.context
         if context.store is not None:
             checks = tenant_checks(
-                self._hosts.known.announced,
+                self._hosts.known.is_announced,
                 self._hosts.trust,
                 context.applier.has_file,
                 self._pending_changes,
@@ -158,7 +157,7 @@ class TenantsFeature(Feature):
 
 
 def tenant_checks(
-    hosts: Callable[[], Iterable[HostRecord]],
+    is_announced: Callable[[str], bool],
     trust: EnrollmentRegistry,
     has_file: HasFile,
     pending: PendingChanges,
@@ -166,14 +165,12 @@ def tenant_checks(
 ) -> tuple[ChangeCheck, ...]:
     """Return the tenant checks that run on every write."""
 
-    def hosted() -> Iterator[str]:
-        for host in hosts():
-            yield from host.apps
-        yield from trust.enrolled_apps()
+    def is_hosted(app_id: str) -> bool:
+        return is_announced(app_id) or app_id in trust.enrolled_apps()
 
     return (
         check_tenant_suspension,
-        SelfService(hosted, has_file).check,
+        SelfService(is_hosted, has_file).check,
         Entitlements(pending, ledger).check,
         check_tenant_deletion,
         check_tenant_reuse,

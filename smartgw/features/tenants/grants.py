@@ -6,13 +6,14 @@ depend on which records are written or in what order.
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from smartgw.base.hostnames import hostname_key, is_wildcard
 from smartgw.base.permissions import DEFAULT_TENANT, UNRESTRICTED, Permissions
 from smartgw.features.apps.holders import LABEL_PREFIX, SITE_PREFIX, is_controller_app
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
+    SENDERS,
     app_tenant,
     apps_with_policies,
     effective_rules,
@@ -20,7 +21,7 @@ from smartgw.features.apps.queries import (
     name_holder,
     wildcard_holder,
 )
-from smartgw.features.apps.records import APPS, App, app_key, app_of_key, app_of_rules_key
+from smartgw.features.apps.records import App, app_key, app_of_key, app_of_rules_key
 from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim, suspended_holder
 from smartgw.routing.access_config import LlmConfig
@@ -55,7 +56,6 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
     permissions = UNRESTRICTED if author is None else author.permissions
     apps_with_hostnames: list[App] = []
     catalogs: set[str] = set()
-    moves_app = False
     for key, record in change.items():
         before = desired.record(key)
         if not permissions.can_access(None):
@@ -72,15 +72,13 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
                 apps_with_hostnames.append(record)
             if _deployments(record):
                 catalogs.add(record.app_id)
-            moves_app |= (
-                isinstance(before, App) and before.effective_tenant != record.effective_tenant
-            )
+            if isinstance(before, App) and before.effective_tenant != record.effective_tenant:
+                senders = desired.index(SENDERS).get(record.app_id) or ()
+                catalogs.update(filter(None, map(app_of_key, senders)))
         elif (app_id := app_of_rules_key(key)) and _deployments(get_app(desired, app_id)):
             catalogs.add(app_id)
     users = apps_with_policies(desired, change)
     catalogs.update(app_id for app_id in users if _deployments(get_app(desired, app_id)))
-    if moves_app:
-        catalogs.update(filter(None, map(app_of_key, desired.listed(APPS))))
     if not apps_with_hostnames and not catalogs:
         return
     after, _ = desired.with_change(change)
@@ -107,12 +105,6 @@ def shared_deployments(desired: ConfigState, app: App | None) -> set[Grant]:
         for grant in _deployments(app)
         if grant[2] != app.app_id and app_tenant(desired, grant[2]) != app.effective_tenant
     }
-
-
-def deployed_apps(desired: ConfigState) -> Iterator[str]:
-    """Yield the IDs of all apps that serve a catalog deployment."""
-    apps = desired.listed_records(APPS, App)
-    return (deployed for app in apps for _, _, deployed in _deployments(app))
 
 
 def _check_owner(permissions: Permissions, before: object, after: object) -> None:

@@ -30,6 +30,7 @@ from smartgw.state.config_state import (
     record_of,
 )
 from smartgw.state.effects import Effect, name_some
+from smartgw.state.lookups import BY_TENANT
 
 DELETED_TENANTS: Final = "deleted_tenants"
 
@@ -81,8 +82,7 @@ def _index_tenant(draft: Draft, key: str, _old: Entry | None, new: Entry | None)
 
 
 def _apps_of(desired: ConfigState, tenants: Set[str]) -> Iterator[str]:
-    # O(n), but only the operator can suspend a tenant or change its networks.
-    return (app.app_id for app in desired.all_of(App) if app.effective_tenant in tenants)
+    return (app.app_id for tenant in tenants for app in desired.find(App, BY_TENANT, tenant))
 
 
 def _implied_by_tenants(state: ConfigState, change: StateChange) -> StateChange:

@@ -1,7 +1,6 @@
 """Gathers what all gateways know, only while somebody asks for it."""
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -16,6 +15,7 @@ from smartgw.features.traffic import messages
 from smartgw.features.traffic.inventory import AppEntry, HostIndex
 from smartgw.features.traffic.peers import Peers, SharedResults
 from smartgw.state.config_state import ConfigState, record_of
+from smartgw.state.lookups import BY_TENANT
 
 _HOSTS_PER_PAGE: Final = 100
 _VERSION: Final = messages.HostsQuery(offset=0, limit=0)
@@ -31,15 +31,6 @@ class TrafficCatalog:
     state: ConfigState
     hosts: HostIndex
     ordered: Sequence[AppEntry]
-    by_tenant: Mapping[str | None, Sequence[AppEntry]]
-
-    async def visible_to(self, tenants: Collection[str] | None) -> Sequence[AppEntry]:
-        """Return the apps of some tenants, or all apps for None, sorted by id."""
-        if tenants is None:
-            return self.ordered
-        if len(tenants) == 1:
-            return self.by_tenant.get(next(iter(tenants)), ())
-        return await slices.select(self.ordered, lambda app: app.tenant in tenants)
 
 
 class _HostList(NamedTuple):
@@ -94,8 +85,16 @@ class Collector:
             self._indexed = rows
             return self._hosts, lists.keys()
 
-    async def catalog(self, hosts: HostIndex) -> TrafficCatalog:
-        """Return the catalog for the current shared state, so that callers see their own writes."""
+    async def catalog(self, hosts: HostIndex, tenants: Collection[str] | None) -> TrafficCatalog:
+        """Return the apps of some tenants, or all apps for None.
+
+        The catalog is for the current shared state, so that callers see their own writes.
+        """
+        if tenants is not None:
+            state = self._context.state
+            apps = (app for tenant in tenants for app in state.find(App, BY_TENANT, tenant))
+            ordered = await slices.sort(map(_entry_of, apps), key=attrgetter("app_id"))
+            return TrafficCatalog(state, hosts, ordered)
         async with self._catalog_lock:
             state = self._context.state
             catalog = self._catalog
@@ -177,13 +176,13 @@ async def _build_catalog(state: ConfigState, hosts: HostIndex) -> TrafficCatalog
     by_id: dict[str, AppEntry] = {}
     async for record in slices.sliced(map(record_of, state.records.values())):
         if isinstance(record, App):
-            text = "\n".join((record.app_id.lower(), *record.claims))
-            by_id[record.app_id] = AppEntry(record.app_id, record.effective_tenant, text)
+            by_id[record.app_id] = _entry_of(record)
     async for app_id in slices.sliced(hosts.by_app):
         if app_id not in by_id:
             by_id[app_id] = AppEntry(app_id, tenant=None, text=app_id.lower())
     ordered = await slices.sort(by_id.values(), key=attrgetter("app_id"))
-    by_tenant: defaultdict[str | None, list[AppEntry]] = defaultdict(list)
-    async for app in slices.sliced(ordered):
-        by_tenant[app.tenant].append(app)
-    return TrafficCatalog(state=state, hosts=hosts, ordered=ordered, by_tenant=by_tenant)
+    return TrafficCatalog(state=state, hosts=hosts, ordered=ordered)
+
+
+def _entry_of(app: App) -> AppEntry:
+    return AppEntry(app.app_id, app.effective_tenant, "\n".join((app.app_id.lower(), *app.claims)))

@@ -40,11 +40,13 @@ class HostIndex:
     Attributes:
         order: The keys of `hosts`, by host id and then by cluster.
         by_app: The hosts of each app. A host counts only once it has proved its key.
+        keys_by_app: The hosts that name each app, including those that have not.
     """
 
     hosts: dict[HostKey, HostRow] = field(default_factory=dict)
     order: Sequence[HostKey] = ()
     by_app: dict[str, HostCount] = field(default_factory=dict)
+    keys_by_app: dict[str, list[HostKey]] = field(default_factory=dict)
     by_cluster: dict[str, HostCount] = field(default_factory=dict)
 
     def fill(self, rows: Iterable[HostRow]) -> Iterator[None]:
@@ -59,8 +61,10 @@ class HostIndex:
             yield
         by_app: defaultdict[str, HostCount] = defaultdict(HostCount)
         by_cluster: defaultdict[str, HostCount] = defaultdict(HostCount)
-        for (cluster, _), host in self.hosts.items():
-            by_cluster[cluster].add(host)
+        for key, host in self.hosts.items():
+            by_cluster[host.cluster].add(host)
+            for app_id in host.apps:
+                self.keys_by_app.setdefault(app_id, []).append(key)
             for app_id in host.apps if host.is_authenticated else ():
                 by_app[app_id].add(host)
             yield

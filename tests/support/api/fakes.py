@@ -309,6 +309,11 @@ class FakeKnownHosts:
 
     announced = all
 
+    def of_apps(self, app_ids: Sequence[str]) -> Sequence[FakeHost]:
+        return [host for host in self.all() if {*app_ids} & {*host.apps}]
+
+    announcing = of_apps
+
     def find(self, host_id: str) -> FakeHost | None:
         return next((host for host in self.all() if host.host_id == host_id), None)
 

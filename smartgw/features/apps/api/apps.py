@@ -253,7 +253,6 @@ class AppsApi(Endpoints, tag="apps"):
         still announce the app do not bring it back.
         """
         app_id = call.path["app_id"]
-        await self._deletions.prepare(self._context.state)
 
         def cascade(state: ConfigState) -> StateChange:
             # A single write would drop the history first, and a host could then change the policy.

@@ -108,6 +108,10 @@ class CertificateStatus:
         """Return the names of all existing and planned certificates."""
         return {*self._inventory.own, *self._inventory.tenants.sites, *self._inventory.planned}
 
+    def names_of(self, app_ids: Iterable[str]) -> set[str]:
+        """Return the names of the certificates that these apps need."""
+        return {name for app_id in app_ids for name in self._inventory.tenants.names_of(app_id)}
+
     def find(self, hostname: str) -> str | None:
         """Return the name of the certificate that lists a hostname, or None."""
         if self._inventory.site(hostname) is not None or hostname in self._inventory.planned:

@@ -1,21 +1,19 @@
 """Rejects unsafe deletions of apps, and finds the records that are deleted with an app."""
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
-from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.responses import ApiError
 from smartgw.features.apps.deleted import AppDeletions
-from smartgw.features.apps.domain_keys import claim_of_key
-from smartgw.features.apps.queries import referenced_apps
+from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key
+from smartgw.features.apps.queries import SENDERS, referenced_apps
 from smartgw.features.apps.records import (
     MAX_PARTS,
     RULE_PARTS,
+    app_key,
     app_of_key,
     rules_key,
-    rules_part_key,
 )
 from smartgw.features.changes.managers import (
     is_live,
@@ -24,6 +22,7 @@ from smartgw.features.domains.shared_target import target_key
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import MAX_CHANGE
 from smartgw.state.kinds import describe_key
+from smartgw.state.lookups import BY_APP
 
 _MAX_DELETED_CLAIMS: Final = MAX_CHANGE - MAX_PARTS - 4
 """Leaves room in the change for the app, its rules and its deletion marker."""
@@ -32,18 +31,10 @@ _MAX_USES_IN_DETAILS: Final = 1_000
 
 
 class Deletions(AppDeletions):
-    """Checks deletions of apps. Await `prepare` before the other methods."""
-
-    def __init__(self) -> None:
-        self._references = References()
-        self._index_task: asyncio.Task[None] | None = None
+    """Checks deletions of apps."""
 
     async def prepare(self, desired: ConfigState) -> None:
-        """Build the reference index in a thread. Only the first call does any work."""
-        if self._index_task is None:
-            indexing = BackgroundExecutor().run(self._references.update, desired)
-            self._index_task = asyncio.create_task(indexing, name="references")
-        await asyncio.shield(self._index_task)
+        """Do nothing, because the state has its own indexes."""
 
     def check(self, desired: ConfigState, change: StateChange) -> None:
         """Raise ApiError if a change deletes an app that is in use."""
@@ -51,9 +42,7 @@ class Deletions(AppDeletions):
             key for key, record in desired.effective_change(change).items() if record is None
         )
         if app_ids := [*filter(None, map(app_of_key, deleted))]:
-            _reject_if_in_use(
-                self._references.referrers_of(desired.with_change(change)[0], app_ids)
-            )
+            _reject_if_in_use(referrers_of(desired.with_change(change)[0], app_ids))
 
     def released_claims(self, desired: ConfigState, change: StateChange) -> StateChange:
         """Return deletions for the released domain claims of the apps that a change deletes.
@@ -64,7 +53,7 @@ class Deletions(AppDeletions):
         if not (app_ids := [*filter(None, map(app_of_key, deleted))]):
             return {}
         after, _ = desired.with_change(change)
-        referrers = self._references.referrers_of(after, app_ids).values()
+        referrers = referrers_of(after, app_ids).values()
         return {key: None for keys in referrers for key in keys if not is_live(after.record(key))}
 
     def cascade(self, app_id: str, desired: ConfigState) -> StateChange:
@@ -74,7 +63,7 @@ class Deletions(AppDeletions):
             ApiError: Another app needs the app, or it has too many domains for one change.
         """
         own_suffix = f".{app_id.encode().hex()}"
-        referrers = self._references.referrers_of(desired, (app_id,)).get(app_id, ())
+        referrers = referrers_of(desired, (app_id,)).get(app_id, ())
         _reject_if_in_use({app_id: [key for key in referrers if not key.endswith(own_suffix)]})
         claims = [*filter(claim_of_key, referrers)]
         live = [key for key in claims if is_live(desired.record(key))]
@@ -87,8 +76,7 @@ class Deletions(AppDeletions):
             )
         # The domain watcher invalidates the released claims that do not fit.
         fitting = islice(dict.fromkeys((*live, *claims)), _MAX_DELETED_CLAIMS)
-        prefix = rules_part_key(app_id, "")
-        parts = (key for key in desired.listed(RULE_PARTS) if key.startswith(prefix))
+        parts = desired.find_keys(RULE_PARTS, BY_APP, app_id)
         keys = (*fitting, *parts, rules_key(app_id), target_key(app_id))
         return desired.effective_change(dict.fromkeys(keys))
 
@@ -109,28 +97,16 @@ def _reject_if_in_use(referrers: Mapping[str, Sequence[str]]) -> None:
         raise ApiError(409, "in_use", message, extra_fields={"uses": listed})
 
 
-class References:
-    """A reverse index from each app to the records that reference it, updated incrementally."""
-
-    def __init__(self) -> None:
-        self._desired = ConfigState()
-        self._referenced_apps: dict[str, frozenset[str]] = {}
-        self._referrers: dict[str, set[str]] = {}
-
-    def update(self, desired: ConfigState) -> None:
-        """Update the index to the given state. The first call is O(n)."""
-        for key in desired.records.changed_keys(self._desired.records):
-            for app_id in self._referenced_apps.pop(key, ()):
-                self._referrers[app_id].discard(key)
-                if not self._referrers[app_id]:
-                    del self._referrers[app_id]
-            if app_ids := referenced_apps(desired, key):
-                self._referenced_apps[key] = app_ids
-                for app_id in app_ids:
-                    self._referrers.setdefault(app_id, set()).add(key)
-        self._desired = desired
-
-    def referrers_of(self, desired: ConfigState, app_ids: Iterable[str]) -> dict[str, list[str]]:
-        """Return the keys of the records that reference each of the given apps, if any."""
-        self.update(desired)
-        return {app: sorted(self._referrers[app]) for app in app_ids if app in self._referrers}
+def referrers_of(desired: ConfigState, app_ids: Iterable[str]) -> dict[str, list[str]]:
+    """Return the keys of the records that reference each of the given apps, if any."""
+    referrers = {}
+    for app_id in app_ids:
+        candidates = {
+            app_key(app_id),
+            rules_key(app_id),
+            *desired.find_keys(DOMAINS, BY_APP, app_id),
+            *(desired.index(SENDERS).get(app_id) or ()),
+        }
+        if keys := [key for key in candidates if app_id in referenced_apps(desired, key)]:
+            referrers[app_id] = sorted(keys)
+    return referrers

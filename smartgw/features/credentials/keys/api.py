@@ -33,7 +33,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.resources import Records
+from smartgw.control.api.resources import Records, tenants_listed
 from smartgw.control.api.responses import (
     parameter,
     resolve_tenant,
@@ -47,6 +47,7 @@ from smartgw.features.credentials.keys.records import (
     KEY_CODEC,
     KEY_FIELDS,
     KEYS,
+    WITH_WILDCARD,
     KeyBudget,
     api_key_record_key,
     check_key_id,
@@ -61,6 +62,7 @@ from smartgw.proxy.auth.api_keys import (
 from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import allows
 
 OVERLAP_SECONDS: Final = 86_400
@@ -161,8 +163,12 @@ class KeysApi(Endpoints, tag="keys"):
         Secrets are not included. Revoked keys stay listed for 30 days.
         """
         cutoff = time.time() - REVOKED_RETENTION_SECONDS
+        among = None
+        if query.app is not None and tenants_listed(call) is None:
+            find = partial(self._context.state.find_keys, KEYS)
+            among = {*find(BY_APP, query.app), *find(WITH_WILDCARD, "")}
         reply = await self._keys.page(
-            call, "keys", lambda key: not _is_purgeable(key, cutoff) and query.matches(key)
+            call, "keys", lambda key: not _is_purgeable(key, cutoff) and query.matches(key), among
         )
         await self._uses.update_rows(reply.body["keys"])
         return reply

@@ -5,12 +5,14 @@ from typing import Final
 from smartgw.base.codec import Codec
 from smartgw.control.api.models import Id
 from smartgw.features.apps.access_config import PeriodUnits
+from smartgw.features.credentials.keys.records import KEYS
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.access_config import BudgetGroup
-from smartgw.state.config_state import CREDENTIALS, ConfigState, StateChange
+from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import name_some
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Kind, Record, describe_key, kind_of
+from smartgw.state.lookups import BY_TENANT
 
 _CODEC: Final = Codec(
     BudgetGroup,
@@ -59,8 +61,7 @@ def check_budget_groups(state: ConfigState, change: StateChange) -> None:
                 f"smartgw budgets create {name} --tenant {tenant} --month N",
             )
         if record is None and kind_of(key) == GROUPS.prefix:
-            keys = (
-                other for other in state.index(CREDENTIALS) if group_key_of(after(other)) == key
-            )
+            tenant_keys = state.find_keys(KEYS, BY_TENANT, key.split(".")[1])
+            keys = (other for other in tenant_keys if group_key_of(after(other)) == key)
             if members := name_some(map(describe_key, keys)):
                 raise ChangeRefused("in_use", f"{describe_key(key)} is needed by {members}")

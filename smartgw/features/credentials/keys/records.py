@@ -15,8 +15,10 @@ from smartgw.routing.access_config import UnitBudgets
 from smartgw.state.config_state import LinkedKind
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential
-from smartgw.state.lookups import BY_APP
+from smartgw.state.lookups import BY_APP, Lookup
 
+WITH_WILDCARD: Final = Lookup()
+"""The API keys that have a pattern among their apps, all under the name ""."""
 KEYS: Final = "keys"
 """The prefix of API key records in the shared state."""
 MAX_APPS: Final = 100
@@ -173,7 +175,10 @@ KINDS: Final = (
         credential=_credential,
         quota="api_keys",
         effects=key_effects,
-        lookups={BY_APP: lambda key: key.apps},
+        lookups={
+            BY_APP: lambda key: key.apps,
+            WITH_WILDCARD: lambda key: ("",) if any("*" in app for app in key.apps) else (),
+        },
         listed=lambda key: key.revoked is None,
     ),
 )

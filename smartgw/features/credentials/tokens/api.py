@@ -45,6 +45,7 @@ from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_tenant
 from smartgw.features.credentials.tokens.records import (
     API_TOKENS,
+    BY_ROLE,
     MAX_TENANTS,
     MAX_TOKENS,
     ApiToken,
@@ -57,10 +58,11 @@ from smartgw.features.credentials.tokens.records import (
 )
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.credentials import credentials_in, plan_cascade
+from smartgw.state.credentials import find_credentials, plan_cascade
 from smartgw.state.effects import Effect
 from smartgw.state.interface import warn
 from smartgw.state.kinds import Credential, Record
+from smartgw.state.lookups import BY_CREATOR
 from smartgw_hosts.protocol.ids import check_app_id
 
 DEFAULT_TTL: Final = 90 * 86_400
@@ -225,7 +227,10 @@ class _Revocation:
     def plan(self, state: ConfigState, was_used: Callable[[str], bool]) -> StateChange:
         """Return what remains to be written."""
         self.tokens |= {token.key: token for token in self._targets(state)}
-        cascade = plan_cascade(state, self._is_revoked, was_used)
+        creators = [token.id for token in self.tokens.values()]
+        if self._is_person:
+            creators.append(self._name.lower())
+        cascade = plan_cascade(state, creators, self._is_revoked, was_used)
         unused = {key: item for key, item in cascade.unused.items() if key not in self.tokens}
         self.kept = {key: item for key, item in cascade.used.items() if key not in self.tokens}
         self.ended = {k: item for k, item in (self.ended | unused).items() if k not in self.kept}
@@ -321,7 +326,8 @@ class TokensApi(Endpoints, tag="tokens"):
                     pointer="/name",
                 )
             if isinstance(existing, ApiToken) and any(
-                existing.id in other.creator.tokens for other in credentials_in(state).values()
+                existing.id in other.creator.tokens
+                for other in find_credentials(state, BY_CREATOR, existing.id).values()
             ):
                 raise ApiError(
                     409,
@@ -331,7 +337,8 @@ class TokensApi(Endpoints, tag="tokens"):
                     f"with: smartgw tokens revoke {body.name}",
                     pointer="/name",
                 )
-            if existing is None and len([*tokens_in(state, TokenRole.SERVICE)]) >= MAX_TOKENS:
+            count = len(state.find_keys(API_TOKENS, BY_ROLE, TokenRole.SERVICE))
+            if existing is None and count >= MAX_TOKENS:
                 raise state_conflict(
                     f"there are already {MAX_TOKENS} API tokens; delete the unused ones"
                 )

@@ -24,6 +24,7 @@ from smartgw.features.apps.restricted_urls import added_urls
 from smartgw.features.credentials.tokens.records import (
     ACTS_FOR,
     API_TOKENS,
+    BY_ROLE,
     ApiToken,
     TokenRole,
     token_key,
@@ -40,7 +41,7 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused, authorship
-from smartgw.state.lookups import BY_APP
+from smartgw.state.lookups import BY_APP, BY_TENANT
 
 _IDS: Final[Index[None]] = Index()
 
@@ -165,8 +166,9 @@ TOKENS_KIND: Final = LinkedKind(
     # Tenants manage their own remote gateways. All other tokens are platform records.
     tenants=lambda token: token.tenants if token.role is TokenRole.GATEWAY else (),
     quota="remote_gateways",
-    listed=lambda _: True,
     lookups={
+        BY_TENANT: attrgetter("tenants"),
+        BY_ROLE: lambda token: (token.role,),
         ACTS_FOR: lambda token: (token.tenants or ("",)) if token.role is TokenRole.SERVICE else (),
         BY_APP: attrgetter("apps"),
     },

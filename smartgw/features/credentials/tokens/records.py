@@ -35,6 +35,8 @@ ACTS_FOR: Final = Lookup()
 """API tokens by each of their tenants, and those of the platform under the empty name."""
 MAX_TENANTS: Final = 100
 ROTATION_SECONDS: Final = 86_400
+BY_ROLE: Final = Lookup()
+"""Tokens by their `TokenRole`."""
 
 
 class TokenRole(StrEnum):
@@ -177,7 +179,7 @@ def gateway_key(gateway: str) -> str:
 
 def tokens_in(state: ConfigState, role: TokenRole) -> Iterator[ApiToken]:
     """Yield the tokens that have a role, in arbitrary order."""
-    return (token for token in state.listed_records(API_TOKENS, ApiToken) if token.role is role)
+    return state.find(ApiToken, BY_ROLE, role)
 
 
 def generate_id() -> str:

@@ -29,12 +29,16 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.records import TOKENS
+from smartgw.features.hosts.records import (
+    TOKENS,
+    tokens_naming,
+)
 from smartgw.features.hosts.registry.records import HostState
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.tunnel.inventory import split_host_id
 
@@ -102,7 +106,8 @@ class PinApi(Endpoints, tag="apps"):
             for item in enrollments
         )
         healthy = sum(
-            app_id in host.apps and host.state is HostState.HEALTHY for host in self._known.all()
+            app_id in host.apps and host.state is HostState.HEALTHY
+            for host in self._known.of_apps((app_id,))
         )
         return Reply(
             {
@@ -230,7 +235,7 @@ class PinApi(Endpoints, tag="apps"):
             app_id in host.apps
             and host.verified_at is not None
             and split_host_id(host.host_id)[0] not in ignored
-            for host in self._known.announced()
+            for host in self._known.announcing((app_id,))
         )
 
     async def _has_remote_hosts(self, app_id: str, *, or_wildcards: bool = False) -> bool:
@@ -266,7 +271,6 @@ def _is_unplaced(state: ConfigState, app_id: str) -> bool:
     app = get_app(state, app_id)
     if app_key(app_id) in state.unreadable or (app is not None and _has_own_placement(state, app)):
         return False
-    tokens = state.listed_records(TOKENS, EnrollmentToken)
-    if any(app_id in token.apps and (token.used or token.ended) for token in tokens):
+    if any(token.used or token.ended for token in tokens_naming(state, app_id)):
         return False
-    return not any(app_id in enrollment.apps for enrollment in state.all_of(Enrollment))
+    return not any(state.find(Enrollment, BY_APP, app_id))

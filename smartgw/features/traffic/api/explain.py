@@ -413,7 +413,7 @@ class ExplainApi(Endpoints, tag="gateway"):
     async def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
         """Return the hosts that announce the app but get no requests, with the reasons."""
         unrouted: list[dict[str, Any]] = []
-        for number, host in enumerate(self._hosts.known.all()):
+        for number, host in enumerate(self._hosts.known.of_apps((app_id,))):
             rejected_apps = dict(host.refused_apps)
             healthy = host.state == "healthy" and app_id not in rejected_apps
             if not healthy and (app_id in host.apps or app_id in rejected_apps):

@@ -2,10 +2,11 @@
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 from smartgw.base import slices
@@ -16,6 +17,7 @@ from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.queries import get_app, serving_app
+from smartgw.features.apps.records import App
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.tunnels.joining import app_url
 from smartgw.features.traffic import messages, models
@@ -33,6 +35,7 @@ from smartgw.features.traffic.recorder import (
 )
 from smartgw.features.traffic.tally import Tally
 from smartgw.routing.model_catalog import Deployment, ModelCatalog
+from smartgw.state.lookups import BY_TENANT
 from smartgw.telemetry.recent_requests import FRESH_SECONDS, MESSAGES, list_priority
 
 Json = dict[str, Any]
@@ -209,9 +212,9 @@ class View:
     async def apps(self, query: models.AppTrafficQuery) -> Json:
         """Return an `AppTrafficList`."""
         await self._load_hosts()
-        catalog = await self._collector.catalog(self._hosts)
+        catalog = await self._collector.catalog(self._hosts, self._tenants)
         self._state = catalog.state
-        visible = await catalog.visible_to(self._tenants)
+        visible = catalog.ordered
         found = visible
         if text := query.match.lower():
             served = serving_app(catalog.state, text)
@@ -348,13 +351,14 @@ class View:
         busiest = messages.MinuteQuery(tables=tables, tenants=self._tenants, keys=keys)
         await self._load_hosts()
         hosts = self._hosts.hosts
-        visible = await self._visible_hosts()
         if query.app:
             # Rules and catalogs can send an app's requests to the hosts of other apps.
-            used = await self._traffic(busiest)
-            visible = await slices.select(
-                visible, lambda key: query.app in hosts[key].apps or key in used
+            used = hosts.keys() & await self._traffic(busiest)
+            visible = await self._visible_among(
+                (*self._hosts.keys_by_app.get(query.app, ()), *used)
             )
+        else:
+            visible = await self._visible_hosts()
         if query.cluster:
             visible = await slices.select(visible, lambda key: key[0] == query.cluster)
         found = visible
@@ -377,7 +381,18 @@ class View:
     async def _visible_hosts(self) -> Sequence[HostKey]:
         if self._tenants is None:
             return self._hosts.order
-        return [key async for key in slices.sliced(self._hosts.order) if self._serves_caller(key)]
+        apps = (app for name in self._tenants for app in self._state.find(App, BY_TENANT, name))
+        by_app = self._hosts.keys_by_app
+        return await self._visible_among(key for app in apps for key in by_app.get(app.app_id, ()))
+
+    async def _visible_among(self, keys: Iterable[HostKey]) -> Sequence[HostKey]:
+        """Return those of the hosts that the caller may see, in the order of the index."""
+        visible = {
+            key
+            async for key in slices.sliced(keys)
+            if self._tenants is None or self._serves_caller(key)
+        }
+        return await slices.sort(visible, key=itemgetter(1, 0))
 
     def _serves_caller(self, key: HostKey) -> bool:
         host = self._hosts.hosts.get(key)

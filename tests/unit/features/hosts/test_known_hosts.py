@@ -27,5 +27,9 @@ def test_a_verified_host_counts_only_once_the_routing_table_has_it() -> None:
     assert state.routed() == []
     hosts.apply_announced([record], [])
     assert state.routed() == [record.host_id]
+    assert hosts.announcing(record.apps) == [record]
+    assert hosts.is_announced(record.apps[0])
+    assert not hosts.is_announced("other")
     hosts.apply_announced([], [record.host_id])
     assert state.routed() == []
+    assert hosts.announcing(record.apps) == []

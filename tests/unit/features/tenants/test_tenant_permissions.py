@@ -98,7 +98,7 @@ def as_author(permissions: Permissions, action: Callable[[], object]) -> Authors
 
 
 def self_service(before: Change, change: Change, permissions: Permissions = ACME) -> str:
-    checks = SelfService(hosted=lambda: ["hosted"], has_file=lambda name: name == "audit.py")
+    checks = SelfService(is_hosted="hosted".__eq__, has_file=lambda name: name == "audit.py")
     return outcome(lambda: as_author(permissions, lambda: checks.check(state(before), change)))
 
 
