@@ -137,8 +137,8 @@ def connect_app(
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback "
             f"GENERATION` (see `smartgw history {shlex.quote(app.name)}`), or "
-            f"create it again with `smartgw "
-            f"apps create {app.name}` (add --policy NAME to keep it private) and repeat this "
+            f"create it again with `smartgw apps create {shlex.quote(app.name)}` "
+            "(add --policy NAME to keep it private) and repeat this "
             "command while the gateway is running"
         )
         return []

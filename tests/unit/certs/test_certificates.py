@@ -55,6 +55,17 @@ def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
     assert "PRIVATE" not in repr(reordered)
 
 
+@pytest.mark.parametrize("line_break", ["\n    ", " "], ids=["indented", "on one line"])
+def test_a_key_is_kept_in_the_form_that_openssl_reads(line_break):
+    case = next(case for case in cases("checks.jsonl") if case["why"] == "with its root")
+    clean, pasted = (
+        load_certificate(case["chain"].encode(), key.encode(), 0, ignore_validity=True)
+        for key in (case["key"], case["key"].replace("\n", line_break))
+    )
+    assert pasted.key == clean.key
+    assert b"\n " not in pasted.key
+
+
 @pytest.mark.parametrize("case", cases("sni.jsonl"), ids=lambda case: case["why"])
 def test_certificate_selection(case: dict[str, Any]) -> None:
     """Prefer valid, then operator-provided, exact match and latest expiry."""
