@@ -1,10 +1,10 @@
 """Reads files given on the command line, reporting failures as CommandError."""
 
 import sys
-import tomllib
 from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.documents import load_toml
 from smartgw.client.errors import CommandError
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.text import MAX_BYTES, read_text
@@ -36,7 +36,7 @@ def read_source(name: str) -> tuple[dict[str, Any], str]:
     """Return the parsed content and the raw text of a TOML or JSON file, or of stdin for `-`."""
     text = read_file(name, MAX_DOCUMENT_BYTES)
     try:
-        return tomllib.loads(text) if is_toml(name, text) else parse_object(text.encode()), text
+        return load_toml(text) if is_toml(name, text) else parse_object(text.encode()), text
     except RecursionError:
         raise CommandError(f"{name}: is nested too deeply") from None
     except ValueError as error:

@@ -21,6 +21,7 @@ examples:
   smartgw debug import ingress ingress-nginx.yaml shop.yaml --json
 """
 _MAX_EXPORT_BYTES = 512 << 20
+_MAX_ALIASED_CHARACTERS = 4 << 20
 
 
 def run(args: argparse.Namespace) -> int:
@@ -67,6 +68,8 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
         message = "reading YAML requires the `kubernetes` extra; install it, or use kubectl -o json"
         raise CommandError(message) from None
 
+    max_size = 2 * len(text) + _MAX_ALIASED_CHARACTERS
+
     # libyaml's parser accepts tabs between tokens, as kubectl does.
     class Loader(yaml.composer.Composer, yaml.CSafeLoader):  # type: ignore[misc]
         """Ignores unknown tags, and lets an anchor be defined again, as kubectl does."""
@@ -74,15 +77,32 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
         def __init__(self, text: str) -> None:
             yaml.CSafeLoader.__init__(self, text)
             yaml.composer.Composer.__init__(self)
+            self.expanded_size = 0
+            self.anchor_sizes: dict[str, int] = {}
 
         def compose_node(self, parent: Any, index: Any) -> Any:
-            if not self.check_event(yaml.AliasEvent):
-                self.anchors.pop(self.peek_event().anchor, None)
-            return super().compose_node(parent, index)
+            event, start = self.peek_event(), self.expanded_size
+            if isinstance(event, yaml.AliasEvent):
+                node = super().compose_node(parent, index)
+                # An anchor without a size is still open, so it would contain itself.
+                self.expanded_size += self.anchor_sizes.get(event.anchor, max_size)
+                if self.expanded_size > max_size:
+                    where = f"{name}:{event.start_mark.line + 1}"
+                    raise CommandError(f"{where}: aliases expand to too much text; use fewer")
+                return node
+            self.anchors.pop(event.anchor, None)
+            self.anchor_sizes.pop(event.anchor, None)
+            node = super().compose_node(parent, index)
+            self.expanded_size += 1 + len(getattr(event, "value", ""))
+            if event.anchor is not None:
+                self.anchor_sizes[event.anchor] = self.expanded_size - start
+            return node
 
     Loader.add_multi_constructor("", _untagged)
     try:
         return list(yaml.load_all(text, Loader))
+    except CommandError:
+        raise
     except Exception as error:  # PyYAML's constructors raise many kinds of errors.
         # PyYAML's message quotes the file, which may contain Secrets.
         mark = getattr(error, "problem_mark", None)

@@ -349,6 +349,12 @@ def test_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         assert "not valid YAML" in error
         assert "hidden" not in error
 
+    doubling = "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(60))
+    for text in ("a0: &a0 {k: v}\n" + doubling, "a: &a [*a]"):
+        file.write_text(text)
+        assert main.main(command) == 1
+        assert "aliases expand to too much text" in capsys.readouterr().err
+
 
 def test_the_ca_of_a_tls_policy_is_assumed_to_exist() -> None:
     validation = {"hostname": "nas", "caCertificateRefs": [{"kind": "ConfigMap", "name": "ca"}]}
