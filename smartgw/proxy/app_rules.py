@@ -12,6 +12,7 @@ from smartgw.base.secrets import MAX_REVEALED_BYTES, Reveal, Secret
 from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.plugins.registry import read_plugin
 from smartgw.proxy.plugins.sign_in import SignInPlugin
+from smartgw.routing.app_config import AppState
 from smartgw.routing.rules.document import Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.form import FieldReader
 from smartgw.routing.rules.plugin_entry import POLICY, PluginEntry, check_policy_name
@@ -24,6 +25,7 @@ from smartgw_hosts.http.heads import CAPTURED_AND_FORWARDED, MARK, PASS
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _NAMES = headers.request_names(FROM_PROXIES)
+_WITHHELD = RouteTable("", None)
 _log = logging.getLogger(__name__)
 
 
@@ -117,6 +119,9 @@ def with_compiled_rules(update: AppUpdate, encryptor: Encryptor | None = None) -
     """Return the app update with its rules compiled into its config."""
     if update.rules is None:
         return update
+    if not update.rules and update.config.state is AppState.SUSPENDED:
+        # A suspended tenant's rules are withheld. This table refuses whatever still reaches it.
+        return replace(update, config=replace(update.config, rules=_WITHHELD), rules=None)
     try:
         rules = read(
             parse_object(update.rules), _secret_resolver(encryptor, update.secrets), strict=False

@@ -142,10 +142,10 @@ class AppConfig:
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
     avoid_bad_hosts: bool = True
-    protection: Protection | None = field(init=False, repr=False, compare=False)
+    protection: Protection | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        protection = None if self.rules is None else protection_of(self.rules)
+        protection = None if self.rules is None else protection_of(self.rules, self.protection)
         object.__setattr__(self, "protection", protection)
 
     def networks_for(self, urls: Iterable[UpstreamUrl]) -> Networks | None:

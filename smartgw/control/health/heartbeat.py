@@ -290,6 +290,7 @@ class GatewayReport(ReportModel):
         encryption_keys: The ids of the gateway's encryption keys, primary key first.
         answers_queries: Other gateways can query the gateway over NATS.
         certificates: The revision up to which it has the certificate bucket, if it uses that.
+        config_capacity: The bytes of memory that it has for the configuration, or 0 if unknown.
     """
 
     gateway: Name
@@ -326,6 +327,7 @@ class GatewayReport(ReportModel):
     encryption_keys: Annotated[tuple[Name, ...], Field(max_length=2)] = ()
     answers_queries: bool = False
     certificates: Count | None = None
+    config_capacity: Count = 0
 
     @property
     def name(self) -> str:

@@ -16,7 +16,7 @@ _Fields = dict[str, Any]
 
 _TABLE: Final = 2_600
 _TEXT_COPIES: Final = 6
-_ROUTE: Final = 450
+_ROUTE: Final = 300
 _MATCH: Final = 450
 _ROW: Final = 300
 _INDEXED_PATH: Final = 260
@@ -43,7 +43,7 @@ _REGEX_STEP: Final = 200
 _MAX_REGEX: Final = 112 << 10
 """Two programs, of which one ignores case, with the states that RE2 caches for them."""
 _REPETITION: Final = re.compile(r"[{,]([0-9]{1,4}),?\}")
-_UNBOUNDED: Final = re.compile(r"(?<!\[\^/\])(?<!\\d)(?<!\[0-9\])[*+]|,\}")
+_UNBOUNDED: Final = re.compile(r"(?<!\[\^/\])(?<!\\d)(?<!\[0-9\])[*+]|[*+](?!\)?/)|,\}")
 """A repetition that can overlap what follows it, so that the number of states can explode."""
 _MAX_HARMLESS_TAIL: Final = 6
 
@@ -101,6 +101,7 @@ def _structure(rules: _Fields) -> int:
     )
     shared_rewrite = _rewritten_segments(shared)
     expressions: set[str] = set()
+    folders: set[str] = set()
     for route in routes:
         plugins = route.get("plugins") or []
         size += _ROUTE + sum(map(_plugin, plugins))
@@ -109,12 +110,21 @@ def _structure(rules: _Fields) -> int:
         matches: list[_Fields] = route.get("match") or [{}]
         for match in matches:
             size += _match(match, has_guards, rewritten)
+            # Paths in one folder share the branches that lead there.
+            folder = _path(match).rpartition("/")[0]
+            if folder in folders:
+                size -= _INDEXED_SEGMENT * folder.count("/")
+            folders.add(folder)
             expressions.update(_expressions(match))
     return size + sum(map(_regex, expressions))
 
 
+def _path(match: _Fields) -> str:
+    return str(match.get("path") or match.get("prefix") or "")
+
+
 def _match(match: _Fields, has_guards: bool, rewritten_segments: int) -> int:
-    path = match.get("path") or match.get("prefix") or ""
+    path = _path(match)
     hostnames = len(match.get("hostnames") or ())
     rows = max(1, hostnames) * max(1, len(match.get("sni") or ()))
     criteria = list(_criteria(match))

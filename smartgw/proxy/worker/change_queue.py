@@ -20,6 +20,7 @@ from smartgw.base.encryption import Encryptor
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.routing.app_config import AppState
+from smartgw.routing.rules.protection import Protection
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
 from smartgw_hosts.tasks import spawn
@@ -117,7 +118,7 @@ class ChangeQueue:
         self._lock = asyncio.Lock()
         self._executor = BackgroundExecutor()
         self._busy_seconds = 0.0
-        self._compiled: dict[str, tuple[object, RouteTable | None]] = {}
+        self._compiled: dict[str, tuple[object, RouteTable | None, Protection | None]] = {}
         self._suspensions: dict[str, int] = {}
         """The sequence number of each app's latest suspension that is not published yet."""
         self._forced: set[str] = set()
@@ -277,9 +278,11 @@ class ChangeQueue:
         fingerprint = _fingerprint(update)
         cached = self._compiled.get(changed_id)
         if cached is None or cached[0] != fingerprint:
-            cached = fingerprint, with_compiled_rules(update, self._encryptor).config.rules
+            config = with_compiled_rules(update, self._encryptor).config
+            cached = fingerprint, config.rules, config.protection
             self._compiled[changed_id] = cached
-        return replace(update, config=replace(update.config, rules=cached[1]), rules=None)
+        config = replace(update.config, rules=cached[1], protection=cached[2])
+        return replace(update, config=config, rules=None)
 
     # ---- suspensions ----
 

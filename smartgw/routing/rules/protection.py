@@ -107,7 +107,8 @@ class Protection:
         self.is_empty = table.readable and not (
             guarded or self._shared or table.restricts_methods or table.statuses
         )
-        self.methods = WRITE_METHODS.union(*(row.match.methods for row in table.rows))
+        methods = WRITE_METHODS.union(*(row.match.methods for row in table.rows))
+        self.methods = WRITE_METHODS if methods == WRITE_METHODS else methods
         self._guarded_servers: Servers = frozenset().union(*map(self._servers.__getitem__, guarded))
         self._has_exemptions = any(plugin.signs_in for plugin in self._shared)
         may_all_rewrite = any(_may_pick_path(plugin) for plugin in table.rules.plugins)
@@ -131,6 +132,10 @@ class Protection:
         for route in routes:
             if self._own[route.name] or route.name in self._closed:
                 self._locate(route)
+
+    def describes(self, table: RouteTable) -> bool:
+        """Return whether these are the guards of that very table."""
+        return self._table is table
 
     def _locate(self, route: Route) -> None:
         """Record the paths that a guarded route rewrites its own to, or that they are unknown."""
@@ -159,7 +164,10 @@ class Protection:
     def _servers_of(self, route: Route) -> Servers:
         table = self._table
         upstreams = [None if name == HOSTS else table.upstreams[name] for name, _ in route.to]
-        return frozenset().union(*(servers_of(table.app_id, each) for each in upstreams))
+        servers: Servers = frozenset().union(
+            *(servers_of(table.app_id, each) for each in upstreams)
+        )
+        return self._hosts if servers == self._hosts else servers
 
     def _has_guards_for(self, servers: Servers) -> bool:
         return self._has_exemptions or not self._guarded_servers.isdisjoint(servers)
@@ -360,11 +368,19 @@ class Protection:
         return list(aliases)
 
 
-def protection_of(table: RouteTable) -> Protection | None:
-    """Return what the guards in some rules protect, or None if they turn nobody away."""
-    if not isinstance(table.protection, Protection):
-        table.protection = Protection(table)
-    return None if table.protection.is_empty else table.protection
+def protection_of(table: RouteTable, known: Protection | None = None) -> Protection | None:
+    """Return what the guards in some rules protect, or None if they turn nobody away.
+
+    `known` is an earlier result, which is reused if it belongs to this table. The table cannot keep
+    it, because the cycle would outlive its app in a heap that is excluded from garbage collection.
+    """
+    if known is not None and known.describes(table):
+        return known
+    if table.is_unprotected:
+        return None
+    protection = Protection(table)
+    table.is_unprotected = protection.is_empty
+    return None if protection.is_empty else protection
 
 
 def _guards(plugins: Iterable[PluginEntry]) -> tuple[PluginEntry, ...]:

@@ -30,7 +30,6 @@ class Regex:
 
     Attributes:
         groups: the number of each capture group, by its number as text and by its name.
-        caseless: the equivalent for case-folded values.
     """
 
     text: str
@@ -45,7 +44,12 @@ class Regex:
             self.groups[name.decode("latin-1")] = number
         folded = "".join(each if each.isascii() else each.upper().casefold() for each in self.text)
         folded = "(?i)" + folded.removeprefix("(?i)")
-        self.caseless: Regex = self if folded == self.text else Regex(folded)
+        self._caseless = None if folded == self.text else Regex(folded)
+
+    @property
+    def caseless(self) -> "Regex":
+        """The equivalent for case-folded values."""
+        return self._caseless or self
 
     def may_match(self, value: bytes) -> bool:
         """Rule out most values by their first bytes, which is much cheaper than `matches`."""

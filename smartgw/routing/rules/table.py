@@ -46,6 +46,7 @@ from smartgw.routing.rules.weights import remaining_hosts
 _ANY_HOST: Final = [b""]
 _NO_VARIABLES: Final[dict[str, bytes]] = {}
 _NO_GUARDS: Final[frozenset[str]] = frozenset()
+_NO_NAMES: Final = ReferencedNames([])
 _RowsByHost = dict[bytes, list[MatchRow]]
 """The rows that match a path, by hostname."""
 _STEP_COST: Final = 4
@@ -163,7 +164,7 @@ class RouteTable:
         rows: one row per match, hostname and SNI name, in precedence order.
         upstreams: the named upstreams, excluding `HOSTS`.
         apps: per route, the other apps that it leads to. Routes without any are left out.
-        protection: the cached result of `protection_of`.
+        is_unprotected: `protection_of` has found that the rules turn nobody away.
         statuses: the status of each upstream that the gateway answers itself, or None if none is.
         others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
             This keeps a new version from getting more than its share of callers.
@@ -188,7 +189,7 @@ class RouteTable:
             if isinstance(upstream, StatusUpstream)
         } or None
         self.others: dict[str, HostSubset] = {}
-        self.protection: object = None
+        self.is_unprotected = False
         self.apps: dict[str, list[str]] = {}
         for route in rules.routes:
             named = [self.upstreams.get(name) for name, _ in route.to]
@@ -210,7 +211,7 @@ class RouteTable:
         lists = {id(row.checks): row.checks for row in self.rows}
         checks = [check for subset in lists.values() for check in subset]
         choose_trigrams(checks)
-        self._names = ReferencedNames(checks)
+        self._names = ReferencedNames(checks) if checks else _NO_NAMES
         self._literal = rules.literal_paths
         self.index = RouteIndex(self.rows, fold=False)
         paths = [match.path for route in rules.routes for match in route.matches]
