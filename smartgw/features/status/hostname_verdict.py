@@ -78,6 +78,14 @@ def check_ownership(
         is_movable: Whether an app of the same tenant serves the domain and can hand it over.
         shared_token, can_delegate: See `hints.expected_records`.
     """
+    if claim.paused and claim.served:
+        return Status(
+            state=LiveState.DOWN,
+            reason="domain_paused",
+            message="The domain is paused.",
+            next_step=sentence(f"resume the domain, or {hints.ASK_SUPPORT}"),
+            since=claim.since,
+        )
     if claim.state is ClaimState.ACTIVE:
         return live_since(claim.since)
     state = LiveState.PENDING

@@ -773,7 +773,8 @@ def _declared(content: Content) -> object:
     """Return the user-declared part of a record. The gateway manages the rest of a claim."""
     if isinstance(content, DomainClaim):
         labels = {"labels": dict(content.labels)} if content.labels else {}
-        declared = {"app": content.app_id, "mapped": content.mapped, **labels}
+        redirect = {"redirect_to": content.redirect_to} if content.redirect_to else {}
+        declared = {"app": content.app_id, "mapped": content.admits_visitors, **labels, **redirect}
         return declared if is_live(content) else None
     return content
 

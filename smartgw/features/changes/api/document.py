@@ -67,6 +67,7 @@ from smartgw.features.domains.api import (
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, get_claim
+from smartgw.features.domains.serving import with_mapping
 from smartgw.features.domains.shared_target import SharedTarget
 from smartgw.features.hosts.api.enrollments import enrollment_of, with_creator
 from smartgw.features.hosts.api.models import EnrollmentWrite
@@ -125,7 +126,7 @@ class ChangeWrite(Model):
     domains: dict[str, Any] = Field(
         default={},
         examples=[{"www.example.com": {"app": "shop"}}],
-        description="Domains, keyed by name. Each has `app`, and optionally `mapped` and `from`.",
+        description="Domains, keyed by name. Each has `app`, and optionally the fields of a PUT.",
     )
     zones: dict[str, Any] = Field(
         default={}, description="Zones, keyed by name. Each has `text`, the zone file."
@@ -261,8 +262,8 @@ class ChangeDocument:
             rollback has none, because it returns to rules that were stored.
         errors: Validation errors that do not depend on the shared state.
         invalid: The keys of the records that have such errors.
-        stateless: The keys of the apps and tenants that omit their state, and of the enrollments
-            that omit their expiry. What is closed then stays closed.
+        stateless: The keys of the apps, domains and tenants that omit their state, and of the
+            enrollments that omit their expiry. What is closed then stays closed.
         app_fields: The fields that each app specifies, by key. A rollback has none.
         app_tenants: The tenant that each app names, by key. An `App` does not show whether it
             named `default` or left the choice to the caller's token.
@@ -413,9 +414,11 @@ class ChangeDocument:
             for claim in (before, get_claim(desired, domain, source) if source else None):
                 if effect := relabeling(claim, requested):
                     warn(desired, effect)
+        mapped = None if key in self.stateless else requested.admits_visitors
         if source is not None and name_holder(desired, domain) == source != requested.app_id:
             claim, released = moved_claims(desired, domain, source, requested.app_id, self.contents)
-            return {key_of(released): released, key: replace(claim, labels=requested.labels)}
+            claim = replace(claim, labels=requested.labels, redirect_to=requested.redirect_to)
+            return {key_of(released): released, key: with_mapping(claim, mapped)}
         if key in self.undone and self.undone[key] is None and not (before and before.served):
             now = time.time()
             return {key: restored_claim(desired, requested, age=now - self.undone_at, now=now)}
@@ -425,10 +428,13 @@ class ChangeDocument:
             before,
             domain,
             requested.app_id,
-            mapped=requested.mapped,
+            mapped=mapped,
             labels=dict(requested.labels),
             held=True,
         )
+        claim = replace(claim, redirect_to=requested.redirect_to)
+        if requested.paused:  # a rollback brings back a domain that was deleted while paused
+            claim = replace(claim, mapped=True, paused=True)
         return {key: claim if claim == before else replace(claim, requested_at=time.time())}
 
     def _preserve_current_state(
@@ -630,7 +636,9 @@ def _add_domain(document: ChangeDocument, domain: str, entry: _DomainEntry) -> N
         mapped=entry.mapped,
         labels=entry.labels,
     )
-    document.contents[key_of(claim)] = claim
+    document.contents[key_of(claim)] = replace(claim, redirect_to=entry.redirect_to or "")
+    if entry.mapped is None:
+        document.stateless.add(key_of(claim))
     if entry.source is not None:
         document.sources[key_of(claim)] = entry.source
 

@@ -28,8 +28,9 @@ def with_later_guards(
     written = {key: content for key, content in undone.items() if key in rollback}
     _, since = go_back(desired, _as_written(desired, written))
     restricted = {item.key for item in since}
+    has_domains = any(isinstance(record, DomainClaim) for record in rollback.values())
     change = dict(rollback)
-    for item in go_back(desired, rollback)[1] if restricted else ():
+    for item in go_back(desired, rollback)[1] if restricted or has_domains else ():
         if item.key in restricted:
             change.update(item.change)
             message = (
@@ -37,6 +38,8 @@ def with_later_guards(
                 "that change first, or edit it"
             )
             warn(desired, Effect(item.key, "ineffective", message))
+        elif isinstance(claim := rollback.get(item.key), DomainClaim):
+            warn(desired, Effect(item.key, "exposed", f"domain {claim.domain} is no longer paused"))
     return change
 
 

@@ -99,6 +99,7 @@ async def test_a_paused_domain_keeps_its_claim_until_it_is_resumed(gateway, name
     paused = await domain.put(mapped=False)
 
     assert (paused["mapped"], paused["state"]) == (False, "active")
+    assert (await gateway.ok(f"GET {domain.path}"))["status"]["reason"] == "domain_paused"
     assert paused["records"] == before["records"]
     assert (await domain.visit(), await neighbor.visit()) == (PAUSED, SERVED)
     assert (await domain.put())["mapped"] is False
@@ -147,6 +148,39 @@ async def test_a_pause_survives_a_move_and_going_back(gateway):
         assert [item.message for item in kept] == [f"domain {domain.name} stays paused"]
         await domain.put(**{"from": "blog"})
         assert await domain.visit() == PAUSED
+
+
+async def test_apply_changes_a_pause_only_if_it_names_the_field(gateway):
+    domain, target = await live_domain(gateway), await live_domain(gateway)
+    await domain.apply(mapped=False)
+    await domain.apply(redirect_to=target.name)
+    assert await domain.visit() == PAUSED
+    await domain.apply(mapped=True, redirect_to=target.name)
+    assert await location(domain) == f"https://{target.name}/"
+    await domain.apply()
+    assert await domain.visit() == SERVED
+
+
+async def test_only_the_rollback_of_the_pause_itself_resumes_and_says_so(gateway):
+    async def change(method, **body):
+        return (await gateway.ok(f"{method} {domain.path}?wait=5", body))["generation"]
+
+    async def roll_back(generation):
+        result = await gateway.ok("POST rollbacks", {"generation": generation, "force": True})
+        return " ".join(warning["message"] for warning in result.get("warnings", ()))
+
+    domain, target = await live_domain(gateway), await live_domain(gateway)
+    redirect = await change("PUT", redirect_to=target.name)
+    pause = await change("PUT", mapped=False)
+    warnings = await roll_back(redirect)
+    assert "stays paused" in warnings
+    assert "no longer paused" not in warnings
+    assert (await domain.visit(), domain.claim.redirect_to) == (PAUSED, "")
+
+    await roll_back(await change("DELETE"))
+    assert domain.claim.paused
+    assert "no longer paused" in await roll_back(pause)
+    assert not domain.claim.paused
 
 
 async def test_www_redirects_while_the_app_serves_the_target(gateway):

@@ -153,6 +153,59 @@ export function moveDomainButton(claim) {
 }
 
 /**
+ * Pauses a domain that is mapped, and resumes any other.
+ * @param {any} claim
+ */
+export function pauseDomainButton(claim) {
+  const { domain, app_id, mapped } = claim;
+  const verb = mapped ? "Pause" : "Resume";
+  const openDialog = () =>
+    dialog({
+      title: `${verb} ${domain}?`,
+      body: mapped
+        ? "Visitors get an error until you resume it. It keeps its verification and certificate."
+        : `Requests for ${domain} will reach ${app_id} while the domain is verified.`,
+      submitLabel: `${verb} domain`,
+      danger: mapped,
+      command: command("domains", verb.toLowerCase(), domain, "--app", app_id),
+      success: `${verb}d ${domain}.`,
+      onSubmit: () => send("PUT", domainPath(claim), { body: { mapped: !mapped } }),
+    });
+  return button({ label: verb, right: "write", onClick: openDialog });
+}
+
+/** @param {any} claim */
+export function redirectDomainButton(claim) {
+  const { domain, app_id, mapped, redirect_to: current } = claim;
+  /** @param {Record<string, string>} values */
+  const targetOf = (values) => hostnameIn(values.target) || null;
+  const openDialog = () =>
+    dialog({
+      title: `Redirect ${domain}`,
+      body: field({
+        name: "target",
+        label: "Redirect to",
+        value: current ?? "",
+        help: `Another domain of ${app_id}. Leave it empty to serve the app at ${domain}.`,
+      }),
+      submitLabel: "Save redirect",
+      command(values) {
+        const target = targetOf(values);
+        const option = target ? ["--to", target] : ["--off"];
+        return command("domains", "redirect", domain, "--app", app_id, ...option);
+      },
+      success: `Saved ${domain}.`,
+      // Without `mapped`, a domain that is only reserved would be served.
+      onSubmit: (values) =>
+        send("PUT", domainPath(claim), {
+          body: { redirect_to: targetOf(values), mapped: mapped ? null : false },
+        }),
+    });
+  const label = current ? `Redirects to ${current}` : "Redirect";
+  return button({ label, right: "write", onClick: openDialog });
+}
+
+/**
  * @param {any} claim
  * @param {{small?: boolean}} [options]
  */
