@@ -76,9 +76,7 @@ def with_token(options: Options) -> Options:
         raise CommandError(str(error)) from None
     except ValueError:
         raise CommandError(f"{path} is damaged; add --rejoin to replace it") from None
-    if options.id and not options.id.startswith(join.prefix):
-        # The gateway chooses the prefix of a tenant's hosts.
-        options = replace(options, id=join.prefix + options.id)
+    options = token.with_prefix(options, join)
     if key.exists():
         options = replace(options, key=key)
     if options.install:

@@ -249,6 +249,7 @@ def with_identity(options: Options) -> Options:
             message += f"\nTo change {describe(host_id)}, add: --id {host_id}"
         options.usage_error(message)
     join, roles = options.join, installed_roles()
+    options = token.with_prefix(options, join)
     if options.id is None and options.key is None:
         role = Role.of(options)
         matches = [host_id for host_id in roles if role.is_same_host(roles[host_id])]

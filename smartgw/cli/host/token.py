@@ -21,6 +21,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import adopt_identity, ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
+from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.text import read_text
 
 _FILE_POLL_SECONDS: Final = 1.0
@@ -73,9 +74,22 @@ def home_before_sudo(options: Options) -> Path | None:
     return Path(os.path.expanduser(f"~{user}")) if user and options.install else None
 
 
+def with_prefix(options: Options, token: JoinToken) -> Options:
+    """Complete `--id` with the token's prefix, which the gateway may have chosen at random."""
+    if not options.id or options.id.startswith(token.prefix):
+        return options
+    host_id = token.prefix + options.id
+    try:
+        check_id("host id", host_id)
+    except ValueError as error:
+        options.usage_error(f"--id with the join token's prefix is {host_id}: {error}")
+    return replace(options, id=host_id)
+
+
 def with_identity(options: Options, token: JoinToken) -> Options:
     """Fill in missing options from the token, and create the host's key. Usage errors exit."""
     options = replace(options, app=() if options.source else options.app or token.default_apps)
+    options = with_prefix(options, token)
     _validate(options, token)
     join = replace(
         token, urls=tuple(options.tunnel or token.urls), pins=tuple(options.pin or token.pins)
@@ -103,8 +117,6 @@ def _validate(options: Options, token: JoinToken) -> None:
             f'the join token is for cluster "{token.cluster}", not "{cluster}"; create '
             f"one for that cluster with: smartgw invite host --cluster {cluster} --app APP"
         )
-    if options.id and not options.id.startswith(token.prefix):
-        options.usage_error(f'--id must start with "{token.prefix}", the prefix of the join token')
     unused = ["nats", "nats_nkey", "nats_ca"]
     if listens(options):
         unused += ["tunnel", "gateway", "token_file", "insecure"]
