@@ -18,6 +18,7 @@ from smartgw.base.client_ip import parse_client_ip
 from smartgw.base.hostnames import is_localhost
 from smartgw.control.api.anonymous import anonymous_allowance
 from smartgw.control.api.cross_origin import CrossOrigin
+from smartgw.control.api.filters import with_tenant_filter
 from smartgw.control.api.health import HealthApi, ProblemsApi
 from smartgw.control.api.masking import hide_hashes_from_readers
 from smartgw.control.api.openapi import document
@@ -109,7 +110,7 @@ class Api:
             for group in groups
             for operation, handler in group.routes()
         ]
-        self.routes = tuple(with_patches(routes, lambda: context.store))
+        self.routes = tuple(map(with_tenant_filter, with_patches(routes, lambda: context.store)))
 
     @property
     def installation_id(self) -> str:

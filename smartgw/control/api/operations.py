@@ -130,6 +130,8 @@ class Operation:
         for_apps: Tokens that are limited to apps may call the operation, although its scope is not
             `APP`. Unless the path names the app, the handler must check `covers_app`.
         for_domains: The `domains` permission is enough. Implies `for_apps`.
+        for_backends: The `write` permission is enough for a part of an `admin` operation. The
+            handler must refuse the rest.
         read_only: The fields to ignore in a body that came from a GET. See `with_patches`.
         stateless: The operation does not write the shared state, although it is not a GET.
         internal: Only the internal listener serves the operation.
@@ -160,6 +162,7 @@ class Operation:
     previews: bool = False
     for_apps: bool = False
     for_domains: bool = False
+    for_backends: bool = False
     read_only: frozenset[str] = frozenset()
     stateless: bool = False
     internal: bool = False
@@ -179,12 +182,11 @@ class Operation:
 
     def permission_for(self, caller: Caller | None) -> Permission:
         """Return the permission that a caller needs."""
-        if (
-            self.for_domains
-            and caller is not None
-            and Permission.DOMAINS in caller.permissions.granted
-        ):
+        granted = frozenset() if caller is None else caller.permissions.granted
+        if self.for_domains and Permission.DOMAINS in granted:
             return Permission.DOMAINS
+        if self.for_backends and Permission.WRITE in granted:
+            return Permission.WRITE
         return self.required_permission
 
     @property
@@ -224,6 +226,7 @@ class ApiRequest:
         conditions: If-Match and If-None-Match. Empty unless the operation is `versioned`.
         patched: The fields that a PATCH names, or None for other methods. A patch's `body` also
             has the stored values of the other fields.
+        echoed: The read-only fields of a body that came from a GET. `body` omits them.
     """
 
     request: web.Request
@@ -234,6 +237,7 @@ class ApiRequest:
     permission: Permission = Permission.READ
     conditions: Conditions = field(default_factory=Conditions)
     patched: frozenset[str] | None = None
+    echoed: Mapping[str, object] = field(default_factory=dict)
 
     @property
     def tenants(self) -> frozenset[str] | None:
@@ -622,12 +626,17 @@ def _handler(
         path, query = arguments(operation, url.raw_path, url.raw_query_string)
         conditions = Conditions.of(request, supported=operation.versioned)
         body: object = None
+        echoed: Mapping[str, object] = {}
         if operation.takes:
             body = await _read_raw_body(operation.takes, operation.most, request, on_bytes)
         elif operation.body is not None:
-            body = await _read_json_body(operation.body, operation.read_only, request, on_bytes)
+            body, echoed = await _read_json_body(
+                operation.body, operation.read_only, request, on_bytes
+            )
+        elif operation.method != "GET" and operation.documented:
+            await _refuse_body(request, on_bytes)
         permission = operation.permission_for(caller)
-        call = ApiRequest(request, caller, path, query, body, permission, conditions)
+        call = ApiRequest(request, caller, path, query, body, permission, conditions, echoed=echoed)
         return to_response(await operation_handler(call))
 
     return handle
@@ -735,7 +744,8 @@ def _unknown_parameter(name: str) -> ApiError:
 
 async def _read_json_body(
     model: type[BaseModel], read_only: frozenset[str], request: web.Request, on_bytes: OnBytes
-) -> BaseModel:
+) -> tuple[BaseModel, dict[str, object]]:
+    """Return the body, and the read-only fields that it repeats from a GET."""
     if request.content_type != "application/json" or request.charset not in (None, "utf-8"):
         # Prevents CSRF: any web page can send other content types without a CORS preflight.
         raise ApiError(415, "bad_content_type", "send Content-Type: application/json")
@@ -744,9 +754,17 @@ async def _read_json_body(
     data = await read_limited(request, MAX_BODY, on_bytes)
     fields = json_object(data)
     # In a handwritten body, a read-only field such as `internal` is a mistake that must not pass.
-    if fields.keys() & read_only & {"etag", "updated_at"}:
-        data = json.dumps({name: fields[name] for name in fields if name not in read_only}).encode()
-    return validated(model, data)
+    if not fields.keys() & read_only & {"etag", "updated_at"}:
+        return validated(model, data), {}
+    data = json.dumps({name: fields[name] for name in fields if name not in read_only}).encode()
+    return validated(model, data), {name: fields[name] for name in fields.keys() & read_only}
+
+
+async def _refuse_body(request: web.Request, on_bytes: OnBytes) -> None:
+    """Raise ApiError if a request has fields, such as `dry_run`, that would be ignored."""
+    data = await read_limited(request, MAX_BODY, on_bytes)
+    if b"".join(data.split()) not in (b"", b"{}", b"null"):
+        raise BadBody(("", "this operation takes no body; send its options in the query string"))
 
 
 def json_object(data: bytes) -> Mapping[str, Any]:

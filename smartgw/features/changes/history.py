@@ -131,6 +131,7 @@ class ChangeLog:
         *,
         permissions: Permissions = UNRESTRICTED,
         app_id: str | None = None,
+        tenant: str | None = None,
     ) -> tuple[list[ReportedChange], int]:
         """Return the newest changes that contain `text`, and the total number of matches.
 
@@ -141,6 +142,7 @@ class ChangeLog:
             change
             for change in reversed(self._seen_by(permissions))
             if (app_id is None or app_id in change.apps)
+            and (tenant is None or tenant in change.tenants)
             and needle
             in f"{change.subject} {change.action} {change.author} {change.note}".casefold()
         ]

@@ -1,5 +1,8 @@
 """API endpoints for the history of changes across all gateways."""
 
+from collections import Counter
+from collections.abc import Sequence
+from hashlib import sha256
 from typing import Any
 
 from pydantic import Field
@@ -16,7 +19,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
-from smartgw.features.changes.history import ChangeLog
+from smartgw.features.changes.history import MAX_CHANGES, ChangeLog
 
 
 class ChangesQuery(models.Model):
@@ -30,7 +33,13 @@ class ChangesQuery(models.Model):
         max_length=256,
         description="Return only changes to this app or its rules, domains, keys and certificates.",
     )
+    tenant: models.Id | None = Field(default=None, description="Return only this tenant's changes.")
     limit: models.PageSize = models.DEFAULT_PAGE
+    cursor: str = Field(
+        default="",
+        pattern="^([0-9]{1,19}-[0-9a-f]{16}-[0-9]{1,4})?$",
+        description="The `next_cursor` from the previous page.",
+    )
 
 
 class ChangeSummary(models.Model):
@@ -55,6 +64,7 @@ class ChangeList(models.Model):
     """A list of changes, newest first."""
 
     changes: list[ChangeSummary]
+    next_cursor: models.NextCursor
     found: int = Field(examples=[1], description="The total number of matching changes.")
 
 
@@ -98,10 +108,15 @@ class ChangesApi(Endpoints, tag="gateway"):
         call.require_permission()
         await self._history.load(self._gateway.store)
         changes, total = self._history.find(
-            query.match, query.limit, permissions=call.service.permissions, app_id=query.app
+            query.match,
+            MAX_CHANGES,
+            permissions=call.service.permissions,
+            app_id=query.app,
+            tenant=query.tenant,
         )
-        summaries = [_change_summary(call, change) for change in changes]
-        return Reply({"changes": summaries, "found": total})
+        page, next_cursor = page_after(changes, query.cursor, query.limit)
+        summaries = [_change_summary(call, change) for change in page]
+        return Reply({"changes": summaries, "next_cursor": next_cursor, "found": total})
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ChangeDetailList, scope=OperationScope.TENANTS)
     async def read_change(self, call: ApiRequest) -> Reply:
@@ -127,6 +142,25 @@ class ChangesApi(Endpoints, tag="gateway"):
             for change in changes
         ]
         return Reply({"changes": full})
+
+
+def page_after(
+    changes: Sequence[ReportedChange], cursor: str, limit: int
+) -> tuple[list[ReportedChange], str | None]:
+    """Return a page of changes, which are given newest first, and the cursor of the next page.
+
+    A cursor is a position in time, so it survives new and evicted changes, on any gateway.
+    """
+    by_position: dict[str, ReportedChange] = {}
+    ties: Counter[str] = Counter()
+    for change in reversed(changes):
+        request = sha256(change.request_id.encode()).hexdigest()[:16]
+        moment = f"{int(change.time * 1_000_000):019}-{request}"
+        by_position[f"{moment}-{ties[moment]:04}"] = change
+        ties[moment] += 1
+    positions = sorted((at for at in by_position if not cursor or at < cursor), reverse=True)
+    next_cursor = positions[limit - 1] if len(positions) > limit else None
+    return [by_position[at] for at in positions[:limit]], next_cursor
 
 
 def _change_summary(call: ApiRequest, change: ReportedChange) -> dict[str, Any]:

@@ -75,7 +75,7 @@ def reason(response):
     [
         (JOIN, {}, "join"),
         ("POST webhooks", {"url": "https://hooks.invalid/", "events": ["domain"]}, "secret"),
-        ("POST keys", {"caller": "robot", "apps": ["shop"]}, "key"),
+        ("POST keys", {"apps": ["shop"]}, "key"),
     ],
 )
 async def test_concurrent_repeats_on_two_gateways_get_one_result(platform, line, body, secret):
