@@ -242,7 +242,7 @@ def _hostname_state(
     """Return "down" if a hostname has stopped leading to the gateways, whatever its app does."""
     if after is None or after.live or after.reason in APP_REASONS:
         return None
-    if was_down:
+    if was_down or after.reason in SUSPENSIONS:
         return "down"
     if after.reason in _OWNERSHIP_REASONS:
         # A claim can also expire or be released without ever having been served.

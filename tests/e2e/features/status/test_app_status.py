@@ -116,3 +116,9 @@ def test_an_app_is_read_only_without_its_owner(tmp_path: Path) -> None:
         status = expect_at(federation.gateways["c1"], app, "read_only", "owner_unreachable")
         assert "reads fail over to c1" in status["message"]
         assert federation.gateways["c1"].request(Federation.hostname(app)).status == 200
+
+        def has_outage() -> bool:
+            listed = call(federation.gateways["c1"], "GET", f"outages?app={app}")["outages"]
+            return any(row["state"] == "read_only" and row["failed_requests"] for row in listed)
+
+        wait_until(has_outage)

@@ -63,3 +63,9 @@ def test_gateways_agree_on_broken_dns_and_remember_it_after_a_restart(tmp_path: 
         platform.internet.set_records(DOMAIN, f"A {platform.gateway.address}")
         expect("live", None)
         wait_until(lambda: "hostname_misconfigured" not in problems())
+
+        def outages() -> list[tuple[str, bool]]:
+            listed = platform.call("GET", f"/outages?hostname=https://{DOMAIN}/")["outages"]
+            return [(row["reason"], bool(row["end"])) for row in listed if row["hostname"]]
+
+        wait_until(lambda: outages() == [("unreachable", True)], description=outages)

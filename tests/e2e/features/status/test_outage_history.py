@@ -18,6 +18,7 @@ from tests.support.gateway import Gateway, Host, wait_until
 from tests.support.programs import run
 from tests.support.rollout_gateways import wait_for_all_reports
 from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.upstreams import respond_raw
 
 ACME = token(tenants=["acme"], exp=1 << 34)
 RIVAL = token(tenants=["rival"], exp=1 << 34)
@@ -157,6 +158,22 @@ def test_a_lost_gateway_is_recorded_by_the_others_until_it_returns(platform: Pla
     other.start()
     expect(platform, ("gateway_crashed", None, True))
     assert outages(platform, app="shop")[0]["state"] == "degraded"
+
+
+@pytest.mark.slow
+def test_an_app_that_answers_only_errors_has_an_outage(platform: Platform) -> None:
+    failing = respond_raw(b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n")
+    host = platform.cluster.host(failing, app="shop")
+    wait_until(lambda: platform.call_ok("GET", "apps/shop")["status"]["live"])
+    statuses = []
+
+    def is_recorded() -> bool:
+        statuses.append(platform.gateway.request(host.hostname).status)
+        return bool(outages(platform, app="shop"))
+
+    wait_until(is_recorded, timeout=60)
+    assert set(statuses) == {500}
+    expect(platform, ("requests_failing", len(statuses), False))
 
 
 @pytest.mark.slow

@@ -119,6 +119,7 @@ def test_an_idle_outage_is_written_once() -> None:
     [
         (status("certificate_expired"), True),
         (status("wrong_address"), True),
+        (status("domain_paused"), True),
         (status("ownership_lost"), True),
         (status("domain_unmapped", "pending"), True),
         (status("certificate_expiring", "degraded"), False),
