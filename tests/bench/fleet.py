@@ -6,7 +6,7 @@ import ipaddress
 import os
 import socket
 import threading
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,8 @@ from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
 
 _FIRST_ADDRESS = ipaddress.IPv4Address("127.1.0.1")
 _source: contextvars.ContextVar[str] = contextvars.ContextVar("source")
-_dials = asyncio.Semaphore(128)
+_dials: contextvars.ContextVar[asyncio.Semaphore] = contextvars.ContextVar("dials")
+_MAX_DIALS = 128
 """The hosts share one thread. If thousands dialed at once, all would time out waiting for it."""
 
 
@@ -55,7 +56,7 @@ class _Host(TunnelClient):
         pass
 
     async def _dial(self, target: str | None) -> None:
-        async with _dials:
+        async with _dials.get():
             await super()._dial(target)
 
     def alternates_listed(self, alternates: Mapping[str, list[Address]]) -> None:
@@ -63,24 +64,37 @@ class _Host(TunnelClient):
 
 
 class Fleet:
-    """Numbered hosts, each with its own key, address and app. They run until the process exits."""
+    """Numbered hosts, each with its own key, address and apps. They run until the process exits."""
 
     def __init__(self, folder: Path, app_port: int) -> None:
         self._folder = folder
         self._app_port = app_port
         self._hosts: dict[int, _Host] = {}
+        self._dials = asyncio.Semaphore(_MAX_DIALS)
         self._loop = _Loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def __len__(self) -> int:
         return len(self._hosts)
 
-    def start(self, number: int, app: str, join: str) -> None:
-        """Start a host with a join token, without waiting for it to connect."""
-        self._run(self._start(number, app, JoinToken.parse(join)))
+    def start(
+        self, number: int, apps: Sequence[str], join: str, enrolled: Identity | None = None
+    ) -> None:
+        """Start a host with a join token, without waiting for it to connect.
+
+        A host whose key is `enrolled` takes only the gateways' addresses and keys from the token.
+        """
+        self._run(self._start(number, tuple(apps), JoinToken.parse(join), enrolled))
 
     def stop(self, number: int) -> None:
         self._run(self._hosts.pop(number).__aexit__())
+
+    def stop_all(self) -> None:
+        async def stop() -> None:
+            await asyncio.gather(*(host.__aexit__() for host in self._hosts.values()))
+
+        self._run(stop())
+        self._hosts.clear()
 
     def is_connected(self, number: int) -> bool:
         return self._hosts[number].tunnels > 0
@@ -92,17 +106,20 @@ class Fleet:
     def _run(self, coroutine: Coroutine[object, object, None]) -> None:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    async def _start(self, number: int, app: str, token: JoinToken) -> None:
+    async def _start(
+        self, number: int, apps: tuple[str, ...], token: JoinToken, enrolled: Identity | None
+    ) -> None:
         _source.set(str(_FIRST_ADDRESS + number))
-        identity = Identity.from_seed(os.urandom(32))
+        _dials.set(self._dials)
+        identity = enrolled or Identity.from_seed(os.urandom(32))
         options = TunnelOptions(
             gateways=token.urls[:1],
             host_id=host_id(number),
             identity=identity,
             pin=token.pins,
             pin_file=self._folder / f"{number}.pins",
-            token=token.secret,
+            token=None if enrolled else token.secret,
         )
-        host = _Host(Description("", (app,), identity.public_key, 100, "", ""), options)
+        host = _Host(Description("", apps, identity.public_key, 100, "", ""), options)
         host.pool = pool_for(("127.0.0.1", self._app_port), None, None, http2=False)
         self._hosts[number] = await host.__aenter__()

@@ -37,10 +37,14 @@ def prepare(args: argparse.Namespace, detail: str) -> str:
     load = os.getloadavg()[0]
     if args.chart and (build := compare.compile_data_path()) != compare.COMPILED:
         sys.exit(f"bench: only a compiled gateway is published, not {build}")
-    rounds = "1 round" if args.rounds == 1 else f"{args.rounds} rounds"
+    rounds = f"1 round {detail}."
+    if args.rounds > 1:
+        rounds = (
+            f"{args.rounds} rounds {detail}. Figures are medians, and ranges go from the lowest to "
+            "the highest round."
+        )
     return (
         f"Measured on {datetime.now(UTC).date()} at commit {compare.commit()}, with {rounds} "
-        f"{detail}. Figures are medians, and ranges go from the lowest to the highest round. "
         f"Load average: {load:.1f} before the run."
     )
 

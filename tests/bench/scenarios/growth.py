@@ -149,7 +149,7 @@ class _Benchmark:
             join = self._gateway.invite(f"{prefix}-*", uses=len(batch))["join"]
             for number in batch:
                 self._apps.append(f"{prefix}-{number}")
-                self._fleet.start(number, self._apps[-1], join)
+                self._fleet.start(number, self._apps[-1:], join)
             _wait(lambda: self._fleet.connected() == len(self._fleet), 0.1)
         self._wait_until_served()
 
@@ -238,7 +238,7 @@ class _Benchmark:
         app = f"single-{number}"
         token = self._gateway.invite(app, uses=1)
         self._token_ids[number] = token["token_id"]
-        self._fleet.start(number, app, token["join"])
+        self._fleet.start(number, [app], token["join"])
         _wait(partial(self._fleet.is_connected, number), 0.02)
 
     def _revoke(self, number: int) -> None:

@@ -12,7 +12,7 @@ async def test_a_gateway_has_every_part_of_a_customer() -> None:
         domain = await gateway.ok(f"GET apps/{customer.app}/domains/{customer.domain}")
         assert domain["state"] == "active"
         assert (await gateway.call(f"GET keys/{customer.key_id}")).status == 200
-        assert customer.join_token_id in str(await gateway.ok(f"GET join-tokens"))
+        assert customer.join_token_id in str(await gateway.ok("GET join-tokens"))
         assert (
             await gateway.request("GET /admin", host=customer.domain, client="198.51.100.1")
         ).status == 403
