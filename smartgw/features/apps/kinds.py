@@ -386,7 +386,6 @@ KINDS: Final = (
         write=RULES_PART_CODEC.dump,
         parent=app_key_of_rules,
         lookups={BY_APP: lambda part: (part.app_id,)},
-        listed=lambda _: True,
         index=_index_part,
         is_part=True,
         history="kept",

@@ -88,6 +88,8 @@ TENANT_CONFIGS: Final = Index[TenantConfig]()
 """Non-default tenant policies by tenant, maintained by the tenants feature."""
 BY_POLICY: Final = Lookup()
 """Apps by their `policy_key`, and join tokens by the name of their policy."""
+BY_ENCRYPTION_KEY: Final = Lookup()
+"""Secrets by the ID of the key that encrypted them."""
 BY_WILDCARD: Final = Lookup()
 """Tenants' apps, by the wildcard that would cover each of their hostnames."""
 ORPHANS: Final = Index[str]()
@@ -446,8 +448,10 @@ def undecryptable_secrets(
     desired: ConfigState, can_decrypt: Callable[[str], bool]
 ) -> Iterator[tuple[str, str]]:
     """Yield (secret key, user's key) for each referenced secret that cannot be decrypted."""
-    secrets = desired.listed_records(SECRETS, Secret)
-    locked = {secret.key for secret in secrets if not can_decrypt(secret.sealed)}
+    locked: set[str] = set()
+    for key_id in desired.lookups.names(BY_ENCRYPTION_KEY, SECRETS):
+        if not can_decrypt(next(desired.find(Secret, BY_ENCRYPTION_KEY, key_id)).sealed):
+            locked.update(desired.find_keys(SECRETS, BY_ENCRYPTION_KEY, key_id))
     for app_id in sorted(apps_using(desired, locked), key=rules_key) if locked else ():
         for key in sorted(locked.intersection(secret_keys_of(desired, app_id).values())):
             yield key, secret_user(desired, app_id, key)

@@ -48,7 +48,7 @@ from smartgw.control.api.responses import (
 from smartgw.control.context import Context
 from smartgw.control.tenants.refusals import suspension_message
 from smartgw.features.apps.queries import get_app, is_tenant_suspended, name_holder, serving_app
-from smartgw.features.apps.records import Labels, app_key
+from smartgw.features.apps.records import App, Labels, app_key
 from smartgw.features.certificates import listing
 from smartgw.features.certificates.advice import advise
 from smartgw.features.certificates.data.records import certificate_key
@@ -69,6 +69,7 @@ from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeOwners, Conflict, warn
 from smartgw.state.kinds import Record
+from smartgw.state.lookups import BY_TENANT
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.ids import check_id
@@ -347,12 +348,16 @@ class CertificateControl(Endpoints, tag="certificates"):
             body["accounts"] = dict(orders.runner.authorities.urls())
             body["roots"] = orders.runner.authorities.roots(root_of or None)
         entries = chain(
-            () if query.renew is False else self._renewed(call, merges=query.renew is None),
+            ()
+            if query.renew is False
+            else self._renewed(call, query.app, merges=query.renew is None),
             () if query.renew else chain(self._supplied(call), self._files(call)),
         )
         return Reply(await _page(entries, query) | body)
 
-    def _renewed(self, call: ApiRequest, *, merges: bool) -> Iterator[_Entry | None]:
+    def _renewed(
+        self, call: ApiRequest, only_app: str | None, *, merges: bool
+    ) -> Iterator[_Entry | None]:
         """Yield None for each hidden certificate, so that the scan can pause between them.
 
         With `merges`, a name is left out if a supplied certificate's row already describes it.
@@ -360,7 +365,15 @@ class CertificateControl(Endpoints, tag="certificates"):
         if (orders := self._certificates()) is None:
             return
         view = orders.view
-        for name in view.names():
+        if only_app is not None:
+            names = view.names_of((only_app,))
+        elif call.tenants is not None:
+            state = self._context.state
+            apps = (app for tenant in call.tenants for app in state.find(App, BY_TENANT, tenant))
+            names = view.names_of(app.app_id for app in apps)
+        else:
+            names = view.names()
+        for name in names:
             app_id = view.app_of(name)
             is_listed = (
                 call.can_access(self._tenant_of(app_id))
@@ -393,7 +406,11 @@ class CertificateControl(Endpoints, tag="certificates"):
         def describe(record: SuppliedCertificate, stored: Stored) -> dict[str, Any]:
             return self._records.json(state, stored) | self._observed(call, record)
 
-        for record in state.listed_records(SUPPLIED_CERTIFICATES.prefix, SuppliedCertificate):
+        records = state.listed_records(SUPPLIED_CERTIFICATES.prefix, SuppliedCertificate)
+        if call.tenants is not None:
+            found = (state.find(SuppliedCertificate, BY_TENANT, name) for name in call.tenants)
+            records = chain.from_iterable(found)
+        for record in records:
             if self._may_supply(call, record.tenant) and (stored := state.stored(record.key)):
                 app_id = self._visible_app(call, record.id)
                 row = partial(describe, record, stored)

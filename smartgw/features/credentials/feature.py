@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from smartgw.base import slices
 from smartgw.base.jwks import MAX_NAME
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -42,6 +43,7 @@ from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import cancel_and_wait
 
+_EXPIRY_SCAN_SECONDS: Final = 600.0
 _USE_CHECK_SECONDS: Final = 60.0
 """How often to read whether the tokens that expire soon have been used at other gateways."""
 
@@ -87,7 +89,9 @@ class CredentialsFeature(Feature):
         """The digests that the data planes have, by record key."""
         self._end_app_sessions = end_app_sessions
         self._end_link_session = end_link_session
-        self._service_tokens: list[ApiToken] = []
+        self._expiring: dict[str, ApiToken] = {}
+        """The service tokens that were about to expire when they were last read, by key."""
+        self._tokens_read_at = 0.0
         self._use_check: asyncio.Task[bool] | None = None
         self._next_use_check = 0.0
 
@@ -118,7 +122,11 @@ class CredentialsFeature(Feature):
     async def check(self, now: float) -> Sequence[Finding]:
         uses = self.context.credential_use
         wall_time = time.time()
-        tokens = expiry.expiring(self._service_tokens, wall_time)
+        if abs(wall_time - self._tokens_read_at) >= _EXPIRY_SCAN_SECONDS:
+            self._tokens_read_at = wall_time
+            async for token in slices.sliced(tokens_in(self.context.state, TokenRole.SERVICE)):
+                self._note_expiry(self.context.state, token.key, wall_time)
+        tokens = expiry.expiring(self._expiring.values(), wall_time)
         store = self.context.store
         if tokens and store is not None and store.live and now >= self._next_use_check:
             self._next_use_check = now + _USE_CHECK_SECONDS
@@ -132,17 +140,23 @@ class CredentialsFeature(Feature):
             self.context.data_plane.publish(BUDGET_GROUPS, groups)
         if keys := {key.partition(".")[2]: state.get(key, ApiKey) for key in changed.of(KEYS)}:
             self.context.data_plane.publish(API_KEYS, keys)
-        if changed.of(API_TOKENS):
-            self._service_tokens = list(tokens_in(state, TokenRole.SERVICE))
         removed: list[str] = []
         added: dict[str, str] = {}
         for key in changed.of(API_TOKENS):
+            self._note_expiry(state, key, time.time())
             removed += self._published.pop(key, ())
             if (token := state.get(key, ApiToken)) is not None:
                 self._published[key] = token.credential.digests
                 added |= dict.fromkeys(self._published[key], token.id)
         if removed or added:
             self.context.data_plane.publish(API_TOKEN_DIGESTS, {**dict.fromkeys(removed), **added})
+
+    def _note_expiry(self, state: ConfigState, key: str, now: float) -> None:
+        token = state.get(key, ApiToken)
+        if token is not None and token.role is TokenRole.SERVICE and expiry.expiring([token], now):
+            self._expiring[key] = token
+        else:
+            self._expiring.pop(key, None)
 
     def configure(self) -> None:
         config = self.context.settings.section(OidcConfig)

@@ -1,7 +1,7 @@
 """Reports remaining budgets through the API and to webhooks."""
 
 import time
-from collections.abc import AsyncIterator, Set
+from collections.abc import AsyncIterator, Collection, Set
 from functools import partial
 from typing import Any
 
@@ -28,6 +28,7 @@ from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.spending import SpendingTracker
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import ConfigState
+from smartgw.state.lookups import BY_TENANT
 
 
 class BalancesQuery(Model):
@@ -84,7 +85,7 @@ class BalancesApi(Endpoints, tag="apps"):
         state = self._context.state
         day = _today()
         balances: list[Balance] = []
-        async for spender in slices.sliced(await self._spenders(query)):
+        async for spender in slices.sliced(await self._spenders(query, call.tenants)):
             if call.can_access(spender.tenant) and query.tenant in ("", spender.tenant):
                 spent = self._spending.totals.get(spender) or Spent(day, 0, 0)
                 balances += balances_of(state, spender, spent, day)
@@ -94,7 +95,9 @@ class BalancesApi(Endpoints, tag="apps"):
         rows = [_balance_json(state, balance) async for balance in slices.sliced(top)]
         return Reply({"budgets": rows, "complete": count <= query.limit})
 
-    async def _spenders(self, query: BalancesQuery) -> list[Spender]:
+    async def _spenders(
+        self, query: BalancesQuery, tenants: Collection[str] | None
+    ) -> list[Spender]:
         """Return the callers that match the query's app and caller, and their groups."""
         state = self._context.state
         callers: list[Spender] = []
@@ -107,6 +110,10 @@ class BalancesApi(Endpoints, tag="apps"):
                     groups.add((key.tenant, key.budget_group))
         if not query.app and not query.caller:
             records = state.listed_records(GROUPS.prefix, BudgetGroup)
+            if (named := (query.tenant,) if query.tenant else tenants) is not None:
+                records = (
+                    each for name in named for each in state.find(BudgetGroup, BY_TENANT, name)
+                )
             groups = {(group.tenant, group.name) for group in records}
         return [Spender(tenant, group=name) for tenant, name in sorted(groups)] + callers
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
+from smartgw.base import slices
 from smartgw.base.encryption import sealed_by
 from smartgw.base.permissions import DEFAULT_TENANT, Permission
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name, secret_key
@@ -283,6 +284,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         """
         name = _tenant_id(call)
         call.allow(name)
+        await slices.run(self._ledger.catch_up(loaded_store(self._context).state))
         desired = loaded_store(self._context).state
         tenant = tenant_in(desired, name)
         usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
@@ -337,6 +339,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         """
         name = _tenant_id(call)
         store = store_of(self._context)
+        await slices.run(self._ledger.catch_up(store.state))
         commits = await commit_in_batches(store, partial(self._plan_deletion, call, name))
         state = commits[0].before
         revoked = sorted(map(str, credentials_of(state, name).values()))

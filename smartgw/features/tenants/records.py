@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from smartgw.base.codec import Codec
+from smartgw.base.encryption import sealed_by
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name
 from smartgw.control.api.models import Id, checked_by
@@ -16,7 +17,13 @@ from smartgw.control.tenants.records import (
     Tenant,
     tenant_key,
 )
-from smartgw.features.apps.queries import ROUTING, TENANT_CONFIGS, TenantConfig, apps_using
+from smartgw.features.apps.queries import (
+    BY_ENCRYPTION_KEY,
+    ROUTING,
+    TENANT_CONFIGS,
+    TenantConfig,
+    apps_using,
+)
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.former_hosts import revoke_tenant_grants
 from smartgw.features.tenants.going_back import keep_deletion, keep_guard_secret, keep_suspension
@@ -155,7 +162,7 @@ KINDS: Final = (
         write=_SECRET.dump,
         describe="secret {}".format,
         tenants=lambda secret: () if secret.tenant is None else (secret.tenant,),
-        listed=lambda _: True,
+        lookups={BY_ENCRYPTION_KEY: lambda secret: (sealed_by(secret.sealed),)},
         index=lambda draft, key, _old, _new: draft.mark_later(ROUTING, apps_using, key),
         keep_closed=keep_guard_secret,
         history="none",

@@ -17,11 +17,12 @@ from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.os.record_file import RecordFile
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.transport.downstream.certificate_budget import MIN_CACHED
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
-_MAX_CACHED: Final = 1_000
+_MAX_LOOKUPS: Final = 1_000
 LOOKUP_TTL_SECONDS: Final = 0.5
 """Seconds to cache a lookup. Handshakes arrive in bursts, while certificates rarely change."""
 
@@ -43,6 +44,7 @@ class CertificateCache:
         self._records = RecordFile(path)
         self._encryptor = encryptor
         self._loaded: OrderedDict[str, tuple[int, Certificate | None]] = OrderedDict()
+        self._capacity = MIN_CACHED
         self._lookups: dict[str, list[Certificate]] = {}
         self._lookups_expire_at = 0.0
         self._log = RateLimitedLogger(30.0, _log)
@@ -50,7 +52,7 @@ class CertificateCache:
     def find(self, hostname: str) -> Sequence[Certificate]:
         """Return the certificates that cover a lowercase hostname."""
         now = time.monotonic()
-        if now > self._lookups_expire_at or len(self._lookups) >= _MAX_CACHED:
+        if now > self._lookups_expire_at or len(self._lookups) >= _MAX_LOOKUPS:
             self._lookups = {}
             self._lookups_expire_at = now + LOOKUP_TTL_SECONDS
         matches = self._lookups.get(hostname)
@@ -64,6 +66,12 @@ class CertificateCache:
         The status of every hostname needs this, so it does not evict the busy certificates.
         """
         return self._covering(hostname, self._peek)
+
+    def resize(self, capacity: int) -> None:
+        """Set how many certificates stay in memory, and drop the least recently used ones."""
+        self._capacity = capacity
+        while len(self._loaded) > capacity:
+            self._loaded.popitem(last=False)
 
     def forget_lookups(self) -> None:
         """Have `find` read the file again, because a certificate may have been stored."""
@@ -105,7 +113,7 @@ class CertificateCache:
         if cached is not None and cached[0] == revision:
             self._loaded.move_to_end(key)
             return cached[1]
-        if len(self._loaded) >= _MAX_CACHED:
+        if len(self._loaded) >= self._capacity:
             self._loaded.popitem(last=False)
         certificate, previous = self._read(key), cached and cached[1]
         if certificate is not None and previous and previous.chain == certificate.chain:

@@ -157,6 +157,8 @@ class Https(Extension):
         limit = self._listener.overload.pressure.limit
         capacity = cache_capacity(cached, memory.used(limit), limit)
         self._certificates.resize(capacity)
+        if self._managed is not None:
+            self._managed.resize(capacity)
 
     async def _watch_files(self) -> None:
         files = self._files
