@@ -113,6 +113,11 @@ class AppJoinTokenWrite(Model):
         default=None, description="The cluster that the hosts join. Defaults to the app's owner."
     )
     policy: PolicyName | None = Field(default=None, examples=[None], description=_POLICY)
+    prefix: Id | None = Field(
+        default=None,
+        examples=[None],
+        description="What the hosts' IDs start with. It is random unless the platform chooses it.",
+    )
 
 
 class JoinTokenWrite(Model):
@@ -352,6 +357,8 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             raise bad_parameter(
                 "app_id", f"app {app_id} cannot have join tokens, because * is a wildcard in them"
             )
+        if body.prefix is not None and not call.can_access(None):
+            raise BadBody(("/prefix", "only the platform can choose it; omit it"))
         request = JoinTokenWrite(
             role="app",
             apps=[app_id],
@@ -360,7 +367,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             policy=body.policy,
             cluster=body.cluster or self._owner_cluster(app_id),
             # Random, so that a tenant cannot take the ID that another host is going to use.
-            prefix=f"{secrets.token_hex(4)}-",
+            prefix=body.prefix or f"{secrets.token_hex(4)}-",
         )
         return await self.create_join_token(call, request)
 

@@ -13,6 +13,7 @@ from smartgw.base.jwks import MAX_NAME
 from smartgw.base.permissions import Permission
 from smartgw.control.api.authentication import API_TOKEN_PREFIX
 from smartgw.control.api.models import (
+    AppId,
     CredentialFields,
     Id,
     Model,
@@ -43,9 +44,15 @@ from smartgw.control.api.responses import (
 from smartgw.control.api.revocation import BATCH_SIZE, commit_in_batches, revoked_effect
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_tenant
+from smartgw.features.credentials.tokens.delegation import (
+    CUSTOMER_PERMISSIONS,
+    can_manage,
+    check_can_create,
+    is_admin,
+)
 from smartgw.features.credentials.tokens.records import (
+    ACTS_FOR,
     API_TOKENS,
-    BY_ROLE,
     MAX_TENANTS,
     MAX_TOKENS,
     ApiToken,
@@ -68,7 +75,6 @@ from smartgw_hosts.protocol.ids import check_app_id
 DEFAULT_TTL: Final = 90 * 86_400
 MAX_TTL: Final = 3650 * 86_400
 MAX_APPS: Final = 100
-_APP_PERMISSIONS: Final = frozenset((Permission.READ, Permission.WRITE, Permission.DOMAINS))
 _PATH: Final = "/api/v3/tokens"
 
 
@@ -80,7 +86,10 @@ class ApiTokenWrite(Model):
         default=[Permission.READ, Permission.WRITE, Permission.ROLLOUT],
         min_length=1,
         max_length=len(Permission),
-        description="The permissions to grant. With `apps`, the default is read and write.",
+        description=(
+            "The permissions to grant. With `apps`, or for a caller without `admin`, the default "
+            "is read and write."
+        ),
     )
     tenant: Id | Annotated[list[Id], Field(min_length=1, max_length=MAX_TENANTS)] | None = Field(
         default=None, examples=["acme"], description="Restricts the token to one or more tenants."
@@ -105,6 +114,13 @@ class ApiTokenWrite(Model):
             "caller's own token."
         ),
     )
+
+
+class ApiTokenQuery(Page):
+    """Selects a page of API tokens."""
+
+    tenant: Id | None = Field(default=None, description="Return only this tenant's tokens.")
+    app: AppId | None = Field(default=None, description="Return only tokens limited to this app.")
 
 
 class ApiTokenResource(StoredObject, CredentialFields):
@@ -164,7 +180,7 @@ def new_token(
             f"the new token would outlive your own, which expires at {rfc3339(creator.ends)}; "
             "choose a shorter lifetime, or create it on a gateway's machine"
         )
-    return ApiToken(
+    token = ApiToken(
         id=generate_id(),
         name=request.name,
         digest=digest_of(secret),
@@ -177,19 +193,22 @@ def new_token(
         expires=min(expires, creator.ends),
         creator=creator.creator,
     )
+    check_can_create(creator, token)
+    return token
 
 
 def _permissions(request: ApiTokenWrite, creator: Caller) -> set[Permission]:
     permissions = set(request.permissions)
-    if request.apps and "permissions" not in request.model_fields_set:
-        permissions &= _APP_PERMISSIONS
+    is_for_customer = request.apps or not is_admin(creator)
+    if is_for_customer and "permissions" not in request.model_fields_set:
+        permissions &= CUSTOMER_PERMISSIONS
     for permission in sorted(permissions):
         if permission is not Permission.DOMAINS or not creator.permissions.granted >= {
             Permission.READ,
             Permission.WRITE,
         }:
             require_permission(creator.permissions, permission)
-    if request.apps and not permissions <= _APP_PERMISSIONS:
+    if request.apps and not permissions <= CUSTOMER_PERMISSIONS:
         raise BadBody(("/permissions", "a token for given apps can have read, write and domains"))
     if request.tenant is not None and Permission.ADMIN in permissions:
         raise BadBody(("/permissions", "a token that is restricted to a tenant cannot have admin"))
@@ -273,6 +292,14 @@ class _Revocation:
         return any(token.id in creator.tokens for token in self.tokens.values())
 
 
+def _check_can_revoke(state: ConfigState, caller: Caller, name: str) -> None:
+    """Raise ApiError unless a name is unused, or that of a token that the caller may manage."""
+    token = state.get(token_key(name), ApiToken)
+    is_unused = token_key(name) not in state.records and not name.startswith("user:")
+    if not is_unused and (token is None or not can_manage(caller, token)):
+        require_permission(caller.permissions, Permission.ADMIN)
+
+
 EndAppSessions = Callable[[ConfigState, str, float], StateChange]
 """Plans to end the sessions in apps that a person has begun up to a Unix time."""
 
@@ -286,15 +313,30 @@ class TokensApi(Endpoints, tag="tokens"):
         self._records = Records(context, API_TOKENS, "token", self._token_json)
 
     @endpoint(
-        "GET", _PATH, page_of(ApiTokenResource, "tokens"), query=Page, permission=Permission.ADMIN
+        "GET",
+        _PATH,
+        page_of(ApiTokenResource, "tokens"),
+        permission=Permission.ADMIN,
+        for_backends=True,
     )
-    async def list_api_tokens(self, call: ApiRequest) -> Reply:
+    async def list_api_tokens(self, call: ApiRequest, query: ApiTokenQuery) -> Reply:
         """List API tokens.
 
         Includes dashboard sessions and remote gateways, but no secrets. Expired tokens stay listed
-        until they are deleted or replaced.
+        until they are deleted or replaced. With `tenant` or `app`, a platform token that has
+        `write` can list the customers' tokens.
         """
-        reply = await self._records.page(call, "tokens")
+        if query.tenant is None and query.app is None:
+            require_permission(call.service.permissions, Permission.ADMIN)
+
+        def matches(token: ApiToken) -> bool:
+            return (
+                query.tenant in (None, *token.tenants)
+                and query.app in (None, *token.apps)
+                and can_manage(call.service, token)
+            )
+
+        reply = await self._records.page(call, "tokens", matches)
         await self._context.credential_use.update_rows(reply.body["tokens"])
         return reply
 
@@ -304,12 +346,15 @@ class TokensApi(Endpoints, tag="tokens"):
         ResponseSpec(201, "The token, including its secret.", CreatedApiToken),
         ResponseSpec(409, "The name is in use, or there are too many tokens."),
         permission=Permission.ADMIN,
+        for_backends=True,
     )
     async def create_api_token(self, call: ApiRequest, body: ApiTokenWrite) -> Reply:
         """Create an API token.
 
         The token cannot have a permission that the caller lacks, or expire later than the caller's
-        own token. Its secret is returned only in this response.
+        own token. Its secret is returned only in this response. A platform token with `write`
+        needs no `admin` to create a customer's token: one that has `tenant` or `apps`, and at most
+        the permissions `read`, `write` and `domains`.
         """
         now = time.time()
         secret = generate_token(body.name)
@@ -317,6 +362,9 @@ class TokensApi(Endpoints, tag="tokens"):
         def create(existing: Record | None) -> Record:
             state = self._context.state
             token = new_token(state, body, secret, call.service, now)
+            if isinstance(existing, ApiToken) and not can_manage(call.service, existing):
+                message = f"token {body.name} already exists; choose another name"
+                raise ApiError(409, "name_taken", message, pointer="/name")
             if isinstance(existing, ApiToken) and now < existing.ends:
                 raise ApiError(
                     409,
@@ -337,11 +385,12 @@ class TokensApi(Endpoints, tag="tokens"):
                     f"with: smartgw tokens revoke {body.name}",
                     pointer="/name",
                 )
-            count = len(state.find_keys(API_TOKENS, BY_ROLE, TokenRole.SERVICE))
-            if existing is None and count >= MAX_TOKENS:
-                raise state_conflict(
-                    f"there are already {MAX_TOKENS} API tokens; delete the unused ones"
-                )
+            for tenant in (token.tenants or ("",)) if existing is None else ():
+                if len(state.find_keys(API_TOKENS, ACTS_FOR, tenant)) >= MAX_TOKENS:
+                    owner = f"tenant {tenant}" if tenant else "the platform"
+                    raise state_conflict(
+                        f"{owner} already has {MAX_TOKENS} API tokens; delete the unused ones"
+                    )
             return token
 
         reply = await self._records.change(
@@ -354,6 +403,7 @@ class TokensApi(Endpoints, tag="tokens"):
         f"{_PATH}/{{token_name}}",
         ResponseSpec(204, "The token was revoked."),
         permission=Permission.ADMIN,
+        for_backends=True,
         previews=True,
     )
     async def delete_api_token(self, call: ApiRequest) -> Reply:
@@ -362,7 +412,7 @@ class TokensApi(Endpoints, tag="tokens"):
         Within two seconds, or 30 after a NATS failure, every gateway rejects the token and ends its
         streams. The same change revokes the unused credentials that it created, also through other
         tokens. The warnings list the used ones, which stay valid. `user:NAME` also ends the
-        person's sessions in apps.
+        person's sessions in apps. A platform token with `write` can revoke a customer's token.
         """
         name = call.path["token_name"]
         store = store_of(self._context)
@@ -371,6 +421,7 @@ class TokensApi(Endpoints, tag="tokens"):
         now = time.time()
 
         def plan(state: ConfigState) -> StateChange:
+            _check_can_revoke(state, call.service, name)
             sign_outs: StateChange = {}
             if name.startswith("user:"):
                 sign_outs = self._end_app_sessions(state, name.removeprefix("user:"), now)

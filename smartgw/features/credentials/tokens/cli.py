@@ -1,8 +1,11 @@
 """`smartgw tokens`: manages API tokens and join tokens."""
 
 import argparse
+import re
 import sys
+from collections.abc import Mapping
 from typing import Final
+from urllib.parse import urlencode
 
 from smartgw.base.permissions import Permission
 from smartgw.client.client import ApiClient, action, connect, print_list
@@ -18,6 +21,7 @@ from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 EXAMPLES = """\
 An API token lets a person or a pipeline run commands from another machine. It is shown only once.
 Seeing and managing API tokens requires the admin permission, which the local operator always has.
+With --tenant or --app, a platform token with the write permission can manage its customers' tokens.
 Revoking one also revokes the unused credentials that it created.
 
 A join token comes from `smartgw invite`. Revoking one also removes the hosts that joined with it.
@@ -75,11 +79,16 @@ JOIN_TOKENS: Final = Resource(
 _KINDS: Final = {"api": API_TOKENS, "join": JOIN_TOKENS}
 
 
-def _kinds(api: ApiClient, chosen: str | None) -> list[str]:
+def _kinds(api: ApiClient, chosen: str | None, filters: Mapping[str, str]) -> list[str]:
     """Return the chosen kind of token, or else the kinds that the caller may manage."""
     if chosen:
         return [chosen]
-    allowed = [kind for kind, tokens in _KINDS.items() if api.may_list(tokens.path)]
+    query = urlencode({**filters, "limit": 1})
+    allowed = [
+        kind
+        for kind, tokens in _KINDS.items()
+        if api.request("GET", f"{tokens.path}?{query}").status != 403
+    ]
     return allowed or ["join"]  # revoking a join token needs only the write permission
 
 
@@ -87,8 +96,9 @@ def _list(args: argparse.Namespace) -> int:
     api = connect(args)
     tokens = []
     lines: list[str] = []
-    for kind in _kinds(api, "join" if args.cluster else args.kind):
-        page = api.list_all(_KINDS[kind].path, "tokens")
+    filters = {name: value for name in ("tenant", "app") if (value := getattr(args, name))}
+    for kind in _kinds(api, "join" if args.cluster else args.kind, filters):
+        page = api.list_all(_KINDS[kind].path, "tokens", filters)
         listed = [token for token in page["tokens"] if args.cluster in (None, token.get("cluster"))]
         tokens += [{"kind": kind, **token} for token in listed]
         lines += ["", *_KINDS[kind].table(listed)]
@@ -101,7 +111,7 @@ def _find(api: ApiClient, args: argparse.Namespace) -> tuple[Resource, Item]:
     Raises:
         CommandError: Several tokens have this name or ID.
     """
-    kinds = [_KINDS[kind] for kind in _kinds(api, args.kind)]
+    kinds = [_KINDS[kind] for kind in _kinds(api, args.kind, {})]
     found = [
         (kind, token)
         for kind in kinds
@@ -111,7 +121,11 @@ def _find(api: ApiClient, args: argparse.Namespace) -> tuple[Resource, Item]:
     if len(found) > 1:
         ids = " and ".join(f"{kind.noun} {item.get('id', args.name)}" for kind, item in found)
         raise CommandError(f"{args.name} matches {ids}; use another ID or name, or add --kind")
-    return found[0] if found else (kinds[0], {})
+    if found:
+        return found[0]
+    # Without the admin permission, a customer's API token is not listed here, but can be revoked.
+    is_join_token = re.fullmatch(r"[a-z]+-[0-9a-f]{12}", args.name)
+    return (kinds[0] if args.kind or is_join_token else API_TOKENS), {}
 
 
 def _show(args: argparse.Namespace) -> int:
@@ -187,6 +201,8 @@ COMMAND = Command(
             "list API tokens, including sessions and remote gateways, and join tokens",
             _KIND,
             argument("--cluster", metavar="ID", help="list only this cluster's join tokens"),
+            argument("--tenant", metavar="ID", help="list only this tenant's tokens"),
+            argument("--app", metavar="APP", help="list only this app's tokens"),
             run=_list,
         ),
         "show": action("show what a token allows, and who has used it", _TOKEN, _KIND, run=_show),

@@ -76,6 +76,7 @@ def reason(response):
         (JOIN, {}, "join"),
         ("POST webhooks", {"url": "https://hooks.invalid/", "events": ["domain"]}, "secret"),
         ("POST keys", {"apps": ["shop"]}, "key"),
+        ("POST tokens", {"name": "customer", "tenant": "acme"}, "token"),
     ],
 )
 async def test_concurrent_repeats_on_two_gateways_get_one_result(platform, line, body, secret):

@@ -1,0 +1,91 @@
+"""Tests the credentials that a platform's backend manages without the admin permission."""
+
+import time
+
+import pytest
+import pytest_asyncio
+
+from smartgw.features.credentials.tokens import api
+from tests.support.in_process_gateway import in_process_gateway
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def gateway():
+    async with in_process_gateway({}) as gateway:
+        for app, tenant in (("shop", "acme"), ("blog", "rival")):
+            await gateway.ok(f"PUT apps/{app}", {"tenant": tenant})
+        yield gateway
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def backend(gateway):
+    permissions = ["read", "write", "rollout", "approve", "controller"]
+    return await create(gateway, "backend", permissions=permissions, ttl=3600)
+
+
+async def create(gateway, name, by="", **fields):
+    response = await gateway.call("POST tokens", {"name": name, **fields}, token=by)
+    assert response.status == 201, response.body
+    return response.body["token"]
+
+
+async def test_a_backend_creates_lists_and_revokes_a_customers_token(gateway, backend):
+    token = await create(gateway, "customer", backend, tenant="acme")
+    await create(gateway, "ingress", tenant="acme", permissions=["read", "write", "controller"])
+
+    own, customer = [(await gateway.call("GET whoami", token=t)).body for t in (backend, token)]
+    assert (customer["permissions"], customer["expires"]) == (["read", "write"], own["expires"])
+    assert (await gateway.call("GET apps/shop", token=token)).status == 200
+    assert (await gateway.call("GET apps/blog", token=token)).status == 404
+    listed = await gateway.call("GET tokens?tenant=acme", token=backend)
+    assert [item["name"] for item in listed.body["tokens"]] == ["customer"]
+
+    assert (await gateway.call("DELETE tokens/ingress", token=backend)).status == 403
+    assert (await gateway.call("DELETE tokens/customer", token=backend)).status == 204
+    assert (await gateway.call("GET whoami", token=token)).status == 401
+    assert (await gateway.call("DELETE tokens/customer", token=backend)).status == 404
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"tenant": None},
+        {"ttl": 7200},
+        *({"permissions": [name]} for name in ("rollout", "approve", "controller", "admin")),
+    ],
+)
+async def test_a_backend_gains_nothing_through_a_token(gateway, backend, fields):
+    body = {"name": "more", "tenant": "acme", **fields}
+    assert (await gateway.call("POST tokens", body, token=backend)).status == 403
+
+
+@pytest.mark.parametrize("line", ["GET tokens", "DELETE tokens/backend", "DELETE tokens/user:ann"])
+async def test_other_tokens_still_need_admin(gateway, backend, line):
+    assert (await gateway.call(line, token=backend)).status == 403
+
+
+async def test_customers_readers_and_dashboard_sessions_cannot_create_tokens(gateway):
+    page, now = gateway.core.credentials.page, time.time()
+    for token in (
+        await create(gateway, "member", tenant="acme"),
+        await create(gateway, "reader", permissions=["read"]),
+        page.token(page.code(now, gateway.core.credentials.operator.caller), now),
+    ):
+        body = {"name": "more", "tenant": "acme", "permissions": ["read"]}
+        assert (await gateway.call("POST tokens", body, token=token)).status == 403
+
+
+async def test_each_tenant_has_its_own_limit(gateway, backend, monkeypatch):
+    monkeypatch.setattr(api, "MAX_TOKENS", 1)
+    await create(gateway, "first", backend, apps=["blog"])
+    body = {"name": "second", "tenant": "rival"}
+    assert (await gateway.call("POST tokens", body, token=backend)).status == 409
+    await create(gateway, "second", backend, tenant="third")
+
+
+async def test_only_the_platform_chooses_the_prefix_of_host_ids(gateway):
+    token = await create(gateway, "deployer", tenant="acme")
+    response = await gateway.call("POST apps/shop/join-tokens", {"prefix": "db"}, token=token)
+    assert (response.status, response.body["error"]["pointer"]) == (400, "/prefix")
