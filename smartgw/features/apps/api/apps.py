@@ -7,6 +7,7 @@ from pydantic import Field
 
 from smartgw.base.hostnames import split_hostname_key
 from smartgw.control.api.models import (
+    AppId,
     LabeledPage,
     Model,
     StoredObject,
@@ -123,9 +124,12 @@ class AppsQuery(LabeledPage):
     state: AppStateName | None = Field(
         default=None, description="Return only apps in this state.", examples=["active"]
     )
+    app: AppId | None = Field(default=None, description="Return only the app with this ID.")
 
     def matches(self, app: App) -> bool:
         """Return whether an app passes all filters."""
+        if self.app not in (None, app.app_id):
+            return False
         if self.state is not None and app.state != self.state:
             return False
         return self.matches_labels(app.labels)
@@ -210,6 +214,7 @@ class AppsApi(Endpoints, tag="apps"):
 
         app = replace(app, tenant=resolve_tenant(call.service.permissions, body.tenant))
         state = self._context.state
+        _check_echoed_internal(call, body, is_internal=is_internal_app(state, app_id))
         if app_key(app_id) not in state.records:
             for effect in likely_typos(state, app_id):
                 warn(state, effect)
@@ -278,6 +283,13 @@ class AppsApi(Endpoints, tag="apps"):
             "internal": is_internal_app(desired, app.app_id),
             "served": [*subdomains, *hostnames],
         }
+
+
+def _check_echoed_internal(call: ApiRequest, body: AppWrite, *, is_internal: bool) -> None:
+    """Refuse an edit of `internal` in a body from a GET, which would silently change nothing."""
+    echoed = call.echoed.get("internal", is_internal)
+    if echoed != is_internal and echoed != (body.exposure == "internal"):
+        raise BadBody(("/internal", "is read-only; set exposure instead"))
 
 
 def app_of(app_id: str, body: AppWrite) -> App:
