@@ -30,6 +30,8 @@ import {
   domainStatus,
   hasEnded,
   moveDomainButton,
+  pauseDomainButton,
+  redirectDomainButton,
   removeDomainButton,
 } from "./domains/actions.js";
 import { dnsRecords } from "./domains/records.js";
@@ -209,6 +211,8 @@ export default {
     const actions = [
       claim.movable_from ? moveDomainButton(claim) : nothing,
       claim.state === "proven" ? addAgainButton(claim) : nothing,
+      redirectDomainButton(claim),
+      pauseDomainButton(claim),
       removeDomainButton(claim),
     ];
     const heading = { title, subtitle: domainLabels(claim), actions };
