@@ -55,6 +55,10 @@ _GRPC_REJECTION_STATUSES: Final = frozenset((400, 404, 405, 415, 426, 501, 505))
 """Statuses with which an HTTP/1 server rejects a gRPC call."""
 _NO_RESPONSE: Final = (Reason.UPSTREAM_MALFORMED, Reason.UPSTREAM_RESET)
 _ENDED_BY_MOVE: Final = "the move ended this request, but the app may still have processed it"
+_API_TIMEOUT: Final = (
+    "The gateway's API did not respond in time, and may still complete the call. See "
+    "`smartgw status` for whether the gateway is overloaded."
+)
 _MAX_SDK_WAIT: Final = 60
 """The most seconds that a model SDK should wait. Anthropic's would sleep until the next month."""
 
@@ -85,13 +89,16 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         detail = "; ".join(filter(None, (detail, grpc_errors.HTTP2_ADVICE)))
     elif is_ended_by_move:
         detail = _ENDED_BY_MOVE
-    vhost, extra_fields = exchange.vhost, None
+    vhost = exchange.vhost
+    extra_fields: dict[str, object] | None = None
     if is_model_api(exchange):
         as_html = False
         extra_fields = openai_error_fields(reason, answer, exchange.call, detail)
+    elif reason is Reason.UPSTREAM_TIMEOUT and vhost is not None and not vhost.app_id:
+        extra_fields = {"message": _API_TIMEOUT}  # only the gateway's own API has no app ID
     request_id = exchange.request_id.decode()
     media_type, body = error_body(reason, request_id, detail, as_html, wait, extra_fields)
-    if extra_fields is not None and request.target.startswith(b"/api/"):
+    if extra_fields is not None and is_model_api(exchange) and request.target.startswith(b"/api/"):
         # Ollama's clients require `error` to be a string.
         error = {"error": extra_fields["message"], "reason": reason.value, "request_id": request_id}
         body = json.dumps(error).encode() + b"\n"

@@ -23,7 +23,13 @@ from smartgw.state.config_state import FullSync, KeyValueEntry
 from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.interface import PastWrite
 from smartgw.state.jetstream import Bucket, IncompatibleBucket, JetStreamError
-from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders, ResponseLost
+from smartgw.state.keyvalue import (
+    KeyValue,
+    NatsRequester,
+    NoResponders,
+    ResponseLost,
+    ResponseOverdue,
+)
 from smartgw.state.loss_check import LossCheck, Outcome
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
@@ -652,8 +658,8 @@ class BucketFollower(BackgroundService):
         )
         if absent:
             fault = "JetStream is not enabled in NATS (nats-server -js)"
-        elif isinstance(error, ResponseLost):
-            fault = f"NATS has no leader, or this user lacks permission ({error})"
+        elif isinstance(error, ResponseLost) and not isinstance(error, ResponseOverdue):
+            fault = f"NATS is overloaded or has no leader, or this user lacks permission ({error})"
         elif isinstance(error, JetStreamError) and not (
             error.leaderless or isinstance(error, IncompatibleBucket)
         ):

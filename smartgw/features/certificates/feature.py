@@ -71,6 +71,16 @@ class CertificatesFeature(Feature):
         """Callbacks that get a hostname, a wildcard or "*" whose `coverage` may have changed."""
         self._served = ServedCertificates(context, lambda: self.service)
         self._supplied = SuppliedCertificates(context, self._served.is_shadowed)
+        context.heartbeat.reporters.append(lambda: {"certificates": self._revision()})
+
+    def _revision(self) -> int | None:
+        """Return up to which revision this gateway has the certificate bucket, if it needs it."""
+        if self._receiver is not None:
+            return self._receiver.revision
+        if not self._enabled:
+            return None
+        bucket = None if self.service is None else self.service.inventory.bucket
+        return bucket.position[1] if bucket is not None and bucket.loaded else 0
 
     def extend(self, extensions: Extensions) -> None:
         extensions.answers_dns_challenge = self._answers_dns_challenge

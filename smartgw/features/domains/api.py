@@ -89,6 +89,9 @@ class DomainListQuery(LabeledPage):
     status: LiveState | None = Field(
         default=None, description="Return only domains with this `status.state`."
     )
+    ready_to_switch: Flag | None = Field(
+        default=None, description="Return only domains that are, or are not, ready to switch."
+    )
     match: str = Field(
         default="", max_length=300, description="Text that the domain or the app ID must contain."
     )
@@ -217,6 +220,13 @@ class Domain(Model):
     domain: str = Field(examples=["shop.example.com"])
     app_id: str = Field(examples=["shop"])
     status: StatusView
+    ready_to_switch: bool = Field(
+        description=(
+            "Whether its DNS can point to the gateways without a failed request: every gateway has "
+            "the domain and a valid certificate for it, and the app is serving. It stays true "
+            "after the switch."
+        )
+    )
     labels: dict[str, str] = Field(examples=[{"customer": "42"}])
     state: ClaimState = Field(description="The state of ownership verification.")
     mapped: bool = Field(
@@ -252,6 +262,7 @@ _MAX_SESSION_CLAIMS: Final = 1_000
 """Sessions cannot add claims once an app has this many, in any state."""
 _MAX_EXPLAINED_CLAIMS: Final = 5
 """Maximum number of claims that `explain` shows."""
+_CHECK_SHARE_OF_TIMEOUT: Final = 0.75
 _PATH: Final = "/api/v3/apps/{app_id}/domains/{domain}"
 
 
@@ -314,6 +325,10 @@ class Domains(Endpoints, tag="domains"):
                 and query.match.casefold() in f"{record.domain} {record.app_id}".casefold()
                 and query.matches_labels(record.labels)
                 and (query.status is None or self._status(record).state is query.status)
+                and (
+                    query.ready_to_switch is None
+                    or self._status(record).is_ready_to_switch == query.ready_to_switch
+                )
             )
 
         state = self._gateway.state
@@ -487,6 +502,7 @@ class Domains(Endpoints, tag="domains"):
         "POST",
         f"{_PATH}/check",
         Domain,
+        ResponseSpec(202, "The check takes long, and continues in the background.", Domain),
         ResponseSpec(429, "The domain was checked less than 10 seconds ago."),
         for_domains=True,
     )
@@ -513,10 +529,16 @@ class Domains(Endpoints, tag="domains"):
                 f"{domain} was checked a moment ago; try again in {ceil(wait)} s",
                 headers={"Retry-After": str(ceil(wait))},
             )
-        await watcher.check(key)
-        # Anyone can claim a domain, so only the app that holds it may affect its certificate.
-        if name_holder(store.state, domain) == app_id:
-            await self._gateway.extensions.statuses.recheck(domain)
+        # The proxy in front of the API would give up with an error about an app.
+        limit = self._gateway.settings.timeouts.response_headers * _CHECK_SHARE_OF_TIMEOUT
+        try:
+            async with asyncio.timeout(limit):
+                await watcher.check(key)
+                # Anyone can claim a domain, so only its holder may affect its certificate.
+                if name_holder(store.state, domain) == app_id:
+                    await self._gateway.extensions.statuses.recheck(domain)
+        except TimeoutError:
+            return replace(await self._read(call, domain, app_id), status=202)
         return await self._read(call, domain, app_id)
 
     @endpoint(
@@ -633,10 +655,12 @@ class Domains(Endpoints, tag="domains"):
             if watcher is None
             else watcher.next_check_at(domain_key(claim.domain, claim.app_id))
         )
+        status = self._status(claim)
         return {
             "domain": claim.domain,
             "app_id": claim.app_id,
-            "status": self._status(claim).view(),
+            "status": status.view(),
+            "ready_to_switch": status.is_ready_to_switch,
             "labels": dict(claim.labels),
             "state": claim.state.value,
             "mapped": claim.admits_visitors,

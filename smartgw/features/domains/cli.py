@@ -32,6 +32,7 @@ examples:
   smartgw domains create example.com www.example.com --app shop
   smartgw domains create shop.example.com --app shop --label customer=42 --no-wait --json
   smartgw domains list --status down
+  smartgw domains list --status pending --ready-to-switch
   smartgw domains check shop.example.com
   smartgw domains show shop.example.com
   smartgw domains redirect www.example.com --to example.com
@@ -54,9 +55,10 @@ DOMAINS: Final = Resource(
         "STATUS": lambda claim: claim["status"]["state"],
         "REASON": lambda claim: claim["status"]["reason"],
         "REDIRECT": "redirect_to",
+        "SWITCH": lambda claim: "ready" if _awaits_dns(claim) else None,
         "LABELS": lambda claim: _labels(claim),
     },
-    optional=("REASON", "REDIRECT", "LABELS"),
+    optional=("REASON", "SWITCH", "REDIRECT", "LABELS"),
     create_hint="smartgw domains create DOMAIN --app APP",
 )
 _DOMAINS = argument("domains", metavar="DOMAIN", nargs="+", help="domain name")
@@ -76,6 +78,13 @@ def run(args: argparse.Namespace) -> int:
 
 def _is_live(claim: Item) -> bool:
     return bool(claim["status"]["live"])
+
+
+def _awaits_dns(claim: Item) -> bool:
+    """Return whether a domain lacks only its DNS change."""
+    status = claim["status"]
+    is_pending = status["state"] == "pending" and status["reason"] != "probe_pending"
+    return is_pending and bool(claim.get("ready_to_switch"))
 
 
 def _labels(claim: Item) -> list[str]:
@@ -150,7 +159,7 @@ def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]
             print_lines([f"checked a moment ago; the next check is in {wait:.0f} s"])
         time.sleep(wait)
         answer = _check(api, path)
-    response_body(answer, (200, 429))
+    response_body(answer, (200, 202, 429))
     claim: dict[str, Any] = api.get(path)
     if claim["mapped"] and any(
         check["verdict"] in ("proven", "reachable") for check in claim["checks"].values()
@@ -292,6 +301,9 @@ def _advice(claim: Item, required: Sequence[Item]) -> str:
     """Introduce the required records. A domain can be live through records other than these."""
     records = "this record" if len(required) == 1 else "all of these records"
     if not _is_live(claim):
+        has_old_server = claim["status"]["reason"] == "wrong_address"
+        if has_old_server and not claim.get("ready_to_switch", True):
+            return f"once it is ready to switch, or if it has no visitors, set {records}"
         return f"set {records}"
     if all(record["verified"] for record in required):
         return f"no changes are needed. It works with {records}"
@@ -355,6 +367,20 @@ COMMAND = Command(
                 "--status",
                 choices=("live", "degraded", "pending", "read_only", "down"),
                 help="filter by status",
+            ),
+            argument(
+                "--ready-to-switch",
+                action="store_const",
+                const="true",
+                dest="ready_to_switch",
+                help="only domains whose DNS can point to the gateways",
+            ),
+            argument(
+                "--not-ready",
+                action="store_const",
+                const="false",
+                dest="ready_to_switch",
+                help="only domains that are not ready to switch",
             ),
             # A deleted domain keeps its record for a while, so that it can be added again.
             include=lambda claim: claim["state"] != "released",

@@ -38,11 +38,13 @@ from smartgw.features.certificates.probes.monitor import ProbeMonitor
 from smartgw.features.certificates.probes.verdict import Routing
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.moves import movable_from
-from smartgw.features.domains.proofs import delegation_target
+from smartgw.features.domains.proofs import DomainProof, delegation_target
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import SHARED_TARGETS, shared_token
 from smartgw.features.status import hostname_verdict as verdict
+from smartgw.features.status import switching
+from smartgw.features.status.domain_propagation import DomainPropagation
 from smartgw.features.status.hostname_problems import HostnameProblems, Name, OrderFailure
 from smartgw.routing.table import domain_of
 from smartgw.state.config_state import StateDiff
@@ -67,6 +69,9 @@ class _Entry:
         for_operator: A domain's ownership or routing status with the operator's next step.
         valid_until: When the passage of time may change the result.
         reachability: Whether visitors reach the gateways. `status` also considers the app.
+        preparation: Set for a custom domain that is served.
+        has_propagated: Whether all gateways have had the domain and a certificate for it. This
+            outlasts renewals, during which they still have the previous certificate.
     """
 
     claim: DomainClaim | None
@@ -79,6 +84,8 @@ class _Entry:
     valid_until: float = math.inf
     reachability: Status | None = None
     status: Status | None = None
+    preparation: switching.Preparation | None = None
+    has_propagated: bool = False
 
 
 class HostnameStatuses:
@@ -105,6 +112,9 @@ class HostnameStatuses:
         self._certificates = certificates
         self._domains = domains
         self._probes_feature = probes
+        self._propagation = DomainPropagation(context, certificates)
+        self._propagating: set[str] = set()
+        """The domains that other gateways lacked at their last evaluation."""
         self._entries: dict[str, dict[str, _Entry]] = {}
         """By app ID, and then by hostname."""
         self._apps_by_hostname: dict[str, tuple[str, ...]] = {}
@@ -208,6 +218,9 @@ class HostnameStatuses:
             self._settings = inputs
             self._reserved = Reserved.of(settings.base_domains, settings.hostnames)
             self._backlog.add(self._refresh_app, ("", *self._context.apps.ids()))
+        if self._propagation.update():
+            self._backlog.add(self._refresh_serving, self._propagating)
+            self._propagating.clear()
         due = []
         while self._deadlines and self._deadlines[0][0] <= now:
             due.append(heapq.heappop(self._deadlines)[1])
@@ -348,6 +361,15 @@ class HostnameStatuses:
             reachability = verdict.following(entry.reachability, reachability, now)
             status = verdict.following(entry.status, status, now)
         entry.reachability = reachability
+        has_propagated = self._track_propagation(name, entry)
+        if entry.preparation is not None:
+            add_readiness = partial(
+                switching.conclude,
+                preparation=entry.preparation,
+                is_serving=serving is None or serving.live,
+                has_propagated=has_propagated,
+            )
+            status, reachability = add_readiness(status), add_readiness(reachability)
         # Nobody expects a suspended or retired app to be reachable.
         is_expected = not app_id or self._context.apps.is_active(app_id)
         is_expected = is_expected and (claim is None or claim.admits_visitors)
@@ -362,11 +384,26 @@ class HostnameStatuses:
         )
         self._set_status(name, entry, status)
 
+    def _track_propagation(self, name: Name, entry: _Entry) -> bool:
+        """Return whether all gateways have a domain and its certificate."""
+        if entry.preparation is None or entry.preparation.certificate_step is not None:
+            entry.has_propagated = False
+            return False
+        if entry.has_propagated:
+            return True
+        if not self._propagation.is_complete(*name):
+            self._propagating.add(name.hostname)
+            return False
+        # A gateway that is starting may not have heard from the others yet.
+        entry.has_propagated = self._has_started
+        return True
+
     def _evaluate(self, name: Name, entry: _Entry, claim: DomainClaim | None, now: float) -> Status:
         """Return whether visitors reach the gateways, and plan the name's next checks."""
         ownership = verdict.live_since(entry.added) if claim is None else self._ownership(claim)
         entry.valid_until = math.inf
         entry.order = None
+        entry.preparation = None
         entry.for_operator = None
         if claim is not None:
             checked = claim.checked_by_members(self._context.is_member)
@@ -382,19 +419,24 @@ class HostnameStatuses:
         app = get_app(self._context.state, name.app_id)
         if app is not None and app.plain_http and verdict.is_without_tls(coverage):
             coverage = None
-        routed = verdict.check_routing(routing, coverage, now)
+        history = coverage
+        if coverage is not None and _may_precede_dns(claim):
+            history = replace(coverage, issued_at=0)  # an order is no sign that it was ever live
+        routed = verdict.check_routing(routing, history, now)
         if claim is not None and routed.reason:
             if routed.reason == "unreachable":
                 entry.for_operator = routed
             routed = verdict.with_dns_step(
-                verdict.check_routing(routing, coverage, now, for_operator=False),
+                verdict.check_routing(routing, history, now, for_operator=False),
                 claim,
                 base=self._context.settings.base_domain,
                 shared_token=shared_token(self._context.state, claim),
             )
         checks = [ownership, routed]
+        certified = None
         if coverage is not None:
-            checks.append(self._certificate_status(entry, claim, coverage, routing, now))
+            certified = self._certificate_status(entry, claim, coverage, routing, now)
+            checks.append(certified)
             entry.valid_until = _next_deadline(coverage, now)
             certificate = coverage.not_after if coverage.is_valid(now) else 0.0
             # Certificates that are merely loaded at startup need no probe.
@@ -404,6 +446,8 @@ class HostnameStatuses:
             if was_probed and is_news and certificate != entry.certificate:
                 self._probes.probe_soon(name.hostname)
             entry.certificate = certificate
+        if claim is not None:
+            entry.preparation = switching.prepare(coverage, certified, routing, now)
         # A gateway that has just joined must not report all existing domains as pending.
         is_new_domain = claim is not None and claim.since > self._created_at
         if is_new_domain and entry.is_probed and routing is _UNPROBED:
@@ -482,7 +526,7 @@ class HostnameStatuses:
     def _set_status(self, name: Name, entry: _Entry, after: Status | None) -> None:
         before = entry.status
         entry.status = after
-        if before and after and (before.state, before.reason) == (after.state, after.reason):
+        if before and after and _summary(before) == _summary(after):
             return
         if before is not None:
             self._counts[before.state, before.reason] -= 1
@@ -496,6 +540,16 @@ class HostnameStatuses:
             after=after,
         )
         self._publish(transition)
+
+
+def _summary(status: Status) -> tuple[object, ...]:
+    """Return the fields whose change is a transition."""
+    return status.state, status.reason, status.is_ready_to_switch
+
+
+def _may_precede_dns(claim: DomainClaim | None) -> bool:
+    """Return whether a name may be verified and have a certificate without ever pointing here."""
+    return claim is not None and claim.proof not in (DomainProof.CNAME, DomainProof.SHARED)
 
 
 def _next_deadline(coverage: Coverage, now: float) -> float:

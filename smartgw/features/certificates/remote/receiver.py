@@ -57,6 +57,10 @@ class CertificateReceiver:
         serve: Passes the record file and changed orders to all processes.
         wait_served: Waits until all processes have applied what `serve` passed to them.
 
+    Attributes:
+        revision: The revision of the sources' bucket up to which all certificates have arrived, or
+            None if the sources do not say.
+
     Raises:
         OSError, sqlite3.Error, keyfile.KeyFileError: The files cannot be used.
     """
@@ -68,6 +72,7 @@ class CertificateReceiver:
         serve: Callable[[Path, Mapping[str, PendingOrder | None]], None],
         wait_served: Callable[[], Awaitable[None]],
     ) -> None:
+        self.revision: int | None = 0
         self._gateway = settings.gateway
         self._trusted_keys = [*map(PublicKey.parse, settings.state.public_keys)]
         self._records = RecordCache(path)
@@ -132,6 +137,7 @@ class CertificateReceiver:
             except SourceUnavailable as error:
                 pause = _RETRY_SECONDS
                 if error.status == 404:
+                    self.revision = None
                     self._fault = ""
                     self._mark_complete()
                     pause = _UNSUPPORTED_RETRY_SECONDS
@@ -187,6 +193,8 @@ class CertificateReceiver:
             if self._index_version and self._requested.issuperset(self._missing):
                 self._requested.clear()
                 self._mark_complete()
+        if not self._missing:
+            self.revision = response.revision
         return _RETRY_SECONDS if withheld else _POLL_PAUSE
 
     async def _apply_orders(self, response: CertificateResponse) -> None:
