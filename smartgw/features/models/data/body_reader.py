@@ -1,15 +1,17 @@
 """Parses a call's JSON body incrementally and estimates its prompt size.
 
 Only field names and media IDs are retained, so CPU and memory use do not depend on how the body is
-split into chunks.
+split into chunks. Strings, which are nearly all of a long call, go through the C scanner of `json`.
+A parser for whole documents would be no help with the rest: it gives no offsets, cannot pause, and
+builds a tree that can take 30 times the body's size.
 """
 
-import json
+import codecs
 import re
+from json.decoder import JSONDecodeError, scanstring  # type: ignore[attr-defined]
 from typing import Final, NamedTuple
 
 from smartgw.features.models.data.field_reader import (
-    BACKSLASH,
     CLOSE_LIST,
     CLOSE_OBJECT,
     COLON,
@@ -17,7 +19,6 @@ from smartgw.features.models.data.field_reader import (
     OPEN_LIST,
     OPEN_OBJECT,
     QUOTE,
-    WHITESPACE,
 )
 from smartgw.features.models.data.layouts import (
     BARE_FILE,
@@ -40,7 +41,7 @@ MAX_MEDIA_IDS: Final = 1_000
 """Maximum number of media IDs that the gateway replaces in one call."""
 _MEDIA_ID_BYTES: Final = 512
 """Upper bound on the memory overhead of one stored media ID and its replacement."""
-_PART_LISTS: Final = (b"content", b"output")
+_PART_LISTS: Final = ("content", "output")
 """Fields that list the content parts of a message, a document or a tool's result."""
 MAX_SCALAR: Final = 1_000
 """Maximum number of digits in a number."""
@@ -51,33 +52,39 @@ _MIN_BASE64_LENGTH: Final = 256
 """Minimum length at which a bare base64 string is treated as file data."""
 _FILES: Final = frozenset(
     (
-        b"image",
-        b"image_url",
-        b"input_image",
-        b"input_audio",
-        b"audio_url",
-        b"input_video",
-        b"video_url",
-        b"file",
-        b"input_file",
-        b"document",
-        b"computer_screenshot",
-        b"image_generation_call",
+        "image",
+        "image_url",
+        "input_image",
+        "input_audio",
+        "audio_url",
+        "input_video",
+        "video_url",
+        "file",
+        "input_file",
+        "document",
+        "computer_screenshot",
+        "image_generation_call",
     )
 )
 """Values of `type` for objects that contain a file."""
-_ITEMS_WITH_CONTENT: Final = frozenset((b"", b"message", b"reasoning", b"compaction"))
+_ITEMS_WITH_CONTENT: Final = frozenset(("", "message", "reasoning", "compaction"))
 """Values of `type` for input items that refer to a stored item when they have no content."""
 _LONGEST_NUMBER: Final = 24
 """Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
-_WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
-_NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
-_SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
-_NUMBERS: Final = re.compile(rb"(?>(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
-_CONTROLS: Final = bytes(range(0x20))
-_ESCAPED: Final = re.compile(rb'(?>[^"\\\x00-\x1f]++|\\(?:["\\/bfnrt]|u[0-9A-Fa-f]{4}))*+')
-_LONGEST_ESCAPE: Final = 6
+_SPACE: Final = 0x20
+_WHITESPACE: Final = re.compile(r"[ \t\n\r]++")
+_WORD: Final = re.compile(r"[-+.0-9A-Za-z]++")
+_NUMBER = r"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
+_SCALAR: Final = re.compile(_NUMBER + r"|true|false|null")
+_NUMBERS: Final = re.compile(r"(?>(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
+_OPEN_ESCAPE: Final = re.compile(r"(?:\\u[dD][89abAB]\w\w)?(?:\\(?:u\w{0,3})?)?\Z")
+"""An escape that the next chunk completes, which includes the first half of a surrogate pair."""
+_LONGEST_OPEN_ESCAPE: Final = 11
+_MAX_FOLDED: Final = 64
+"""The number of field names whose `fold` is remembered. A conversation repeats a few."""
+_MAX_WORD: Final = 64
+"""Longer than any name or `type` that the gateway looks for."""
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
 _PROSE: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz "
 _DATA_URL_CHARS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
@@ -110,7 +117,7 @@ class MediaId(NamedTuple):
         text: the unescaped string.
     """
 
-    field: bytes
+    field: str
     start: int
     end: int
     text: bytes
@@ -146,22 +153,22 @@ class _Container:
         "names",
     )
 
-    def __init__(self, names: set[bytes] | None, layout: BodyLayout) -> None:
+    def __init__(self, names: set[str] | None, layout: BodyLayout) -> None:
         self.names = names
         self.layout = layout
-        self.name = b""
+        self.name = ""
         self.child = layout.item or PLAIN
-        self.kind = b""
+        self.kind = ""
         self.is_file = False
         self.has_id = False
         self.has_content = False
-        self.data: dict[bytes, int] | None = None
+        self.data: dict[str, int] | None = None
         self.lists_parts = False
         self.at_media_id = False
 
     def is_reference(self) -> bool:
         """Return whether a host would have to look up this input item by its id."""
-        if self.kind == b"item_reference":
+        if self.kind == "item_reference":
             return True
         return self.has_id and not self.has_content and self.kind in _ITEMS_WITH_CONTENT
 
@@ -185,7 +192,11 @@ class _Container:
 class BodyReader:
     """A strict JSON parser (RFC 8259) that requires a UTF-8 object without duplicate fields.
 
+    Args:
+        counts_letters: whether to count `prose` and `digits`, which only `likely_prompt` needs.
+
     Attributes:
+        values: the number of values so far.
         spans: the start and end offsets of each top-level field's value.
         end: the offset of the object's closing brace.
         text: total bytes of names and strings. File data is subtracted when the body ends.
@@ -201,9 +212,14 @@ class BodyReader:
 
     __slots__ = (
         "_base_offset",
+        "_chunk",
+        "_counted",
+        "_counts_letters",
         "_expects",
         "_field",
+        "_folded",
         "_in_string",
+        "_is_ascii",
         "_is_base64",
         "_is_data_url",
         "_is_name",
@@ -217,10 +233,10 @@ class BodyReader:
         "_open",
         "_prefix",
         "_rest",
+        "_size",
         "_start",
         "_string_digits",
         "_string_start",
-        "_values",
         "digits",
         "end",
         "entries",
@@ -232,13 +248,15 @@ class BodyReader:
         "prose",
         "spans",
         "text",
+        "values",
     )
 
-    def __init__(self, layout: BodyLayout = PLAIN) -> None:
+    def __init__(self, layout: BodyLayout = PLAIN, *, counts_letters: bool = True) -> None:
         self._layout = layout
-        self._values = 0
-        self.entries: dict[bytes, int] = {}
-        self.spans: dict[bytes, tuple[int, int]] = {}
+        self._counts_letters = counts_letters
+        self.values = 0
+        self.entries: dict[str, int] = {}
+        self.spans: dict[str, tuple[int, int]] = {}
         self.end = 0
         self.text = 0
         self.prose = 0
@@ -249,19 +267,24 @@ class BodyReader:
         self.media_ids: list[MediaId] = []
         self.media_id_error = ""
         self._media_id_memory = 0
+        self._folded: dict[str, str] = {}
         self._rest = b""
-        self._base_offset = 0  # body offset of the current chunk
+        self._chunk = ""  # the current chunk, followed by a quote at which every scan stops
+        self._size = 0  # its characters, without that quote
+        self._is_ascii = True
         self._offset = 0  # read position within the current chunk
+        self._counted = 0  # a position in the chunk, at or before `_offset`
+        self._base_offset = 0  # the body offset of that position, in bytes
         self._expects = _VALUE
         self._open: list[_Container] = []
         self._objects = 0  # the number of objects in `_open`
         self._names = 0
-        self._field = b""  # the current top-level field name
+        self._field = ""  # the current top-level field name
         self._start = 0  # offset of that field's value
         self._in_string = False  # True inside a string. The attributes below describe that string.
         self._is_name = False
         self._string_start = 0
-        self._prefix = b""
+        self._prefix = ""
         self._letters = 0
         self._string_digits = 0
         self._length = 0
@@ -277,7 +300,7 @@ class BodyReader:
         """Return an upper bound on the prompt's tokens, based on its size."""
         tokens = -(-self.text * 1_000 // terms.bytes_per_token)
         # Tool schemas reach the model as JSON, where even an empty value takes a token.
-        return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self._values)
+        return max(TEMPLATE_TOKENS + tokens + self.numbers + FILE_TOKENS * self.files, self.values)
 
     def likely_prompt(self, terms: LlmConfig) -> int:
         """Return a realistic estimate of the prompt's tokens.
@@ -285,30 +308,38 @@ class BodyReader:
         Prose needs half of what it reserves, whereas many models use a token for each digit.
         """
         correction = self.digits - (self.prose * 500 + self.digits * 1_000) // terms.bytes_per_token
-        return max(self.prompt(terms) + correction, self._values)
+        return max(self.prompt(terms) + correction, self.values)
 
     def feed(self, data: bytes) -> None:
         """Parse the next chunk of the body. Raises BadCall."""
         if self._rest:
             data = self._rest + data
-        size = _complete_utf8_length(data)
-        data, tail = data[:size], data[size:]
-        if not data.isascii():
-            try:
-                data.decode()
-            except UnicodeDecodeError:
-                raise BadCall("the body is not valid UTF-8") from None
+        try:
+            text, decoded = codecs.utf_8_decode(data, "strict", False)
+        except UnicodeDecodeError:
+            raise BadCall("the body is not valid UTF-8") from None
+        size = self._size = _without_open_escape(text)
+        chunk = self._chunk = text[:size] + '"'
+        self._is_ascii = decoded == len(text)
         while self._offset < size:
             before = self._offset
             if self._in_string:
-                self._parse_string(data)
+                self._parse_string()
             else:
-                self._parse_token(data)
+                self._parse_token(ord(chunk[before]))
             if self._offset == before:
-                break  # a token or escape sequence continues in the next chunk
-        self._rest = data[self._offset :] + tail
-        self._base_offset += self._offset
-        self._offset = 0
+                break  # a number or a word continues in the next chunk
+        self._rest = text[self._offset :].encode() + data[decoded:]
+        self._position()
+        self._chunk = ""
+        self._offset = self._counted = 0
+
+    def _position(self) -> int:
+        """Return the body offset of the read position, in bytes."""
+        start, end = self._counted, self._offset
+        self._base_offset += end - start if self._is_ascii else len(self._chunk[start:end].encode())
+        self._counted = end
+        return self._base_offset
 
     def finish(self) -> None:
         """Check that the body is complete. Raises BadCall."""
@@ -317,27 +348,14 @@ class BodyReader:
 
     # ---- tokens ----
 
-    def _parse_token(self, data: bytes) -> None:
+    def _parse_token(self, octet: int) -> None:
         offset = self._offset
-        octet = data[offset]
         expects = self._expects
-        if octet <= 0x20:
-            whitespace = WHITESPACE.match(data, offset)
-            if whitespace is None:
-                raise self._syntax_error()
-            self._offset = whitespace.end()
+        if octet <= _SPACE:
+            self._skip_whitespace(octet)
             return
         if octet == QUOTE:
-            self._is_name = expects in (_NAME, _NAME_OR_END)
-            if not self._is_name:
-                self._begin_entry()
-            self._in_string = True
-            self._string_start = self._base_offset + offset
-            self._prefix = b""
-            self._length = 0
-            self._letters = 0
-            self._string_digits = 0
-            self._is_base64 = self._is_data_url = True
+            self._begin_string()
         elif octet == COMMA and expects == _AFTER_VALUE:
             self._expects = _VALUE if self._open[-1].names is None else _NAME
         elif octet == COLON and expects == _AFTER_NAME:
@@ -348,11 +366,20 @@ class BodyReader:
         elif octet in (CLOSE_OBJECT, CLOSE_LIST):
             self._close(octet == CLOSE_OBJECT)
         else:
-            self._parse_scalar(data)
+            self._parse_scalar()
             return
         self._offset = offset + 1
         if octet in (CLOSE_OBJECT, CLOSE_LIST):
             self._end_value()
+
+    def _skip_whitespace(self, first: int) -> None:
+        offset = self._offset
+        if first == _SPACE and ord(self._chunk[offset + 1]) > _SPACE:
+            self._offset = offset + 1  # Most encoders write one space after a comma or colon.
+        elif (whitespace := _WHITESPACE.match(self._chunk, offset)) is not None:
+            self._offset = whitespace.end()
+        else:
+            raise self._syntax_error()
 
     def _begin_entry(self) -> None:
         """Begin a string, a list or an object. In a list of prompts, each is a separate prompt."""
@@ -361,24 +388,24 @@ class BodyReader:
             self.entries[self._field] = self.entries.get(self._field, 0) + 1
         elif len(self._open) == 3 and self._open[2].layout.is_item:
             item = self._open[2]
-            if item.name == b"id":
+            if item.name == "id":
                 item.has_id = True
-            elif item.name in (b"content", b"encrypted_content"):
+            elif item.name in ("content", "encrypted_content"):
                 item.has_content = True
 
     def _begin_value(self) -> None:
-        self._values += 1
+        self.values += 1
         if self._expects != _VALUE and self._expects != _ITEM_OR_END:
             raise self._syntax_error()
         if len(self._open) == 1:
-            self._start = self._base_offset + self._offset
+            self._start = self._position()
 
     def _end_value(self) -> None:
         """Handle the end of a value, just before the current position."""
         depth = len(self._open)
         self._expects = _AFTER_VALUE if depth else _DONE
         if depth == 1:
-            self.spans[self._field] = self._start, self._base_offset + self._offset
+            self.spans[self._field] = self._start, self._position()
 
     def _begin_container(self, is_object: bool) -> None:
         """Begin an object or a list."""
@@ -396,7 +423,7 @@ class BodyReader:
             # Messages and documents are in a top-level field, alone, in a list or in a batch of
             # lists. The layout is ignored, because a catalog's rules and `llm.paths` can send any
             # body to any operation. Deeper objects, such as a tool's arguments, are not messages.
-            container.lists_parts = fold(self._open[-1].name) in _PART_LISTS
+            container.lists_parts = self._fold(self._open[-1].name) in _PART_LISTS
         self._open.append(container)
         self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
 
@@ -418,19 +445,19 @@ class BodyReader:
         size = closed.file_bytes()
         if not self._open:
             self.text -= size
-            self.end = self._base_offset + self._offset
+            self.end = self._position()
         elif size:
             self._open[-1].add_data(size)
 
-    def _parse_scalar(self, data: bytes) -> None:
-        offset = self._offset
+    def _parse_scalar(self) -> None:
+        data, offset = self._chunk, self._offset
         in_list = len(self._open) > 0 and self._open[-1].names is None
         if in_list and (number_run := _NUMBERS.match(data, offset)) is not None:
             # Fast path, because a prompt may contain thousands of token IDs.
             if self._expects == _AFTER_VALUE:
                 raise self._syntax_error()
             self._offset = number_run.end()
-            self.numbers += data.count(b",", offset, self._offset)
+            self.numbers += data.count(",", offset, self._offset)
             self._expects = _VALUE
             return
         word = _WORD.match(data, offset)
@@ -439,60 +466,67 @@ class BodyReader:
         end = word.end()
         if end - offset > MAX_SCALAR:
             raise BadCall(f"the body has a number with more than {MAX_SCALAR:,} digits")
-        if end == len(data):
+        if end == self._size:
             return
         if not self._open or _SCALAR.fullmatch(data, offset, end) is None:
             raise self._syntax_error()
         self._begin_value()
-        if in_list and data[offset] < 0x41:
+        if in_list and data[offset] < "A":
             self.numbers += 1
         if end - offset > _LONGEST_NUMBER:
             self.text += end - offset
-        if self._open[-1].at_media_id and data[offset:end] != b"null":
+        if self._open[-1].at_media_id and data[offset:end] != "null":
             self._add_media_id(None)
         self._offset = end
         self._end_value()
 
     # ---- strings ----
 
-    def _parse_string(self, data: bytes) -> None:
-        offset = self._offset
-        end = data.find(b'"', offset)
-        closed = end >= 0
-        if not closed:
-            end = len(data)
-        text = data[offset:end]
-        if b"\\" in text:
-            # The quote that was found may be escaped.
-            match = _ESCAPED.match(data, offset)
-            assert match is not None
-            end = match.end()
-            closed = False
-            if end < len(data):
-                octet = data[end]
-                closed = octet == QUOTE
-                if octet < 0x20 or (octet == BACKSLASH and len(data) - end >= _LONGEST_ESCAPE):
-                    raise self._syntax_error()
-            text, deferred = _unescape(data[offset:end], closed=closed)
-            end -= deferred
-        elif _has_control(text):
-            raise self._syntax_error()
-        self._add_text(text)
-        self._offset = end
-        if closed:
-            self._offset = end + 1
+    def _begin_string(self) -> None:
+        self._is_name = self._expects in (_NAME, _NAME_OR_END)
+        if not self._is_name:
+            self._begin_entry()
+            if not self._open:
+                raise BadCall("the body must be a JSON object")
+            if self._open[-1].at_media_id:
+                self._string_start = self._position()
+        self._in_string = True
+        self._length = 0
+        self._letters = 0
+        self._string_digits = 0
+        self._is_base64 = self._is_data_url = True
+
+    def _parse_string(self) -> None:
+        """Read up to the end of the string, or of the chunk."""
+        try:
+            scanned: tuple[str, int] = scanstring(self._chunk, self._offset)
+        except JSONDecodeError as error:
+            self._offset = max(self._offset, error.pos)
+            raise self._syntax_error() from None
+        text, end = scanned
+        if not self._length:
+            self._prefix = text
+        elif len(self._prefix) <= MAX_TEXT:
+            self._prefix += text[: MAX_TEXT + 1]
+        try:
+            self._length += len(text) if text.isascii() else len(text.encode())
+        except UnicodeEncodeError:
+            raise BadCall("the body has an unpaired UTF-16 surrogate") from None
+        if not self._is_name and (self._counts_letters or self._open[-1].child.is_data):
+            self._classify(text.encode())
+        if end > self._size:
+            self._offset = self._size
+        else:
+            self._offset = end
             self._end_string()
 
-    def _add_text(self, text: bytes) -> None:
-        self._length += len(text)
-        if not self._is_name:
+    def _classify(self, text: bytes) -> None:
+        if self._counts_letters:
             others = text.translate(None, _PROSE)
             self._letters += len(text) - len(others)
             if others:
                 self._string_digits += len(others) - len(others.translate(None, b"0123456789"))
-        if len(self._prefix) <= MAX_TEXT:
-            self._prefix += text[: MAX_TEXT + 1]
-        if self._is_data_url and not self._is_name:
+        if self._is_data_url:
             non_base64 = text.translate(None, _BASE64)
             if non_base64:
                 self._is_base64 = False
@@ -501,17 +535,15 @@ class BodyReader:
     def _end_string(self) -> None:
         """Handle the end of a string, whose closing quote is just before the current position."""
         self._in_string = False
-        text, inner = self._prefix, self._open[-1] if self._open else None
-        if inner is None:
-            raise BadCall("the body must be a JSON object")
+        text, inner = self._prefix, self._open[-1]
         self.text += self._length
         if self._is_name:
             names = inner.names
             assert names is not None
-            if len(text) > MAX_TEXT:
+            if self._length > MAX_TEXT:
                 raise BadCall(f"the body has a field name longer than {MAX_TEXT:,} bytes")
             if text in names:
-                detail = f"the field `{text.decode()[:64]}` appears twice in one object"
+                detail = f"the field `{text[:64]}` appears twice in one object"
                 raise BadCall(detail, _pointer(text, len(self._open)))
             names.add(text)
             self._names += 1
@@ -531,10 +563,10 @@ class BodyReader:
         if inner.child is BARE_FILE:
             self.files += 1
         if inner.at_media_id:
-            self._add_media_id(text)
-        if inner.name == b"type":
-            inner.kind = text
-            inner.is_file = inner.is_file or text in _FILES
+            self._add_media_id(text.encode())
+        if inner.name == "type":
+            inner.kind = text[:_MAX_WORD]
+            inner.is_file = inner.is_file or inner.kind in _FILES
         self._end_value()
 
     def _add_media_id(self, text: bytes | None) -> None:
@@ -546,11 +578,11 @@ class BodyReader:
         elif len(self.media_ids) == MAX_MEDIA_IDS:
             self.media_id_error = f"at most {MAX_MEDIA_IDS:,} content parts may have a `uuid`"
         else:
-            end = self._base_offset + self._offset
+            end = self._position()
             self.media_ids.append(MediaId(self._field, self._string_start, end, text))
             self._media_id_memory += _MEDIA_ID_BYTES + len(text)
 
-    def _enter_field(self, inner: _Container, name: bytes) -> None:
+    def _enter_field(self, inner: _Container, name: str) -> None:
         """Begin a field.
 
         Raises:
@@ -559,77 +591,63 @@ class BodyReader:
         layout = inner.layout
         child = layout.fields.get(name)
         if child is None and layout.spellings:
-            known = layout.spellings.get(fold(name))
+            known = layout.spellings.get(self._fold(name))
             if known is not None and layout.fields[known] is ROUTING:
                 child = ROUTING
             elif known is not None:
-                detail = f'the field "{known.decode()}" must be spelled exactly like this'
+                detail = f'the field "{known}" must be spelled exactly like this'
                 raise BadCall(detail, _pointer(known, len(self._open)))
         if child is ROUTING:
             raise routing_error(name, len(self._open))
         if child is TOP_LEVEL_ONLY:
-            detail = f"`{name.decode()}` must be a top-level field, not in `{self._field.decode()}`"
+            detail = f"`{name}` must be a top-level field, not in `{self._field}`"
             raise BadCall(detail, _pointer(self._field, 1))
         inner.name = name
         inner.child = child or PLAIN
         is_part = len(self._open) > 1 and self._open[-2].lists_parts
-        inner.at_media_id = is_part and fold(name) == b"uuid"
+        inner.at_media_id = is_part and self._fold(name) == "uuid"
         if child is not None and name in _FILES and layout.carriers is not None:
             inner.is_file = True  # vLLM accepts such a part without a type
 
-    def _is_file_data(self, start: bytes) -> bool:
+    def _fold(self, name: str) -> str:
+        folded = self._folded.get(name)
+        if folded is None:
+            folded = fold(name)
+            if len(self._folded) < _MAX_FOLDED and len(name) <= _MAX_WORD:
+                self._folded[name] = folded
+        return folded
+
+    def _is_file_data(self, start: str) -> bool:
         """Return whether the string that has just ended encodes a file other than plain text."""
         scheme = start[:10].lower()
-        if scheme.startswith(b"data:"):
-            return self._is_data_url and scheme != b"data:text/"
+        if scheme.startswith("data:"):
+            return self._is_data_url and scheme != "data:text/"
         return self._is_base64 and self._length >= _MIN_BASE64_LENGTH
 
     def _syntax_error(self) -> BadCall:
-        return BadCall(f"the body is not valid JSON at byte {self._base_offset + self._offset}")
+        return BadCall(f"the body is not valid JSON at byte {self._position()}")
 
 
-def routing_error(name: bytes, depth: int = 1) -> BadCall:
+def routing_error(name: str, depth: int = 1) -> BadCall:
     """Return the error for a field that would override the gateway's routing."""
-    detail = f"remove `{name.decode()[:64]}`, which could select another model, server or account"
+    detail = f"remove `{name[:64]}`, which could select another model, server or account"
     return BadCall(detail, _pointer(name, depth))
 
 
-def _pointer(name: bytes, depth: int) -> str:
+def _pointer(name: str, depth: int) -> str:
     """Return the JSON pointer of a top-level field, or an empty string for a nested field."""
     if depth > 1:
         return ""
-    return "/" + name.decode().replace("~", "~0").replace("/", "~1")
+    return "/" + name.replace("~", "~0").replace("/", "~1")
 
 
-def _complete_utf8_length(data: bytes) -> int:
-    """Return the length of `data`, excluding an incomplete UTF-8 character at the end."""
-    size = len(data)
-    for back in range(1, min(4, size + 1)):
-        octet = data[size - back]
-        if octet < 0x80:
-            return size
-        if octet >= 0xC0:
-            needed = 2 if octet < 0xE0 else 3 if octet < 0xF0 else 4
-            return size - back if needed > back else size
-    return size
-
-
-def _has_control(text: bytes) -> bool:
-    return len(text.translate(None, _CONTROLS)) < len(text)
-
-
-def _unescape(text: bytes, *, closed: bool) -> tuple[bytes, int]:
-    """Unescape part of a string. Return the text and the number of trailing bytes to defer.
-
-    The first half of a surrogate pair is deferred until the second half arrives.
-    """
-    deferred = 0
-    if b"\\" not in text:
-        return text, deferred
-    plain: str = json.loads(f'"{text.decode()}"')
-    if not closed and plain and 0xD800 <= ord(plain[len(plain) - 1]) < 0xDC00:
-        plain, deferred = plain[: len(plain) - 1], 6
-    try:
-        return plain.encode(), deferred
-    except UnicodeEncodeError:
-        raise BadCall("the body has an unpaired UTF-16 surrogate") from None
+def _without_open_escape(text: str) -> int:
+    """Return the length of a chunk without an escape sequence that continues in the next."""
+    start = text.find("\\", max(0, len(text) - _LONGEST_OPEN_ESCAPE))
+    while start >= 0:
+        before = text[:start]
+        is_escaped = (start - len(before.rstrip("\\"))) % 2
+        if not is_escaped and _OPEN_ESCAPE.match(text, start) is not None:
+            return start
+        start = text.find("\\", start + 1)
+    return len(text)

@@ -252,8 +252,16 @@ class CallMeter(CallHandler):
             exchange.exceeded_limit = self._body_limit
             return Reason.OVERLOADED
         call.announced_bytes = length
+        assert call.terms.llm is not None
+        # Counting letters doubles the cost of a long body, but looking for the need costs too.
+        is_short = 0 < length <= PARSE_STEP_BYTES and not encoding
         call.body = HeldBody(
-            is_json=is_json, layout=layout, content_type=media_type, coding=CODINGS.get(encoding)
+            is_json=is_json,
+            layout=layout,
+            content_type=media_type,
+            coding=CODINGS.get(encoding),
+            counts_letters=is_short
+            or self._catalogs.may_estimate(call.terms.catalog, call.terms.llm),
         )
         call.holding = True
         early_chunks, exchange.pending = exchange.pending or (), None
@@ -298,8 +306,10 @@ class CallMeter(CallHandler):
         assert body is not None
         was_read = body.is_parsed
         body.feed(payload)
-        if body.size <= PARSE_STEP_BYTES:
-            return self._parse_step(exchange, call, body)
+        # An ordinary body is parsed as fast as it arrives, and reading never has to pause.
+        reason = self._parse_step(exchange, call, body) if was_read and body.is_sparse else None
+        if reason is not None:
+            return reason
         if not body.is_parsed:
             if was_read:
                 self._schedule_parse(exchange, call)

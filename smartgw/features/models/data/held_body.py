@@ -17,7 +17,11 @@ MISSING: Final = object()
 AS_LIST: Final = object()
 """A new value for a field that puts its string into a list, and leaves any other value alone."""
 PARSE_STEP_BYTES: Final = 16_384
-"""Bytes parsed per step, which takes about as long as handling a few requests."""
+"""Bytes parsed at a time."""
+_STEP_SLICES: Final = 16
+_STEP_VALUES: Final = 1_000
+"""A step ends after this many slices or values, which takes as long as handling a few requests."""
+_SPARSE_VALUE_BYTES: Final = 64
 _MIN_CHUNK_BYTES: Final = 4_096
 """Minimum chunk size. Smaller chunks are merged to save memory and time."""
 _MAX_VALUE: Final = 65_536
@@ -59,6 +63,7 @@ class HeldBody:
         layout: BodyLayout = PLAIN,
         content_type: bytes = b"",
         coding: Coding | None = None,
+        counts_letters: bool = True,
     ) -> None:
         self.coding = coding
         self._decoder: Iterator[bytes] | None = None
@@ -68,7 +73,7 @@ class HeldBody:
         self.parts: list[bytes] = []
         self.size = 0
         self._is_json = is_json
-        self._reader = BodyReader(layout)
+        self._reader = BodyReader(layout, counts_letters=counts_letters)
         self._new_media_ids: list[tuple[MediaId, bytes]] = []
         self._unread: deque[bytes] = deque()
         self._offset = 0  # offset in the first unread chunk
@@ -109,6 +114,11 @@ class HeldBody:
         """Whether all received chunks have been parsed."""
         return self._decoder is None and not self._unread
 
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the body has had few values for its size, so that parsing it is quick."""
+        return self._reader.values <= _STEP_VALUES + self.size // _SPARSE_VALUE_BYTES
+
     def parse_step(self) -> None:
         """Parse the next step of the body. Raises BadCall as soon as it is not strict JSON."""
         if self._decoder is not None:
@@ -119,7 +129,11 @@ class HeldBody:
                 self._decoder_bytes = 0
             elif data:
                 self.feed(data)
-        elif self._unread:
+            return
+        last_value = self._reader.values + _STEP_VALUES
+        for _ in range(_STEP_SLICES):
+            if not self._unread or self._reader.values > last_value:
+                break
             part, start = self._unread[0], self._offset
             self._offset += PARSE_STEP_BYTES
             if self._offset >= len(part):
@@ -146,26 +160,25 @@ class HeldBody:
     @property
     def names(self) -> list[str]:
         """The top-level field names, in order."""
-        return [name.decode() for name in self._reader.spans]
+        return list(self._reader.spans)
 
     @property
     def has_item_reference(self) -> bool:
         """Whether an input item refers to an item that the host has stored."""
         return self._reader.has_item_reference
 
-    def present(self, names: frozenset[bytes]) -> list[str]:
+    def present(self, names: frozenset[str]) -> list[str]:
         """Return the given top-level fields that are present in the body, sorted."""
         fields = self._reader.spans
-        return sorted([name.decode() for name in names if name in fields])
+        return sorted([name for name in names if name in fields])
 
     def entries(self, name: str) -> int:
         """Return how many inputs a top-level field has. A list of token ids is a single input."""
-        key = name.encode()
-        return self._reader.entries.get(key, 1) if key in self._reader.spans else 0
+        return self._reader.entries.get(name, 1) if name in self._reader.spans else 0
 
     def size_of(self, name: str) -> int:
         """Return the bytes of a top-level field's value, 0 if it is missing."""
-        start, end = self._reader.spans.get(name.encode(), (0, 0))
+        start, end = self._reader.spans.get(name, (0, 0))
         return end - start
 
     def likely_prompt(self, terms: LlmConfig) -> int:
@@ -174,7 +187,7 @@ class HeldBody:
 
     def value(self, name: str) -> object:
         """Return the value of a top-level field, or MISSING. Raises BadCall if it is too large."""
-        span = self._reader.spans.get(name.encode())
+        span = self._reader.spans.get(name)
         if span is None:
             return MISSING
         if span[1] - span[0] > _MAX_VALUE:
@@ -208,11 +221,11 @@ class HeldBody:
         must be in the body, is left out. All other bytes are unchanged.
         """
         known = self._reader.spans
-        edits = [(*self._extent(without.encode()), b"")] if without else []
+        edits = [(*self._extent(without), b"")] if without else []
         kept_fields = len(known) - len(edits)
         added: list[str] = []
         for name, value in fields.items():
-            span = known.get(name.encode())
+            span = known.get(name)
             if value is AS_LIST:
                 if span is not None and b"".join(self._slice(span[0], span[0] + 1)) == b'"':
                     edits += [(span[0], span[0], b"["), (span[1], span[1], b"]")]
@@ -224,12 +237,12 @@ class HeldBody:
             text = (", " if kept_fields else "") + ", ".join(added)
             edits.append((self._reader.end, self._reader.end, text.encode()))
         for found, new_id in self._new_media_ids:
-            is_field_kept = found.field in known and found.field.decode() not in fields
+            is_field_kept = found.field in known and found.field not in fields
             if is_field_kept:
                 edits.append((found.start, found.end, new_id))
         return self.spliced(sorted(edits, key=itemgetter(0, 1))) if edits else self.parts
 
-    def _extent(self, name: bytes) -> tuple[int, int]:
+    def _extent(self, name: str) -> tuple[int, int]:
         """Return the byte range of a top-level field with its name and one adjacent comma."""
         spans = self._reader.spans
         start, end = spans[name]
@@ -269,7 +282,7 @@ class HeldBody:
         """Overwrite top-level fields with spaces, so that the other fields keep their positions."""
         if not names:
             return
-        removed = {name.encode() for name in names}
+        removed = set(names)
         fields = self._reader.spans
         data = bytearray(b"".join(self.parts))
         start = data.index(b"{") + 1

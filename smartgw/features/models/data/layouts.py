@@ -74,16 +74,16 @@ _ROUTING_FIELDS: Final = (
 """Fields that make a provider use another model, destination or account."""
 
 
-def fold(name: bytes) -> bytes:
+def fold(name: str) -> str:
     """Normalize a field name the way the most lenient JSON decoders do.
 
     Go ignores case, even for the Kelvin sign and the long s. Other decoders also accept camel case,
     or stop at a NUL. A leading underscore marks a private field and is kept.
     """
     if not name.isascii():
-        name = name.decode().upper().casefold().encode()
-    name = name.partition(b"\0")[0].lower()
-    return name[:1] + name[1:].translate(None, b"_-")
+        name = name.upper().casefold()
+    name = name.partition("\0")[0].lower()
+    return name[:1] + name[1:].replace("_", "").replace("-", "")
 
 
 class BodyLayout:
@@ -110,11 +110,10 @@ class BodyLayout:
         is_data: bool = False,
         is_item: bool = False,
     ) -> None:
-        self.fields = {name.encode(): layout for name, layout in (fields or {}).items()}
-        self.carriers: dict[bytes, bytes] | None = None
+        self.fields = dict(fields or {})
+        self.carriers = None if carriers is None else dict(carriers)
         if carriers is not None:
-            self.carriers = {kind.encode(): name.encode() for kind, name in carriers.items()}
-            self.fields[b"type"] = BodyLayout()
+            self.fields["type"] = BodyLayout()
         self.spellings = {fold(name): name for name in self.fields}
         self.item = item
         self.is_data = is_data

@@ -229,6 +229,19 @@ class Catalogs:
                 return _override(terms, entry.overrides, deployed.model)
         return terms
 
+    def may_estimate(self, catalog: ModelCatalog | None, terms: LlmConfig) -> bool:
+        """Return whether any deployment that a call may reach estimates interrupted streams."""
+        if terms.interrupted == "estimate":
+            return True
+        for entries in () if catalog is None else catalog.models.values():
+            for entry in entries:
+                app = self._targets.snapshot.app(entry.app_id) if entry.app_id else None
+                llm = None if app is None or app.config.access is None else app.config.access.llm
+                inherited = "" if llm is None else llm.interrupted
+                if entry.overrides.get("interrupted", inherited) == "estimate":
+                    return True
+        return False
+
     def receive(self, exchange: Exchange, mark: ForwardToken, header_value: bytes) -> None:
         """Use the deployment chosen by the peer that forwarded a call.
 

@@ -11,7 +11,7 @@ from smartgw.features.models.data.layouts import OLLAMA_SERVER_FIELDS
 
 API_VERSION: Final = "0.24.0"
 """The version that a catalog reports, because its servers may run different versions."""
-_SERVER_FIELDS: Final = frozenset(name.encode() for name in OLLAMA_SERVER_FIELDS)
+_SERVER_FIELDS: Final = frozenset(OLLAMA_SERVER_FIELDS)
 _SAMPLING_OPTIONS: Final = frozenset(
     (
         "frequency_penalty",

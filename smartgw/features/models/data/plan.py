@@ -34,7 +34,7 @@ _RANGES: Final = {
 """Valid values of the fields that decide the amount of output."""
 _UNLIMITED: Final = (-1, -2)
 """Output limits that mean "no limit" and "until the context is full" to llama.cpp and Ollama."""
-_OUTPUT_FIELDS: Final = frozenset(name.encode() for name in (*_RANGES, *OPTION_GROUPS))
+_OUTPUT_FIELDS: Final = frozenset((*_RANGES, *OPTION_GROUPS))
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,7 +95,7 @@ def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str
     for part in parts:
         name = part.name.partition(b"[")[0].lower()
         if name in FORBIDDEN_IN_FORMS:
-            raise routing_error(name)
+            raise routing_error(name.decode())
     matches = [part for part in parts if part.name.lower() == b"model"]
     if not matches:
         return _validate_model(default)

@@ -16,7 +16,7 @@ from smartgw_hosts.protocol.identity import Identity, encode64
 
 _PURPOSE: Final = b"smartgw-salt-key"
 _PERSON: Final = b"smartgw-salt"
-_FOLDED_NAME: Final = fold(b"cache_salt")
+_FOLDED_NAME: Final = fold("cache_salt")
 
 
 @lru_cache(maxsize=512)
@@ -84,4 +84,4 @@ def with_salt(parts: list[bytes], salt: str) -> tuple[list[bytes], bytes]:
 
 
 def _is_salt(name: str) -> bool:
-    return fold(name.encode()) == _FOLDED_NAME
+    return fold(name) == _FOLDED_NAME

@@ -69,7 +69,7 @@ def test_a_prompt_is_measured_in_parts(
     tokens = TEMPLATE_TOKENS + -(-text // 2) + numbers + FILE_TOKENS * files
     assert reader.prompt(LlmConfig()) == tokens
     for name, (start, end) in reader.spans.items():
-        assert json.loads(data[start:end]) == body[name.decode()]
+        assert json.loads(data[start:end]) == body[name]
 
 
 @given(st.dictionaries(TEXT, VALUES, max_size=3), st.data())
@@ -96,6 +96,30 @@ def test_only_strict_json_is_accepted(body: dict[str, Any], data: st.DataObject)
         assert not is_valid, text
     else:
         assert is_valid, text
+
+
+def test_escapes_and_offsets_survive_a_cut_at_any_byte():
+    data = rb'{"\u00e9": "\\\\\ud83d\ude00\\u1\"\\", "b": "X", "c": [1]}'.replace(
+        b"X", "ü€".encode()
+    )
+    whole = json.loads(data)
+    for cut in range(len(data)):
+        reader = BodyReader(counts_letters=False)
+        reader.feed(data[:cut])
+        reader.feed(data[cut:])
+        reader.finish()
+        assert {name: json.loads(data[slice(*at)]) for name, at in reader.spans.items()} == whole
+        assert reader.text == measure_prompt(whole)[0]
+
+
+def test_a_step_ends_early_in_a_body_of_many_values():
+    def steps(messages):
+        body = HeldBody()
+        body.feed(json.dumps({"messages": messages}).encode())
+        return sum(1 for _ in iter(lambda: body.is_parsed or body.parse_step(), True))
+
+    assert steps(["x" * 2_000] * 100) == 1
+    assert steps([[]] * 50_000) > 10
 
 
 def test_rewriting_a_body_preserves_everything_else() -> None:
