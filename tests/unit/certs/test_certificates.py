@@ -58,9 +58,10 @@ def test_a_chain_is_put_in_order_and_sent_without_its_root() -> None:
 @pytest.mark.parametrize("line_break", ["\n    ", " "], ids=["indented", "on one line"])
 def test_a_key_is_kept_in_the_form_that_openssl_reads(line_break):
     case = next(case for case in cases("checks.jsonl") if case["why"] == "with its root")
+    pem = base64.b64decode(case["key_b64"]).decode()
     clean, pasted = (
         load_certificate(case["chain"].encode(), key.encode(), 0, ignore_validity=True)
-        for key in (case["key"], case["key"].replace("\n", line_break))
+        for key in (pem, pem.replace("\n", line_break))
     )
     assert pasted.key == clean.key
     assert b"\n " not in pasted.key

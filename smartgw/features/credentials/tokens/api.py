@@ -1,6 +1,7 @@
 """API endpoints for API tokens."""
 
 import math
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -370,7 +371,7 @@ class TokensApi(Endpoints, tag="tokens"):
                     409,
                     "name_taken",
                     f"token {body.name} already exists; choose another name, or revoke it with: "
-                    f"smartgw tokens revoke {body.name}",
+                    f"smartgw tokens revoke {shlex.quote(body.name)}",
                     pointer="/name",
                 )
             if isinstance(existing, ApiToken) and any(
@@ -382,7 +383,7 @@ class TokensApi(Endpoints, tag="tokens"):
                     "name_taken",
                     f"token {body.name} has expired, but credentials that it created remain; "
                     "choose another name, or first revoke the unused ones and list the others "
-                    f"with: smartgw tokens revoke {body.name}",
+                    f"with: smartgw tokens revoke {shlex.quote(body.name)}",
                     pointer="/name",
                 )
             for tenant in (token.tenants or ("",)) if existing is None else ():
