@@ -44,6 +44,8 @@ class EventSource:
             at the moment.
         version: Returns a value that changes whenever `observe` or `is_over` may have a new
             result. By default, the value always changes.
+        changes: Returns the subjects that may have changed since its last call, with None for those
+            that are gone. If it returns None instead, as by default, `observe` runs again.
     """
 
     name: str
@@ -52,6 +54,7 @@ class EventSource:
     observe: Callable[[Set[str | None]], AsyncIterator[Observation]]
     is_over: Callable[[str], bool] = lambda subject: True
     version: Callable[[], object] = object
+    changes: Callable[[], Mapping[str, Observation | None] | None] = lambda: None
 
     @property
     def types(self) -> list[str]:

@@ -13,6 +13,7 @@ from smartgw.features.webhooks.problems import WEBHOOK_FAILING
 from smartgw.features.webhooks.records import WEBHOOKS
 from smartgw.features.webhooks.service import Dispatcher
 from smartgw.features.webhooks.sources import DomainEvents, ProblemEvents
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import cancel_and_wait
 
@@ -40,6 +41,9 @@ class WebhooksFeature(Feature):
 
     def routes(self) -> Iterable[BoundOperation]:
         return WebhooksApi(self.context, self._sources).routes()
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self._domains.apply(state, changed)
 
     async def check(self, now: float) -> Sequence[Finding]:
         store = self.context.store

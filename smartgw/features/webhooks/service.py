@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -37,6 +37,24 @@ _Snapshot = dict[EventSource, dict[str, Observation]]
 _log = logging.getLogger(__name__)
 
 
+def with_changes(
+    observed: dict[str, Observation], changes: Mapping[str, Observation | None], tenant: str | None
+) -> dict[str, Observation]:
+    """Return what an audience sees after some changes: the same object if none concerns it."""
+    result = observed
+    for subject, seen in changes.items():
+        is_visible = seen is not None and tenant in seen.audience
+        if not is_visible and subject not in observed:
+            continue
+        if result is observed:
+            result = observed.copy()  # an outbox may still be reading it
+        if seen is not None and is_visible:
+            result[subject] = seen
+        else:
+            del result[subject]
+    return result
+
+
 class Dispatcher:
     """Runs on every gateway while webhooks exist. Only the holder of the lease does any work."""
 
@@ -55,7 +73,7 @@ class Dispatcher:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._outboxes: dict[Webhook, Outbox] = {}
         self._snapshots: dict[str | None, _Snapshot] = {}
-        self._versions: dict[EventSource, object] = {}
+        self._versions: dict[EventSource, tuple[object, set[str | None]]] = {}
         """The version and the audiences of each source when it was last observed."""
         self._errors: dict[str, tuple[float, str]] = {}
         """For each job that cannot use NATS, the Unix time of its first error, and the last one."""
@@ -148,11 +166,18 @@ class Dispatcher:
             types = source.types
             audiences = {hook.tenant for hook in webhooks if any(map(hook.wants, types))}
             version = source.version(), audiences
-            is_unchanged = version == self._versions.get(source)
+            previous = self._versions.get(source)
+            is_unchanged = version == previous
             self._versions[source] = version
             if is_unchanged or not audiences:
                 for tenant in audiences:
                     snapshots[tenant][source] = self._snapshots[tenant][source]
+                continue
+            changes = source.changes()
+            if changes is not None and previous is not None and previous[1] == audiences:
+                for tenant in audiences:
+                    before = self._snapshots[tenant][source]
+                    snapshots[tenant][source] = with_changes(before, changes, tenant)
                 continue
             observed = {tenant: snapshots[tenant].setdefault(source, {}) for tenant in audiences}
             async for observation in source.observe(audiences):

@@ -16,10 +16,13 @@ from smartgw.control.event_source import EventSource, Observation
 from smartgw.control.health.heartbeat import REPORT_SECONDS, ReportedKey, SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
-from smartgw.features.apps.domain_keys import DOMAINS
+from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key, domain_key
+from smartgw.features.apps.records import APPS, app_of_key
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE
+from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.lookups import BY_APP, Keys
 from smartgw.telemetry.problem import SubjectKind
 
 HOST_OUTAGE_SECONDS: Final = 30.0
@@ -30,15 +33,19 @@ READY_TO_SWITCH: Final = "ready_to_switch"
 REDETECTION_SECONDS: Final = 30.0
 """How long a problem may be missing without having been resolved, as while its gateway restarts."""
 _HOST_REASONS: Final = (*HOST_REASONS, "hosts_unknown")
+_MAX_STALE: Final = 100
+"""If more domains than this have changed, all of them are observed again, in slices."""
 
 
 class DomainEvents:
-    """The source of domain events, which is observed again only after a change."""
+    """The source of domain events, where only the domains that change are observed again."""
 
     def __init__(self, context: Context, clock: Callable[[], float] = time.time) -> None:
         self._context = context
         self._clock = clock
         self._changes = 0
+        self._stale: set[str] | None = None
+        """The keys of the claims to observe again, or None for all."""
         self._withheld_until = math.inf
         self.source = EventSource(
             name="domain",
@@ -46,18 +53,45 @@ class DomainEvents:
             final_state="deleted",
             observe=self._observe,
             version=self._version,
+            changes=self._take_changes,
         )
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        """Note the domains that a change of the shared state affects."""
+        self._note(changed.of(DOMAINS))
+        for key in changed.of(APPS) if self._stale is not None else ():
+            self._note(state.find_keys(DOMAINS, BY_APP, app_of_key(key) or ""))
 
     def on_transition(self, transition: Transition) -> None:
         if transition.kind == "domain":
-            self._changes += 1
+            self._note([domain_key(transition.name, transition.app_id or "")])
+        elif transition.kind == "app" and self._stale is not None:
+            self._note(self._context.state.find_keys(DOMAINS, BY_APP, transition.name))
+
+    def _note(self, keys: Keys) -> None:
+        self._changes += len(keys)
+        if self._stale is None or len(self._stale) + len(keys) > _MAX_STALE:
+            self._stale = None
+        else:
+            self._stale.update(keys)
 
     def _version(self) -> object:
         if self._clock() >= self._withheld_until:
             self._withheld_until = math.inf
             self._changes += 1
+            self._stale = None
+        return self._changes
+
+    def _take_changes(self) -> dict[str, Observation | None] | None:
+        stale, self._stale = self._stale, set()
+        if stale is None:
+            return None
         state = self._context.state
-        return state.bucket, state.revision, state.total, self._changes
+        return {
+            " ".join(names): self._observation(state.get(key, DomainClaim))
+            for key in stale
+            if (names := claim_of_key(key))
+        }
 
     def _reported_state(self, status: Status | None, app_id: str) -> tuple[str | None, str]:
         """Return the `state` and `reason` of a domain's observation."""
@@ -79,28 +113,31 @@ class DomainEvents:
         return status.state.value, "hosts" if lacks_hosts else status.reason or ""
 
     async def _observe(self, _audiences: Set[str | None]) -> AsyncIterator[Observation]:
-        context = self._context
-        for count, claim in enumerate(context.state.listed_records(DOMAINS, DomainClaim)):
+        for count, claim in enumerate(self._context.state.listed_records(DOMAINS, DomainClaim)):
             if count % SUBJECTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-            if claim.state is ClaimState.RELEASED:
-                continue
-            tenant = context.apps.tenant(claim.app_id)
-            status = context.extensions.statuses.hostname(claim.domain, claim.app_id)
-            state, reason = self._reported_state(status, claim.app_id)
-            yield Observation(
-                subject=f"{claim.domain} {claim.app_id}",
-                state=state,
-                reason=reason,
-                audience=(None, tenant),
-                identity={
-                    "domain": claim.domain,
-                    "app_id": claim.app_id,
-                    "tenant": tenant,
-                    "labels": dict(claim.labels),
-                },
-                details=dict if status is None else partial(_status_json, status),
-            )
+            if (observation := self._observation(claim)) is not None:
+                yield observation
+
+    def _observation(self, claim: DomainClaim | None) -> Observation | None:
+        if claim is None or claim.state is ClaimState.RELEASED:
+            return None
+        tenant = self._context.apps.tenant(claim.app_id)
+        status = self._context.extensions.statuses.hostname(claim.domain, claim.app_id)
+        state, reason = self._reported_state(status, claim.app_id)
+        return Observation(
+            subject=f"{claim.domain} {claim.app_id}",
+            state=state,
+            reason=reason,
+            audience=(None, tenant),
+            identity={
+                "domain": claim.domain,
+                "app_id": claim.app_id,
+                "tenant": tenant,
+                "labels": dict(claim.labels),
+            },
+            details=dict if status is None else partial(_status_json, status),
+        )
 
 
 def _status_json(status: Status) -> dict[str, Any]:
