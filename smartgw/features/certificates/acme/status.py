@@ -1,5 +1,6 @@
 """Reports certificate states, counts and suggested fixes to operators."""
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -47,15 +48,20 @@ class CertificateOverview:
         self._states: dict[str, CertificateState] = {}
         self._counts = Counter[CertificateState]()
         self._expiries: dict[str, int] = {}
+        self._earliest: float | None = math.inf
+        """The lowest of `_expiries`, or None if that entry has been removed since."""
 
     def update(self, name: str, record: CertificateRecord | None, now: float) -> None:
         """Record a name's current state, or remove the name if `record` is None."""
         self._set_state(name, None if record is None else state_of(record, now))
         if record is not None and record.chain and record.not_after > now:
             self._expiries[name] = record.not_after
+            if self._earliest is not None:
+                self._earliest = min(self._earliest, record.not_after)
 
     def _set_state(self, name: str, state: CertificateState | None) -> None:
-        self._expiries.pop(name, None)
+        if self._expiries.pop(name, None) == self._earliest:
+            self._earliest = None
         if name in self._states:
             self._counts[self._states.pop(name)] -= 1
         if state is not None:
@@ -64,9 +70,11 @@ class CertificateOverview:
 
     def seconds_left(self, now: float) -> float | None:
         """Return the seconds until the earliest expiry, or None if no certificate is valid."""
-        for name in [name for name, end in self._expiries.items() if end <= now]:
-            self._set_state(name, CertificateState.MISSING)
-        return min(self._expiries.values()) - now if self._expiries else None
+        if self._earliest is None or self._earliest <= now:
+            for name in [name for name, end in self._expiries.items() if end <= now]:
+                self._set_state(name, CertificateState.MISSING)
+            self._earliest = min(self._expiries.values(), default=math.inf)
+        return self._earliest - now if self._expiries else None
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the certificates section of the gateway status."""

@@ -89,7 +89,7 @@ def test_first_client_gets_the_latest_renewal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first client of an idle name gets the latest renewal (caddyserver/caddy 7589)."""
-    monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 0.0)
+    monkeypatch.setattr(cache, "LOOKUP_TTL_SECONDS", 0.0)
     stored = StoredCertificates(tmp_path / "records.db")
     certificates = CertificateCache(tmp_path / "records.db", stored.vault)
     for renewals in (1, 3):
@@ -103,7 +103,7 @@ async def test_a_certificate_is_served_once_its_order_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An earlier lookup, by a client or by the gateway's own probe, must not hide it."""
-    monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 3600.0)
+    monkeypatch.setattr(cache, "LOOKUP_TTL_SECONDS", 3600.0)
     stored = StoredCertificates(tmp_path / "records.db")
     https, certificates = _serve_records(tmp_path)
     assert not certificates.has_valid("shop.test")
@@ -117,7 +117,7 @@ async def test_a_certificate_is_served_once_its_order_ends(
 async def test_a_replaced_certificate_is_freed_with_its_last_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cache, "_LOOKUP_TTL_SECONDS", 0.0)
+    monkeypatch.setattr(cache, "LOOKUP_TTL_SECONDS", 0.0)
     stored = StoredCertificates(tmp_path / "records.db")
     https, certificates = _serve_records(tmp_path)
     monkeypatch.setattr(certificates, "_is_served", lambda _: True)
