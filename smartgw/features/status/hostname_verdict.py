@@ -161,7 +161,9 @@ def _missing_proof(
         why = f"verified by {len(verified)} cluster(s), but {quorum} are required (domains.quorum)"
         return "ownership_pending", why, "Wait for the other clusters."
     check = next(iter(failed.values()))
-    why, fix = hints.hint(check.finding, check.proof, records)
+    why, fix = hints.hint(
+        check.finding, check.proof, records, is_new=claim.state is ClaimState.PENDING
+    )
     if verified:
         # After a DNS fix, one cluster sees the change before the others.
         why = f"verified by {' and '.join(verified)}, but not yet by {' and '.join(failed)}: {why}"

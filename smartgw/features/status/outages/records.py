@@ -20,7 +20,9 @@ GatewayReason = Literal[
     "gateway_memory_full",
     "gateway_unreachable",
 ]
-SUSPENSIONS: Final = frozenset(("tenant_suspended", "app_suspended", "app_retired", "domain_paused"))
+SUSPENSIONS: Final = frozenset(
+    ("tenant_suspended", "app_suspended", "app_retired", "domain_paused")
+)
 """A suspension is an outage of its own, even if the app was down before it."""
 
 

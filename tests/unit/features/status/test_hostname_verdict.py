@@ -105,7 +105,11 @@ def problems_of_claims(state: ClaimState, failure: ProofFailure) -> list[Problem
 @pytest.mark.parametrize(
     ("domain", "ownership_step", "routing_step"),
     [
-        ("www.example.org", "Delete them and set CNAME www to shared.", "set CNAME www to"),
+        (
+            "www.example.org",
+            "If the name has visitors or a CDN, keep its records",
+            "set CNAME www to",
+        ),
         ("example.org", "Set TXT _smartgw-challenge to", "records of @ with those of"),
     ],
 )
@@ -118,6 +122,9 @@ def test_next_steps_name_the_record(domain: str, ownership_step: str, routing_st
         claim, base="apps.test", quorum=1, held_by_other=False, shared_token="shared"
     )
     assert str(status.next_step).startswith(ownership_step)
+    assert ("delete them and set CNAME www to shared." in str(status.next_step)) == (
+        "www" in domain
+    )
 
     status = verdict.check_routing(Routing(failure="wrong_address"), ISSUED, DAY)
     status = verdict.with_dns_step(status, claim, base="apps.test", shared_token="shared")
