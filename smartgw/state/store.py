@@ -8,6 +8,7 @@ as one atomic batch.
 import asyncio
 import heapq
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator
 from itertools import chain, islice
 from pathlib import Path
@@ -72,6 +73,10 @@ _CONFLICTS_BEFORE_PAUSE: Final = 2
 """The number of conflicts after which a batch asks other writers to pause."""
 _ELECTION_CHECKS: Final = 2
 """The number of consecutive calls of `check_writes` that a leader election can span."""
+_INCOMPLETE_BATCH: Final = 10_176
+"""JetStream's error for a batch that it has dropped, as when it cannot create the batch's file."""
+_REPORTED_DROPS: Final = 3
+_DROP_REPORT_SECONDS: Final = 60.0
 
 T = TypeVar("T")
 
@@ -139,6 +144,7 @@ class JetStreamStore:
         self._tenants = TenantQueue()
         self._write_error = ""
         self._has_probe_failed = self._is_storage_suspect = False
+        self._dropped_batches: deque[float] = deque(maxlen=_REPORTED_DROPS)
         self._leaderless_checks = 0
         self._isolated_at: float | None = None
         self._is_disk_full = is_disk_full
@@ -248,6 +254,15 @@ class JetStreamStore:
                 "their logs. Restart a server that has space but still rejects writes.",
             }
             yield Finding(CHANGES_BLOCKED, details)
+        elif self._is_dropping_batches():
+            details = {
+                "why": "NATS keeps dropping changes to several records (atomic publish batch is "
+                "incomplete)",
+                "effect": "Apps are served, but many such changes are rejected.",
+                "next": "Read the NATS servers' logs, and check their limit of open files and "
+                "their disk space.",
+            }
+            yield Finding(CHANGES_BLOCKED, details)
         if self._follower.has_damaged_replica and not self._follower.needs_restore:
             reason = f"a replica of the bucket {self._name} has lost writes"
             effect = "Changes may be delayed, and a new gateway could start with outdated records."
@@ -275,6 +290,11 @@ class JetStreamStore:
                 f"{self._replicas}",
             }
             yield Finding(NATS_DEGRADED, details)
+
+    def _is_dropping_batches(self) -> bool:
+        """Single writes and probes can succeed meanwhile, so only time ends this problem."""
+        since = time.monotonic() - _DROP_REPORT_SECONDS
+        return sum(at > since for at in self._dropped_batches) == _REPORTED_DROPS
 
     async def check_writes(self) -> None:
         """Find out whether a change could be stored now, and update `findings`. Call it regularly.
@@ -412,6 +432,8 @@ class JetStreamStore:
             # restored.
             self._write_error = "" if self._follower.needs_restore else reason
             self._is_storage_suspect |= progress.sent or isinstance(error, JetStreamError)
+            if isinstance(error, JetStreamError) and error.code == _INCOMPLETE_BATCH:
+                self._dropped_batches.append(time.monotonic())
             if self._is_disk_full():  # NATS only times out
                 reason = f"the gateway's disk is full ({reason})"
             raise StateUnavailable(reason, sent=progress.sent) from None
