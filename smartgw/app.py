@@ -98,9 +98,10 @@ def create_features(context: Context) -> Features:
         context, tunnels, distribution, end_sessions_of, end_link_session
     )
     sign_in = SignInFeature(context, credentials)
-    dns = DnsFeature(context)
+    # A function, because the tenants feature is built on the zones that it counts.
+    dns = DnsFeature(context, free_memory=lambda: tenants.memory.free())
     domains = DomainsFeature(context, dns)
-    tenants = TenantsFeature(context, hosts, pending_changes, count_rollouts)
+    tenants: TenantsFeature = TenantsFeature(context, hosts, pending_changes, count_rollouts)
     rollouts = RolloutsFeature(context)
     changes = ChangesFeature(context, deletions, dns, domains, rollouts)
     models = ModelsFeature(context)

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors, memory, resources
-from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST
 from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES
 
 if TYPE_CHECKING:
@@ -35,6 +34,8 @@ processes share.
 _IDLE_BYTES: Final = 64 << 20
 _IDLE_GATEWAY_BYTES: Final = 136 << 20
 """What a gateway's only process takes without any records, once it has served its API."""
+_CONFIG_SHARE: Final = 0.8
+"""Above this share of its limit, a process starts to close connections."""
 _MIN_CONFIG_BYTES: Final = 16 << 20
 _MIN_CHECK_BYTES: Final = 48 << 20
 CONNECTION_BYTES: Final = 32 << 10
@@ -84,7 +85,7 @@ class MemoryLimit:
     def config_bytes(self, workers: int) -> int:
         """Return how many bytes the configuration may take before a process sheds any load."""
         idle = _IDLE_GATEWAY_BYTES if workers == 1 else _IDLE_BYTES
-        return max(_MIN_CONFIG_BYTES, int(self.per_process * CLOSE_LARGEST.start) - idle)
+        return max(_MIN_CONFIG_BYTES, int(self.per_process * _CONFIG_SHARE) - idle)
 
     def connections(self, limits: "LimitsConfig") -> tuple[int, CapacityLimit]:
         """Return a process's maximum number of client connections, and the limit that sets it."""

@@ -24,6 +24,7 @@ class Quota(StrEnum):
     ROLLOUTS = "rollouts"
     STORED_BYTES = "stored_bytes"
     RULES_BYTES = "rules_bytes"
+    MEMORY_BYTES = "memory_bytes"
     APP_SECRET_BYTES = "app_secret_bytes"
     CHECKED_URLS = "checked_urls"
     LIMIT_ENTRIES = "limit_entries"
@@ -84,6 +85,12 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
         4 << 20,
         "bytes of rules, including the secrets they reference",
         "Shorten rules or secrets",
+        protects_traffic=True,
+    ),
+    Quota.MEMORY_BYTES: QuotaSpec(
+        64 << 20,
+        "bytes of memory that the tenant's records take in each gateway",
+        "Delete apps, or use fewer routes, shorter paths or smaller policies",
         protects_traffic=True,
     ),
     Quota.APP_SECRET_BYTES: QuotaSpec(

@@ -509,13 +509,14 @@ def routing_update(
     if app is None:
         return _closed_update(desired, app_id)
     label, hostnames = app_names(desired, app)
-    rules = effective_rules(desired, app_id)
     config = _catalog_only_config(app) if is_catalog_only(desired, app_id) else app.routing_config
     tenant_config = (
         desired.index(TENANT_CONFIGS).get(app.effective_tenant) or _DEFAULT_TENANT_CONFIG
     )
     if tenant_config.suspended:
         config = replace(config, state=AppState.SUSPENDED)
+    # Withholding the rules frees their memory. Unlike None, empty bytes keep the app closed.
+    rules = b"" if tenant_config.suspended else effective_rules(desired, app_id)
     if overridden := get_history(desired, app_id).overridden:
         config = replace(config, overridden_policies=overridden)
     has_providers = bool(providers_of(app))

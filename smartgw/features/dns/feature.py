@@ -1,6 +1,6 @@
 """Connects the DNS feature to the gateway."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from smartgw.control.api.operations import BoundOperation
@@ -52,7 +52,8 @@ class DnsFeature(Feature):
 
     problems = (HOSTNAME_SHADOWED,)
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, free_memory: Callable[[], int]) -> None:
+        """`free_memory` returns the bytes by which the configuration can still grow."""
         super().__init__(context)
         self.nameserver = Nameserver(
             context.settings,
@@ -66,6 +67,7 @@ class DnsFeature(Feature):
             context.audit,
             lambda: context.settings.base_domains,
             self._failover,
+            free_memory,
         )
         self._shadows = ShadowMonitor()
         context.heartbeat.reporters.append(self._report)

@@ -79,6 +79,16 @@ class ZonePart:
     content: PartContent
 
 
+def memory_for_records(records: int, size: int) -> int:
+    """Return the bytes that a loaded zone takes, given the bytes of its names and data."""
+    return 400 * records + 3 * size
+
+
+def zone_memory(head: ZoneHead) -> int:
+    """Return the bytes that a zone takes in a gateway."""
+    return memory_for_records(head.records, head.size)
+
+
 def head_key(origin: bytes) -> str:
     """Return the record key of a zone's head. Keys sort in the same order as zone names."""
     return _HEAD_KEYS[origin]

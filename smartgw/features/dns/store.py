@@ -21,7 +21,7 @@ from smartgw.features.dns.records import (
     part_key,
 )
 from smartgw.state.config_state import Skipped, Stored
-from smartgw.state.interface import Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
 from smartgw.state.jetstream import MAX_MESSAGE_BYTES
 from smartgw.state.kinds import encode
 from smartgw.state.parts import (
@@ -114,7 +114,7 @@ class ZoneStore:
             stored = await self.state_store.write(
                 head, 0 if stored_head is None else stored_head.revision
             )
-        except (Conflict, StateUnavailable) as error:
+        except (ChangeRefused, Conflict, StateUnavailable) as error:
             # Keep the parts if the head may have been stored (or if this task is canceled).
             if not (isinstance(error, StateUnavailable) and error.sent):
                 self._delete_soon(zone.origin, written)

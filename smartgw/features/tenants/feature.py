@@ -1,17 +1,19 @@
 """Connects the tenants feature to the gateway."""
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
-from smartgw.base import slices
+from smartgw.base import pacing, slices
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import tenant_in
+from smartgw.features.apps.preparation import needs_preparation
 from smartgw.features.apps.queries import app_tenant, apps_of_keys
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.feature import HostsFeature
@@ -24,12 +26,16 @@ from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
 from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ledger import Ledger, PendingChanges
+from smartgw.features.tenants.memory import Capacity, MemoryBudget, size_finding
+from smartgw.features.tenants.problems import CONFIG_LARGE
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import ChangeCheck, PreparationStep, authorship
 from smartgw.state.kinds import HasFile, Record, kind_at
+from smartgw.telemetry.problem import Finding
+from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.tasks import cancel_and_wait
 
 _STEPS_AT_ONCE: Final = 64
@@ -75,6 +81,7 @@ class TenantsFeature(Feature):
         ),
     )
     kinds = KINDS
+    problems = (CONFIG_LARGE,)
 
     def __init__(
         self,
@@ -88,8 +95,12 @@ class TenantsFeature(Feature):
         self._pending_changes = pending_changes
         self._count_rollouts = count_rollouts
         self.ledger = Ledger()
+        self.memory = MemoryBudget(self.ledger, pending_changes, self._smallest_capacity)
+        settings = context.settings
+        self._capacity = memory_limit(settings).config_bytes(settings.processes.workers)
+        self._size_finding: tuple[int, Finding | None] = 0, None
+        context.heartbeat.reporters.append(lambda: {"config_capacity": self._capacity})
         self._counting: asyncio.Task[None] | None = None
-        self._has_counted = False
         self.admission = TenantAdmission(
             lambda: context.store,
             gateway_tenants=lambda caller: context.extensions.remote_gateways.tenants_of(caller),
@@ -121,20 +132,30 @@ class TenantsFeature(Feature):
                 self.ledger,
             )
             # These run first, so that a forbidden change is refused before it is examined further.
-            context.store.checks[:0] = checks
-            context.store.preparations.append(self._preparation)
+            context.store.checks[:0] = (*checks, self.memory.check)
+            context.store.preparations[:0] = self._preparation, self._memory_preparation
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if (store := self.context.store) is None or self._is_counting:
             return
         if len([*islice(self.ledger.catch_up(store.state), _STEPS_AT_ONCE)]) == _STEPS_AT_ONCE:
             self._counting = asyncio.create_task(self._count(), name="quota ledger")
-        elif store.state.records:
-            self._has_counted = True
 
-    def missing(self) -> Sequence[str]:
-        is_first_count = self._is_counting and not self._has_counted
-        return ("state: still adding up the tenants' usage",) if is_first_count else ()
+    def findings(self) -> Iterable[Finding]:
+        used = self.ledger.total_memory
+        if self._size_finding[0] != used:
+            self._size_finding = used, size_finding(used, self._capacity, self.ledger.memory)
+        return filter(None, self._size_finding[1:])
+
+    def _smallest_capacity(self) -> Capacity:
+        """Leave out remote gateways, which load only their tenants' records."""
+        heartbeat = self.context.heartbeat
+        others = (
+            Capacity(report.config_capacity, report.name)
+            for report, _ in heartbeat.reports.last(time.monotonic())
+            if report.config_capacity and not report.tenants and heartbeat.shares_state(report)
+        )
+        return min((Capacity(self._capacity, heartbeat.name), *others))
 
     async def stop(self) -> None:
         await cancel_and_wait(self._counting)
@@ -145,15 +166,23 @@ class TenantsFeature(Feature):
 
     async def _count(self) -> None:
         """Bring the ledger up to date in slices, including the changes that arrive meanwhile."""
+        await pacing.after_start()
         counted = None
         while (store := self.context.store) is not None and store.state is not counted:
             counted = store.state
             await slices.run(self.ledger.catch_up(counted))
-            self._has_counted = True
 
     def _preparation(self, state: ConfigState, _: StateChange) -> PreparationStep | None:
         """Make a write wait for the ledger, which its check would otherwise finish in one step."""
         return (lambda: slices.run(self.ledger.catch_up(state))) if self._is_counting else None
+
+    def _memory_preparation(
+        self, state: ConfigState, change: StateChange
+    ) -> PreparationStep | None:
+        """Refuse rules that are too large before the next step loads them to check them."""
+        if not needs_preparation(state, change):
+            return None
+        return lambda: self.memory.check_in_slices(state, change)
 
 
 def tenant_checks(

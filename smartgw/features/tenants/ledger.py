@@ -15,11 +15,13 @@ from typing import Any, Final, NamedTuple
 from smartgw.base.creator import OPERATOR
 from smartgw.base.secrets import Secret, find_secret_references
 from smartgw.control.tenants.quotas import Quota
+from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.queries import (
     apps_with_policies,
     expand_policies,
+    is_tenant_suspended,
 )
 from smartgw.features.apps.records import (
     App,
@@ -30,6 +32,8 @@ from smartgw.features.apps.records import (
     rules_key,
     rules_part_key,
 )
+from smartgw.features.apps.rules_memory import rules_memory
+from smartgw.features.dns.records import ZoneHead, zone_memory
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange
@@ -41,6 +45,14 @@ _FLAT_BYTES: Final = 1_000
 _MAX_SUMMARIES: Final = 1_024
 _MAX_CACHED_ITEMS: Final = 64
 _DONE: Final = object()
+NO_TENANT: Final = ""
+"""The account for the memory of the records that count toward no quota."""
+_RECORD_MEMORY: Final = 1_000
+_APP_MEMORY: Final = 2_000
+"""An app's entries in the routing table and in this ledger."""
+_APP_MEMORY_FACTOR: Final = 12
+"""Apps and keys consist of short names, which take many times their size as objects."""
+_SECRET_COPIES: Final = 3
 
 PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
 """Returns the uncommitted changes in a tenant's rollouts."""
@@ -65,7 +77,11 @@ class _Reference(NamedTuple):
     name: str
 
 
-_Item = Quota | _Window | _SecretSize | _Reference
+class _RulesMemory(NamedTuple):
+    """Account key for the part of the memory that loaded rules take."""
+
+
+_Item = Quota | _Window | _SecretSize | _Reference | _RulesMemory
 Account = Counter[_Item]
 
 
@@ -75,6 +91,17 @@ class Growth(NamedTuple):
     quota: Quota
     before: int
     after: int
+
+
+class Memory(NamedTuple):
+    """The bytes that a tenant's records take in a gateway, and the part of them for rules."""
+
+    total: int
+    rules: int
+
+    def in_use(self, is_suspended: bool) -> int:
+        """Return the bytes in use. Gateways do not load a suspended tenant's rules."""
+        return self.total - self.rules if is_suspended else self.total
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +119,10 @@ class _View:
             return ()
         parent = kind.parent(kind.key(record))
         return kind.tenants(record) if parent is None else self.owners(self.record(parent))
+
+    def accounts(self, record: Record | None) -> tuple[str, ...]:
+        """Return the accounts that are charged for a record."""
+        return () if record is None else self.owners(record) or (NO_TENANT,)
 
     def document(self, app_id: str) -> bytes:
         """Return an app's rules as workers load them, so that each use of a policy counts."""
@@ -119,6 +150,10 @@ class Ledger:
 
     A query first brings the accounts up to the state that it is given, at a cost proportional to
     the difference. A gateway keeps that difference small by running `catch_up` in slices.
+
+    Attributes:
+        memory: The bytes that each account's records take in a gateway.
+        total_memory: Their sum.
     """
 
     def __init__(self) -> None:
@@ -126,6 +161,8 @@ class Ledger:
         self._unfinished: Iterator[None] = iter(())
         self._accounts: defaultdict[str, Account] = defaultdict(Counter)
         self._summaries: dict[bytes, Account] = {}
+        self.memory: dict[str, int] = {}
+        self.total_memory = 0
 
     def catch_up(self, desired: ConfigState) -> Iterator[None]:
         """Bring the accounts up to a state, one record in each step.
@@ -152,6 +189,7 @@ class Ledger:
         usage[Quota.RULES_BYTES] += expanded.total()
         usage[Quota.APP_SECRET_BYTES] = max(expanded.values(), default=0)
         usage[Quota.LIMIT_WINDOWS] = _windows(account)
+        usage[Quota.MEMORY_BYTES] = _memory(account).total
         return usage
 
     def growth(
@@ -161,19 +199,20 @@ class Ledger:
         change: StateChange,
         pending: Iterable[StateChange] = (),
     ) -> list[Growth]:
-        """Return the quotas for which a change increases usage. `pending` is as in `usage`."""
+        """Return the quotas for which a change increases usage. `pending` is as in `usage`.
+
+        Memory is left out, because `MemoryBudget` checks it.
+        """
         self._update(desired)
         delta = self._delta(tenant, change)
         if not +delta:
             return []
-        # A change that completes a rollout must not be counted twice.
-        others = ({key: item[key] for key in item.keys() - change.keys()} for item in pending)
-        before = self._account_of(tenant) + self._reserved(tenant, others)
+        before = self._account_of(tenant) + self._reserved(tenant, _without(pending, change))
         after = before + delta
         increases = [
             Growth(quota, before[quota], after[quota])
             for quota in Quota
-            if quota is not Quota.RULES_BYTES
+            if quota not in (Quota.RULES_BYTES, Quota.MEMORY_BYTES)
         ]
         old = _expanded(before)
         new = _expanded(after)
@@ -188,6 +227,33 @@ class Ledger:
         increases.append(Growth(Quota.LIMIT_WINDOWS, _windows(before), _windows(after)))
         return [item for item in increases if item.after > item.before]
 
+    def add_deltas(
+        self, desired: ConfigState, change: StateChange, deltas: defaultdict[str, Account]
+    ) -> Iterator[None]:
+        """Add up the effect of a change on each account, one record in each step."""
+        old = _View(desired, {})
+        new = _View(desired, change)
+        for key in self._affected(old, new, change):
+            for view, apply in ((old, Counter.subtract), (new, Counter.update)):
+                record = view.record(key)
+                for tenant in view.accounts(record):
+                    apply(deltas[tenant], self._cost(view, record))
+            yield
+
+    def memory_with(
+        self, desired: ConfigState, tenant: str, delta: Account
+    ) -> tuple[Memory, Memory]:
+        """Return an account's memory without and with the result of `add_deltas`."""
+        self._update(desired)
+        account = self._account_of(tenant)
+        return _memory(account), _memory(account + delta)
+
+    def reserved_memory(
+        self, tenant: str, pending: Iterable[StateChange], change: StateChange
+    ) -> int:
+        """Return the memory that a tenant's rollouts reserve, apart from `change`."""
+        return self._reserved(tenant, _without(pending, change))[Quota.MEMORY_BYTES]
+
     def _account_of(self, tenant: str) -> Account:
         return self._accounts.get(tenant) or Counter()
 
@@ -199,25 +265,30 @@ class Ledger:
         old = _View(self._desired, {})
         new = _View(desired, {})
         changed = desired.records.changed_keys(self._desired.records)
+        touched: set[str] = set()
         for key in self._affected(old, new, changed):
             for view, sign in ((old, -1), (new, 1)):
                 record = view.record(key)
-                for tenant in view.owners(record):
+                if isinstance(record, Tenant):
+                    touched.add(record.tenant)  # it may have been suspended or resumed
+                for tenant in view.accounts(record):
                     self._apply_cost(tenant, self._cost(view, record), sign)
+                    touched.add(tenant)
+            yield
+        for tenant in touched:
+            size = _memory(self._account_of(tenant)).in_use(is_tenant_suspended(desired, tenant))
+            self.total_memory += size - self.memory.pop(tenant, 0)
+            if size:
+                self.memory[tenant] = size
             yield
         self._desired = desired
 
     def _delta(self, tenant: str, change: StateChange) -> Account:
         """Return the effect of a change on a tenant's account. Amounts may be negative."""
-        old = _View(self._desired, {})
-        new = _View(self._desired, change)
-        delta: Account = Counter()
-        for key in self._affected(old, new, change):
-            for view, apply in ((old, delta.subtract), (new, delta.update)):
-                record = view.record(key)
-                if tenant in view.owners(record):
-                    apply(self._cost(view, record))
-        return delta
+        deltas: defaultdict[str, Account] = defaultdict(Counter)
+        for _ in self.add_deltas(self._desired, change, deltas):
+            pass
+        return deltas[tenant]
 
     def _reserved(self, tenant: str, pending: Iterable[StateChange]) -> Account:
         """Return the usage reserved by rollouts.
@@ -252,6 +323,7 @@ class Ledger:
         cost: Account = Counter()
         if isinstance(record, RulesHead):
             return self._cached_rules_cost(record.app_id, view.document(record.app_id))
+        cost[Quota.MEMORY_BYTES] = _RECORD_MEMORY
         if record is not None and (quota := kind_for(record).quota) is not None:
             cost[Quota(quota)] = 1
             cost[Quota.STORED_BYTES] = _FLAT_BYTES
@@ -260,16 +332,24 @@ class Ledger:
                 is_active = record.state is AppState.ACTIVE
                 active = record if is_active else replace(record, state=AppState.ACTIVE)
                 cost[Quota.STORED_BYTES] = len(encode(active))
+                cost[Quota.MEMORY_BYTES] += (
+                    _APP_MEMORY + _APP_MEMORY_FACTOR * cost[Quota.STORED_BYTES]
+                )
                 if record.policy is not None and view.record(rules_key(record.app_id)) is None:
                     cost += self._cached_rules_cost(record.app_id, view.document(record.app_id))
             case Policy():
                 cost[Quota.STORED_BYTES] = len(record.content)
+                cost[Quota.MEMORY_BYTES] += len(record.content)
             case ApiKey():
                 settings = replace(record, before=None, revoked=None, creator=OPERATOR)
                 cost[Quota.STORED_BYTES] = len(encode(settings))
+                cost[Quota.MEMORY_BYTES] = _APP_MEMORY_FACTOR * cost[Quota.STORED_BYTES]
             case Secret():
                 cost[Quota.STORED_BYTES] = len(encode(record))
                 cost[_SecretSize(record.name)] = record.size
+                cost[Quota.MEMORY_BYTES] += cost[Quota.STORED_BYTES]
+            case ZoneHead():
+                cost[Quota.MEMORY_BYTES] += zone_memory(record)
         return cost
 
     def _cached_rules_cost(self, app_id: str, document: bytes) -> Account:
@@ -309,6 +389,8 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
     cost: Account = Counter(_Reference(app_id, name) for name in find_secret_references(document))
     cost[Quota.STORED_BYTES] = len(document)
     cost[Quota.RULES_BYTES] = len(document)
+    cost[_RulesMemory()] = rules_memory(document) - len(document)
+    cost[Quota.MEMORY_BYTES] = _RECORD_MEMORY + len(document) + cost[_RulesMemory()]
     if not any(name in document for name in (b'"check"', b'"rate_limit"', b'"regex"')):
         return cost
     try:
@@ -350,6 +432,16 @@ def _expanded(account: Account) -> Counter[str]:
         if isinstance(item, _Reference):
             expanded[item.app_id] += count * account[_SecretSize(item.name)]
     return expanded
+
+
+def _memory(account: Account) -> Memory:
+    secrets = _SECRET_COPIES * _expanded(account).total()
+    return Memory(account[Quota.MEMORY_BYTES] + secrets, account[_RulesMemory()] + secrets)
+
+
+def _without(pending: Iterable[StateChange], change: StateChange) -> Iterator[StateChange]:
+    """Leave out what a change writes, so that one that completes a rollout is not counted twice."""
+    return ({key: item[key] for key in item.keys() - change.keys()} for item in pending)
 
 
 def _windows(account: Account) -> int:

@@ -12,6 +12,7 @@ from smartgw.base.encryption import sealed_by
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, check_secret_name
 from smartgw.control.api.models import Id, checked_by
+from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import (
     TENANTS,
     Tenant,
@@ -137,6 +138,8 @@ KINDS: Final = (
     LinkedKind(
         prefix=TENANTS,
         model=Tenant,
+        version=2,
+        version_of=lambda tenant: 1 if tenant.override(Quota.MEMORY_BYTES) is None else 2,
         implied=_implied_by_tenants,
         key=attrgetter("key"),
         describe="tenant {}".format,

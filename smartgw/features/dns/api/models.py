@@ -413,10 +413,12 @@ def apex_records(
     ]
 
 
-def parse_zone_file(text: str, origin: bytes) -> tuple[Zone, list[Finding]]:
+def parse_zone_file(
+    text: str, origin: bytes, on_progress: master.OnProgress
+) -> tuple[Zone, list[Finding]]:
     """Parse a zone file, and return the zone with any warnings. Raises ApiError."""
     try:
-        zone = master.read(text, origin)
+        zone = master.read(text, origin, on_progress)
     except MasterRefused as error:
         details: dict[str, object] = {"line": error.line}
         if error.rule is not None:

@@ -224,6 +224,11 @@ class ZoneWrites:
         store = self._dns().store
         return store is not None and head_key(origin) in store.state_store.state.records
 
+    def stored_head(self, origin: bytes) -> ZoneHead | None:
+        """Return the readable record of a zone, or None."""
+        store = self._dns().store
+        return None if store is None else store.head(origin)
+
     def with_hint(self, error: ApiError, origin: bytes) -> ApiError:
         """Return the error, adding a suggested fix if the zone's stored record is unreadable."""
         dns = self._dns()

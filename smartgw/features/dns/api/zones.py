@@ -24,6 +24,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import etag_of
 from smartgw.control.api.responses import ApiError, BodyErrors, parameter
 from smartgw.features.dns.api import models as zone_forms
+from smartgw.features.dns.api.import_limits import ImportLimits
 from smartgw.features.dns.api.models import (
     SOA_TIMES,
     apex_records,
@@ -107,6 +108,7 @@ class ZonesApi(Endpoints, tag="zones"):
         dns: Returns the current DNS server.
         base_domains: Returns the parent domains of app hostnames.
         failover: Provides the addresses for GATEWAYS records.
+        free_memory: Returns the bytes by which the configuration can still grow.
     """
 
     def __init__(
@@ -115,7 +117,9 @@ class ZonesApi(Endpoints, tag="zones"):
         audit: Audit,
         base_domains: Callable[[], tuple[str, ...]],
         failover: DnsFailover,
+        free_memory: Callable[[], int],
     ) -> None:
+        self._free_memory = free_memory
         self._failover = failover
         self._writes = ZoneWrites(dns, audit, failover)
         self._base_domains = base_domains
@@ -406,8 +410,10 @@ class ZonesApi(Endpoints, tag="zones"):
         self, call: ApiRequest, origin: bytes, text: str, *, dry_run: bool
     ) -> Reply:
         """Create or replace a zone from a master file for an authorized caller. Raises ApiError."""
+        limits = ImportLimits(call, self._free_memory(), self._writes.stored_head(origin))
+        limits.check_file(text)
         # Parse the file only once, even if the change is retried after a conflict.
-        parse = cache(partial(parse_zone_file, text, origin))
+        parse = cache(partial(parse_zone_file, text, origin, limits.check_progress))
 
         def make(before: Version | None) -> Plan:
             zone, advice = parse()
@@ -415,6 +421,7 @@ class ZonesApi(Endpoints, tag="zones"):
                 # Compare what would be stored, so that an unchanged file changes nothing.
                 zone = self._writes.apply_declarations(before, Plan(zone, None)).zone or zone
                 zone = next_version(before.zone, zone)
+            limits.check_client()
             return Plan(zone, changes=None, advice=advice)
 
         change = ZoneChange(
