@@ -222,7 +222,8 @@ class OutageTracker:
         tracked.outage = outage._replace(end=max(outage.start, end))
         tracked.due = 0.0
         self._changed[tracked] = None
-        if not outage.name:
+        was_only_starting = tracked.is_provisional and not tracked.is_stored
+        if not outage.name and not was_only_starting:
             self._just_ended[outage.app_id] = tracked
 
 

@@ -71,7 +71,8 @@ def test_an_outage_keeps_its_first_cause_and_the_failures_before_it_was_noticed(
 
 
 def test_an_app_that_answers_only_errors_is_down_from_the_first_to_the_last() -> None:
-    story = Story().stays(LIVE, 15, failed=1).stays(status("requests_failing"), 45, failed=1)
+    story = Story().stays(status("no_hosts"), 0)
+    story.stays(LIVE, 15, failed=1).stays(status("requests_failing"), 45, failed=1)
     story.stays(status("requests_failing", "degraded"), 15, served=1).stays(LIVE, 5)
     assert story.summary == [(1001, 1060, "requests_failing", 60)]
 
