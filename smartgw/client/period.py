@@ -21,12 +21,12 @@ _TIME: Final = re.compile(
 )
 
 
-def parse_past_time(text: str, now: datetime | None = None) -> datetime:
-    """Parse one of the `TIME_FORMATS` into UTC. Raises ValueError."""
+def parse_past_time(text: str, now: datetime | None = None) -> int | datetime:
+    """Parse one of the `TIME_FORMATS` into an age in seconds or a UTC time. Raises ValueError."""
     now = now or datetime.now(UTC)
     words = " ".join(text.lower().split())
     if age := _AGE.fullmatch(words):
-        return now - timedelta(seconds=parse_duration(age[1], low="0s"))
+        return parse_duration(age[1], low="0s")
     words = re.sub(r"^(.+) (today|yesterday)$", r"\2 \1", words)
     try:
         return _time_of_day(words, now).astimezone(UTC)
@@ -59,16 +59,21 @@ def _time_of_day(words: str, now: datetime) -> datetime:
 
 def period_parameters(args: argparse.Namespace) -> dict[str, Any]:
     """Return the API's `since` and `until` for the `PERIOD_OPTIONS`."""
-    bounds = {"since": args.since, "until": args.until}
-    if args.at is not None:
-        if args.since or args.until:
+    now = datetime.now(UTC)
+    at, since, until = (
+        now - timedelta(seconds=value) if isinstance(value, int) else value
+        for value in (args.at, args.since, args.until)
+    )
+    bounds = {"since": since, "until": until}
+    if at is not None:
+        if since or until:
             raise CommandError("--at cannot be combined with --since or --until")
-        bounds = {"since": args.at - _AROUND, "until": args.at + _AROUND}
+        bounds = {"since": at - _AROUND, "until": at + _AROUND}
     return {name: moment.isoformat() for name, moment in bounds.items() if moment is not None}
 
 
 PERIOD_OPTIONS: Final = tuple(
-    argument(flag, metavar="TIME", type=argument_type(parse_past_time), help=text)
+    argument(flag, metavar="DURATION|TIME", type=argument_type(parse_past_time), help=text)
     for flag, text in (
         ("--at", "only within an hour of this time"),
         ("--since", "only from this time on"),

@@ -1,10 +1,11 @@
 """The times that `--at`, `--since` and `--until` accept."""
 
-from datetime import UTC, datetime
+import argparse
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from smartgw.client.period import parse_past_time
+from smartgw.client.period import parse_past_time, period_parameters
 
 NOW = datetime(2027, 1, 31, 2, 0, tzinfo=UTC)
 
@@ -12,8 +13,6 @@ NOW = datetime(2027, 1, 31, 2, 0, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("2h", "2027-01-31 00:00"),
-        ("90m ago", "2027-01-31 00:30"),
         ("01:30", "2027-01-31 01:30"),
         ("15:00", "2027-01-30 15:00"),
         ("yesterday", "2027-01-30 00:00"),
@@ -29,7 +28,15 @@ NOW = datetime(2027, 1, 31, 2, 0, tzinfo=UTC)
     ],
 )
 def test_a_time_is_parsed_into_utc(text: str, expected: str) -> None:
-    assert parse_past_time(text, NOW).isoformat(" ") == f"{expected}:00+00:00"
+    assert str(parse_past_time(text, NOW)) == f"{expected}:00+00:00"
+
+
+def test_an_age_counts_back_from_now() -> None:
+    args = argparse.Namespace(at=parse_past_time("90m ago"), since=None, until=None)
+    earliest = datetime.now(UTC) - timedelta(minutes=30)
+    since, until = map(datetime.fromisoformat, period_parameters(args).values())
+    assert earliest <= until <= datetime.now(UTC) - timedelta(minutes=30)
+    assert until - since == timedelta(hours=2)
 
 
 @pytest.mark.parametrize("text", ["", "3", "25:00", "13pm", "2027-02-30", "tomorrow", "-2h"])
