@@ -12,7 +12,6 @@ _SYNONYMS = (
     ("check", "verify", "validate"),
     ("api-keys", "keys"),
     ("certs", "certificates"),
-    ("--callers", "--auth"),
 )
 """Words with the same meaning. Spelling alone would mislead, such as `resume` for `remove`."""
 

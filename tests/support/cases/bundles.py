@@ -8,7 +8,6 @@ from typing import Any
 
 from tests.support.api import issuer as issuing
 from tests.support.cases.files import Outcome, lines
-from tests.support.cases.former_names import translate_fields
 from tests.support.gateway import Cluster
 from tests.support.tenant_gateways import FileSource, Platform, make_remote_gateway, run_platform
 
@@ -60,11 +59,7 @@ def check_permissions(platform: Platform, file: Path) -> Iterator[Outcome]:
     """Create a resource for each case and perform the case's action on it."""
     for number, case in enumerate(lines(file)):
         claims, tenant, name = case["token"], case["tenant"], f"case-{number}"
-        token = (
-            "none"
-            if claims is None
-            else issuing.token(**{"sub": "another", **translate_fields(claims)})
-        )
+        token = "none" if claims is None else issuing.token(**{"sub": "another", **claims})
         match case["act"]:
             case "read" | "write":
                 path, body = (f"apps/{name}", {"tenant": tenant}) if tenant else ("plugins", {})

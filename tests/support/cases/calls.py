@@ -20,7 +20,6 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.routing.access_config import UnitBudgets
 from tests.support.cases.files import Outcome, lines
-from tests.support.cases.reasons import with_current_reason
 from tests.support.lua_limiter import Script
 from tests.support.servers import Valkey
 
@@ -42,7 +41,7 @@ def operations(file: Path) -> Iterator[Outcome]:
 def calls(file: Path) -> Iterator[Outcome]:
     """The units a call reserves, and the request sent to the host."""
     for case in lines(file):
-        body, expected = case["body"].encode(), with_current_reason(case["want"])
+        body, expected = case["body"].encode(), case["want"]
         found = [evaluate_call(case, body, step) for step in (len(body), 7, 1)]
         yield case_name(case), expected, first_mismatch(expected, found)
 

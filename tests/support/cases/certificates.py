@@ -22,7 +22,6 @@ from smartgw_certs.schedule import (
 )
 from smartgw_certs.selection import Certificate, CertificateIndex, choose
 from tests.support.cases.files import Outcome, lines, rows
-from tests.support.cases.former_names import translate_order
 
 NOW = 1_800_000_000
 BASE = "smart-app.example"
@@ -71,7 +70,7 @@ def orders(file: Path) -> Iterator[Outcome]:
             actual = {"no": Obstacle.LIMITS.value}
         else:
             actual = {"begin": choice[0].value}
-        yield _case_name(case), translate_order(case["want"]), actual
+        yield _case_name(case), case["want"], actual
 
 
 def _is_limited(case: Mapping[str, Any], now: float) -> bool:

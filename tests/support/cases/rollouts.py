@@ -14,8 +14,6 @@ from smartgw.features.rollouts.machine import (
 from smartgw.features.rollouts.records import WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
 from tests.support.cases.files import Outcome, lines
-from tests.support.cases.former_names import translate_fields
-from tests.support.cases.reasons import with_current_reason
 
 ROLLOUT_ACTIONS = ("start", "approve", "promote", "retry", "abort")
 
@@ -44,7 +42,7 @@ def apply_event(machine: RolloutMachine, step: Mapping[str, Any], author: str) -
 
 def rollouts(file: Path) -> Iterator[Outcome]:
     """The state after each event, and which gateways have the new rules."""
-    for case in map(translate_fields, lines(file)):
+    for case in lines(file):
         strategy = Strategy(**{name: case[name] for name in Strategy.model_fields if name in case})
         progress = initial_progress(
             case["rollout"], strategy, case["gateways"], case["generation"], 0
@@ -63,7 +61,7 @@ def rollouts(file: Path) -> Iterator[Outcome]:
                 },
                 "answer": rejection,
             }
-            expected = with_current_reason({"answer": None, **step["then"]}, key="answer")
+            expected = {"answer": None, **step["then"]}
             yield f"{case['name']}, step {number}", expected, actual
 
 

@@ -16,8 +16,6 @@ from urllib.parse import urlsplit
 
 from smartgw_certs.local import new_local_ca
 from tests.support.cases.files import Outcome, lines
-from tests.support.cases.former_names import translate_rules, translate_write
-from tests.support.cases.reasons import with_current_reason
 from tests.support.gateway import Cluster, Config, Gateway, wait_until
 from tests.support.process_logs import read_json_log
 from tests.support.raw_http import RawResponse
@@ -151,7 +149,7 @@ def requests(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
         if case["table"] != table:
             table = case["table"]
             rules = {name: value for name, value in tables[table].items() if name != "app_id"}
-            status, body = gateway.write(translate_rules(rules))
+            status, body = gateway.write(rules)
             assert status in (200, 201), f"{table}: {body}"
         responses.append((case, *gateway.request(case)))
     log = gateway.log_entries([request_id for _, request_id, _ in responses])
@@ -159,7 +157,7 @@ def requests(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
         actual = outcome(gateway, response, log[request_id])
         yield (
             json.dumps(case),
-            with_current_reason(case["expect"]),
+            case["expect"],
             {name: actual.get(name) for name in case["expect"]},
         )
 
@@ -178,7 +176,7 @@ def outcome(
 
 def writes(gateway: RouteGateway, file: Path) -> Iterator[Outcome]:
     """The location of errors in rules, and which routes are unreachable."""
-    for case in map(translate_write, lines(file)):
+    for case in lines(file):
         status, body = gateway.write(case["rules"])
         if status == 400:
             at, wanted = body["error"]["pointer"], case["at"]

@@ -27,9 +27,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.tunnel.handshake import HandshakeRefused, handshake_length, read_handshake
 from tests.support.cases.files import Outcome, lines, rows
-from tests.support.cases.former_names import translate_handshake
 from tests.support.cases.models import Catalogs
-from tests.support.cases.reasons import OUTCOMES, REASONS, with_current_reason
 
 _NOW = 1_000.0
 _NAMES = HeaderClassifier(lambda _: PASS)
@@ -45,7 +43,7 @@ _FAILURES = {
 def handshakes(file: Path) -> Iterator[Outcome]:
     """Which handshakes are accepted, and how the others are rejected."""
     gateway = json.loads(file.with_name("gateway.json").read_text())
-    for case in map(translate_handshake, lines(file)):
+    for case in lines(file):
         request = base64.b64decode(case["request"])
         yield (
             f"{case['id']}: {case['why']}",
@@ -170,7 +168,7 @@ def bodies(file: Path) -> Iterator[Outcome]:
             response: dict[str, Any] = {"model": model}
         except BadCall:
             response = {"status": 400, "reason": "invalid_request_body"}
-        yield f"{case['id']}: {case['why']}", with_current_reason(case["answer"]), response
+        yield f"{case['id']}: {case['why']}", case["answer"], response
 
 
 def draws(file: Path) -> Iterator[Outcome]:
@@ -196,8 +194,7 @@ def salts(file: Path) -> Iterator[Outcome]:
 def outcomes(file: Path) -> Iterator[Outcome]:
     """Each request has exactly one outcome."""
     for status, reason, expected, description in rows(file):
-        known = None if reason == "-" else Reason(REASONS.get(reason, reason))
-        expected = OUTCOMES.get(expected, expected)
+        known = None if reason == "-" else Reason(reason)
         yield f"{status} {reason}: {description}", expected, outcome_of(int(status), known).value
 
 

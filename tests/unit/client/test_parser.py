@@ -106,7 +106,6 @@ def test_examples_can_be_copied() -> None:
         ("keys create bob", "; did you mean api-keys?"),
         ("domains verify a.test", "; did you mean check?"),
         ("apps ls", "; did you mean list?"),
-        ("apps set shop --auth keys", "; did you mean --callers?"),
         ("zones exprot x", "; did you mean export?"),
         (
             "hosts list --state healthy --endpont x",

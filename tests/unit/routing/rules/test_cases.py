@@ -12,8 +12,6 @@ from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable
 from smartgw.routing.rules.weights import upstreams_of
-from tests.support.cases.former_names import translate_rules, translate_write
-from tests.support.cases.reasons import with_current_reason
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "routes"
@@ -27,7 +25,6 @@ def lines(name: str) -> list[dict[str, Any]]:
 def test_requests_get_their_route() -> None:
     """Each request gets its route, or the reason why it has none."""
     texts = json.loads((CASES / "tables.json").read_text())
-    texts = {name: translate_rules(rules) for name, rules in texts.items()}
     tables = {
         name: RouteTable("shop", read({k: v for k, v in table.items() if k != "app_id"}))
         for name, table in texts.items()
@@ -49,7 +46,7 @@ def test_requests_get_their_route() -> None:
         else:
             allow = {"allow": b", ".join(found.allow).decode()} if found.allow else {}
             got = {"reason": found.reason.value, **allow}
-        expected = with_current_reason(case["expect"])
+        expected = case["expect"]
         if got != {
             name: expected[name] for name in ("route", "reason", "allow") if name in expected
         }:
@@ -59,7 +56,7 @@ def test_requests_get_their_route() -> None:
 
 @pytest.mark.parametrize(
     "case",
-    [*map(translate_write, lines("writes.jsonl"))],
+    [*lines("writes.jsonl")],
     ids=lambda case: case["at"] or "accepted",
 )
 def test_errors_report_their_location(case: dict[str, Any]) -> None:

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.protocol.identity import Identity, encode64
-from tests.support.cases.former_names import translate_handshake
 from tests.support.gateway import Cluster, Gateway, wait_until
 from tests.support.paths import DATA_DIR
 
@@ -101,7 +100,7 @@ def test_gateway_matches_the_expected_handshake_results(gateway: Gateway) -> Non
     recorded_nonce = json.loads((CASES / "gateway.json").read_text())["nonce"]
     mismatches = {}
     for line in (CASES / "openings.jsonl").read_text().splitlines():
-        case = translate_handshake(json.loads(line))
+        case = json.loads(line)
         if case["seed"] and not case["with"] and case["id"] not in SKIPPED_TOKEN_CASES:
             response = run_handshake(gateway, case, recorded_nonce)
             if response != case["answer"]:
