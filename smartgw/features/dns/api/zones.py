@@ -2,9 +2,9 @@
 
 import heapq
 import time
-from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from io import BytesIO
 from typing import Any
 
 from aiohttp import web
@@ -64,6 +64,7 @@ from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
 from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
 from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, text_of, type_text
+from smartgw_hosts.text import read_text
 
 MASTER = "text/dns"
 
@@ -396,14 +397,12 @@ class ZonesApi(Endpoints, tag="zones"):
         higher than the current serial. `$GENERATE` is limited in size. `$INCLUDE`, DNSSEC records
         and providers' extensions are rejected.
         """
-        origin, data = path_origin(call), call.body.removeprefix(BOM_UTF8)
+        origin = path_origin(call)
         try:
-            text = data.decode()
-        except UnicodeDecodeError as error:
-            line = data.count(b"\n", 0, error.start) + 1
-            raise ApiError(
-                400, "bad_zone_file", f"line {line}: not UTF-8", extra_fields={"line": line}
-            ) from None
+            text = read_text(BytesIO(call.body), MAX_ZONE_FILE_BYTES)
+        except OSError as error:
+            message = f"the file is {error.strerror}"
+            raise ApiError(400, "bad_zone_file", message, extra_fields={"line": 0}) from None
         return await self.import_file(call, origin, text, dry_run=call.query.dry_run)
 
     async def import_file(

@@ -676,7 +676,7 @@ async def test_a_file_must_match_the_zone_in_the_path(api: Api) -> None:
     """Out-of-zone names are refused."""
     status, error = await api.expect_error("PUT", f"{ZONES}/other.test/file", FILE.encode())
     assert (status, error["rule"]) == (400, "out_of_zone")
-    for data, line in ((b"", 0), (b"\xff", 1), (b"@ SOA ns. root. 1 2 3 4 5\n", None)):
+    for data, line in ((b"", 0), (b"\xff", 0), (b"@ SOA ns. root. 1 2 3 4 5\n", None)):
         status, error = await api.expect_error("PUT", f"{ZONES}/z/file", data)
         assert status == 400
         assert line is None or error["line"] == line
