@@ -5,12 +5,6 @@ from dataclasses import dataclass
 from typing import Final, cast, get_args
 
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status
-from smartgw.features.status.apps.decide import (
-    MIN_FAILURES,
-    REQUESTS_FAILING,
-    SUSTAINED_SECONDS,
-    WINDOW_SECONDS,
-)
 from smartgw.features.status.outages.records import SUSPENSIONS, Outage, OutageState, worse
 from smartgw.telemetry.status_reasons import AppReason, OwnershipReason, RoutingReason
 
@@ -27,10 +21,16 @@ _RESUME_SECONDS: Final = 600.0
 """How long after a start an outage may be found to have continued."""
 _QUIET_SECONDS: Final = 3_600.0
 """The failures of a quiet app belong to one outage if they are at most this far apart."""
+_MIN_FAILURES: Final = 5
+_BURST_SECONDS: Final = 60.0
+"""An app's status reflects the failures of this long."""
+_DETECTION_SECONDS: Final = 15.0
+"""Failures that ended longer before an outage was noticed had another cause."""
+_REQUESTS_FAILING: Final[AppReason] = "requests_failing"
 APP_REASONS: Final = frozenset(get_args(AppReason))
 _OWNERSHIP_REASONS: Final = frozenset(get_args(OwnershipReason))
 _DETECTED_LATE: Final = frozenset(
-    (REQUESTS_FAILING, "upstream_unreachable", *get_args(RoutingReason))
+    (_REQUESTS_FAILING, "upstream_unreachable", *get_args(RoutingReason))
 )
 """A new process learns of these faults only from requests or probes, and reports `live` before."""
 
@@ -128,7 +128,7 @@ class OutageTracker:
             self._changed[tracked] = None
         elif served <= failed:
             failures = self._failures.get(app_id)
-            if failures is None or now - failures.last > WINDOW_SECONDS:
+            if failures is None or now - failures.last > _BURST_SECONDS:
                 failures = self._failures[app_id] = _Failures(first=now, last=now)
             failures.last = now
             failures.count += failed
@@ -147,12 +147,12 @@ class OutageTracker:
             tracked = self._only_errors.get(app_id)
             if tracked is None or now - tracked.last_failure > _QUIET_SECONDS:
                 message = f'Every request to "{app_id}" failed with a server error.'
-                outage = Outage(app_id, "", tenant, now, now, "down", REQUESTS_FAILING, message)
+                outage = Outage(app_id, "", tenant, now, now, "down", _REQUESTS_FAILING, message)
                 tracked = self._only_errors[app_id] = _Tracked(outage, is_provisional=False)
             tracked.last_failure = now
             outage = tracked.outage._replace(end=now, failed=tracked.outage.failed + errors)
             tracked.outage = outage
-            if outage.failed >= MIN_FAILURES and now - outage.start >= WINDOW_SECONDS:
+            if outage.failed >= _MIN_FAILURES and now - outage.start >= _BURST_SECONDS:
                 self._failures.pop(app_id, None)  # so that no later outage counts them again
                 self._changed[tracked] = None
 
@@ -196,7 +196,7 @@ class OutageTracker:
             self._only_errors.pop(app_id, None)
             # Requests begin to fail before a health check or the error rate shows it.
             failures = self._failures.pop(app_id, None)
-            if failures and now - failures.last <= SUSTAINED_SECONDS and not is_suspension:
+            if failures and now - failures.last <= _DETECTION_SECONDS and not is_suspension:
                 tracked.outage = outage._replace(start=failures.first, failed=failures.count)
                 tracked.last_failure = failures.last
         earlier = self._interrupted.get(subject)
@@ -217,7 +217,9 @@ class OutageTracker:
         if not self._ongoing[outage.app_id]:
             del self._ongoing[outage.app_id]
         # The error rate of the last minute recovers later than the app.
-        is_rate = outage.reason == REQUESTS_FAILING and now - tracked.last_failure <= WINDOW_SECONDS
+        is_rate = (
+            outage.reason == _REQUESTS_FAILING and now - tracked.last_failure <= _BURST_SECONDS
+        )
         end = tracked.last_failure if is_rate else now
         tracked.outage = outage._replace(end=max(outage.start, end))
         tracked.due = 0.0
@@ -231,7 +233,7 @@ def _app_state(status: Status | None, *, has_run: bool) -> OutageState | None:
     """Return the state of an app's outage, if it has one. Its hostnames have their own outages."""
     if status is None or status.reason not in APP_REASONS:
         return None
-    if status.is_outage or status.reason == REQUESTS_FAILING:
+    if status.is_outage or status.reason == _REQUESTS_FAILING:
         return cast("OutageState", status.state.value)
     has_lost_hosts = status.state is LiveState.PENDING and status.reason in HOST_REASONS
     return "down" if has_lost_hosts and has_run else None
@@ -275,7 +277,7 @@ def _continues(earlier: Outage, outage: Outage, *, is_starting: bool) -> bool:
 def _is_real(tracked: _Tracked, now: float) -> bool:
     outage = tracked.outage
     seconds = (now if outage.end is None else outage.end) - outage.start
-    if outage.reason == REQUESTS_FAILING:
+    if outage.reason == _REQUESTS_FAILING:
         return outage.failed > 0  # only the gateways that had the requests know when they failed
     if tracked.is_provisional:
         return seconds >= STARTUP_SECONDS
