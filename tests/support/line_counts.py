@@ -41,7 +41,9 @@ class LineCounter:
 
     def _on_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
         is_product = frame.f_globals.get("__name__", "").startswith("smartgw")
-        return self._on_line if is_product and self._counts is not None else None
+        is_generated = frame.f_code.co_filename == "<string>"  # all dataclasses share one name
+        is_counted = is_product and not is_generated and self._counts is not None
+        return self._on_line if is_counted else None
 
     def _on_line(self, frame: FrameType, _event: str, _argument: object) -> Any:
         if (counts := self._counts) is not None:

@@ -390,8 +390,6 @@ class ApplyApi(Endpoints, tag="changes"):
             call.service.permissions.only_tenant or DEFAULT_TENANT,
             self._max_memory,
         )
-        if body.prune or None in document.contents.values():
-            await self._deletions.prepare(durable.state)
         resolve = partial(self._resolve, call, body, document)
         zones = ZoneResults()
         if document.zones or (body.prune and call.can_access(None)):
@@ -502,8 +500,6 @@ class ApplyApi(Endpoints, tag="changes"):
         )
         await self._warn_about_reused_ids(document, body.generation)
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
-        if None in document.contents.values():
-            await self._deletions.prepare(store_of(self._gateway).state)
 
         def resolve(desired: ConfigState) -> _ChangePlan:
             authorize(call, document, desired, dry_run=body.dry_run)

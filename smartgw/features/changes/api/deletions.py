@@ -33,9 +33,6 @@ _MAX_USES_IN_DETAILS: Final = 1_000
 class Deletions(AppDeletions):
     """Checks deletions of apps."""
 
-    async def prepare(self, desired: ConfigState) -> None:
-        """Do nothing, because the state has its own indexes."""
-
     def check(self, desired: ConfigState, change: StateChange) -> None:
         """Raise ApiError if a change deletes an app that is in use."""
         deleted = (

@@ -24,7 +24,7 @@ from tests.support.servers import free_port
 from tests.support.state_stores import until
 
 FEW, ADDED = 5, 300
-ATTEMPTS = 3
+ATTEMPTS = 6
 """Periodic work may coincide with a call, but only a scan by the call itself does so every time."""
 OLD = Customer(1)
 GUARD = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
@@ -191,6 +191,8 @@ def is_walked(operation: Operation, steps: Iterable[str]) -> bool:
 async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatch):
     # The warm-up fills the history, which would otherwise grow with every call.
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 20)
+    # Otherwise, all added apps would change their status in the middle of a later walk.
+    monkeypatch.setattr("smartgw.features.status.apps.enrolled.CONNECT_SECONDS", 0.0)
     counter = LineCounter()
     listen = {name: [f"127.0.0.1:{free_port()}"] for name in ("http", "https")}
     with counter.installed():
