@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from smartgw.base.os import memory
 from smartgw.base.secrets import SECRETS
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
@@ -233,8 +234,8 @@ class Core(Context):
     async def restore_state(self) -> None:
         """Apply the shared state that is cached on disk."""
         restored = await self.shared.load()
-        await self.readiness.hurry(0 if restored is None else len(restored.records))
-        self.applier.start(restored)
+        with memory.loading():
+            self.applier.start(restored)
 
     async def start(self) -> None:
         """Connect to NATS in the background, and start the workers and the health monitor."""
@@ -339,6 +340,8 @@ class Core(Context):
         await self.shared.wait_until_saved()
 
     def _apply(self, state: ConfigState, changed: StateDiff) -> None:
+        if self.resolver.shared is None:
+            self.readiness.on_first_state(len(state.records))
         entry = state.records.get(SETTINGS_KEY)
         secrets = changed.of(SECRETS)
         if (

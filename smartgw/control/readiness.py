@@ -22,7 +22,7 @@ from smartgw.telemetry.readiness import (
 
 _SETTLE_MARGIN = 1.0
 _LARGE_STATE_RECORDS = 2_000
-_MAX_HOLD_SECONDS = 5.0
+_MAX_HOLD_SECONDS = 30.0
 """How long background work waits for readiness, once the routing table has all apps."""
 _POLL_SECONDS = 0.05
 _log = logging.getLogger("smartgw.app")
@@ -51,21 +51,21 @@ class ReadinessTracker:
         shared = self._context.shared
         return self.discovery_complete and (shared.loaded)
 
-    async def hurry(self, records: int) -> None:
-        """Postpone all other work until a large restored state is served. Call this first."""
-        if records >= _LARGE_STATE_RECORDS:
-            self._hurrying = asyncio.create_task(self._hold_background_work(), name="starting")
-            await asyncio.sleep(0)
+    def on_first_state(self, records: int) -> None:
+        """Postpone all other work until a large state is served. Call this before applying it."""
+        if records >= _LARGE_STATE_RECORDS and self._hurrying is None:
+            held = contextlib.ExitStack()
+            held.enter_context(pacing.starting())
+            self._hurrying = asyncio.create_task(self._wait_until_served(), name="starting")
+            self._hurrying.add_done_callback(lambda _: held.close())
 
-    async def _hold_background_work(self) -> None:
-        with pacing.starting():
-            with memory.loading():
-                while not self._context.data_plane.loaded:  # noqa: ASYNC110 - no event
-                    await asyncio.sleep(_POLL_SECONDS)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_MAX_HOLD_SECONDS):
-                    while not self.ready:  # noqa: ASYNC110 - no event
-                        await asyncio.sleep(_POLL_SECONDS)
+    async def _wait_until_served(self) -> None:
+        with memory.loading():
+            while not self._context.data_plane.loaded:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(_POLL_SECONDS)
+        deadline = time.monotonic() + _MAX_HOLD_SECONDS
+        while not self.ready and time.monotonic() < deadline:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(_POLL_SECONDS)
 
     def on_nats_state(self, connected: bool) -> None:
         """Restart the heartbeat interval, because heartbeats sent during an outage are lost."""

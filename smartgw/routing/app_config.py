@@ -1,6 +1,6 @@
 """An app's routing config: state, origins, limits, timeouts and sticky sessions."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -117,6 +117,8 @@ class AppConfig:
         provider_secrets: the API keys of a catalog's providers by secret name, still encrypted.
         avoid_bad_hosts: the scores of the app's hosts and URLs are kept and consulted. If another
             app's route sends a request to these hosts, this setting applies too.
+        load: returns the config with its rules, if they are compiled only at first use. Until then,
+            `rules` refuses every request. The lookups of a `Snapshot` never return such a config.
     """
 
     state: AppState = AppState.ACTIVE
@@ -142,6 +144,7 @@ class AppConfig:
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
     avoid_bad_hosts: bool = True
+    load: "Callable[[], AppConfig] | None" = None
     protection: Protection | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:

@@ -5,7 +5,7 @@
 
 import hashlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from typing import Final
 
@@ -111,10 +111,12 @@ class VirtualHost:
         init=False, repr=False
     )
     _lifetime: Lifetime | None = field(init=False, repr=False)
+    _loaded: "VirtualHost | None" = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
         object.__setattr__(self, "_lifetime", None)
+        object.__setattr__(self, "_loaded", None)
         object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
         object.__setattr__(self, "selector", BALANCED if self.config.sticky is None else STICKY)
         scores_hosts = self.config.avoid_bad_hosts and len(self.hosts) > 1
@@ -156,6 +158,29 @@ class VirtualHost:
         if dedicated is None or (self.hosts and not dedicated.hosts):
             return self
         return dedicated
+
+    def with_rules(self) -> "VirtualHost":
+        """Return the virtual host whose config has its compiled rules. See `AppConfig.load`."""
+        load = self.config.load
+        if load is None:
+            return self
+        loaded = self._loaded
+        if loaded is None:
+            config = load()
+            if config.state is not self.config.state:  # the table has suspended the app
+                config = replace(config, state=self.config.state)
+            loaded = VirtualHost(
+                self.app_id,
+                self.hosts,
+                self.shares,
+                config,
+                self.drained,
+                self.name,
+                self.tenant,
+                self.dedicated,
+            )
+            object.__setattr__(self, "_loaded", loaded)
+        return loaded
 
     def lifetime(self) -> Lifetime:
         """Return a weak key for cache entries that must not outlive this virtual host."""
@@ -533,8 +558,11 @@ class Snapshot:
         return self._with_pending_changes(self.apps.get(app_id))
 
     def _with_pending_changes(self, vhost: VirtualHost | None) -> VirtualHost | None:
-        """Return a virtual host with pending host changes applied."""
-        if vhost is None or not self.changing:
+        """Return a virtual host with its rules, and with pending host changes applied."""
+        if vhost is None:
+            return None
+        vhost = vhost.with_rules()
+        if not self.changing:
             return vhost
         before = [*vhost.hosts, *vhost.drained, *vhost.dedicated]
         after = [self._entry(host, vhost.app_id) for host in before]

@@ -11,7 +11,7 @@ is not split. Suspensions take effect without waiting for their batch.
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Final, Protocol
@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from smartgw.base.encryption import Encryptor
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.proxy.app_rules import with_compiled_rules
-from smartgw.routing.app_config import AppState
+from smartgw.routing.app_config import AppConfig, AppState
 from smartgw.routing.rules.protection import Protection
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
@@ -36,6 +36,11 @@ window of errors when a small change suspends an app and moves its names to anot
 """
 _LARGE_RULES_BYTES: Final = 8_192
 """Rules over this many bytes are compiled in a thread. 256 KiB takes about a second."""
+_MAX_COMPILED_AT_START: Final = 200
+"""Compiling the rules of 10,000 apps would delay the first request by seconds."""
+_MAX_DEFERRED_BYTES: Final = 2_048
+"""Rules of this size take a few milliseconds at most."""
+_NOT_COMPILED: Final = RouteTable("", None)
 _GLOBAL_KEY: Final = "\0"
 """The key of a batch that is ordered against all others. IDs never contain NUL."""
 
@@ -88,6 +93,23 @@ class _DisjointBatches:
         return {self._by_key[key] for key in (*batch.keys, _GLOBAL_KEY) if key in self._by_key}
 
 
+class _DeferredConfig:
+    """The `AppConfig.load` of one update. It always returns the same object."""
+
+    __slots__ = ("_compile", "_update")
+
+    def __init__(self, compile: Callable[[str, Update], Update | None], update: AppUpdate) -> None:
+        self._compile = compile
+        self._update = update
+
+    def __call__(self) -> AppConfig:
+        if self._update.rules is not None:
+            compiled = self._compile(self._update.app_id, self._update)
+            assert isinstance(compiled, AppUpdate)
+            self._update = compiled
+        return self._update.config
+
+
 class ChangeQueue:
     """Call `stage` for each part of a change, then `submit`.
 
@@ -138,7 +160,7 @@ class ChangeQueue:
         """Add updates to the next change, by id. None removes an app or a domain."""
         for changed_id, update in changes.items():
             if not self.loaded:
-                self._target.stage_update(changed_id, self._compile(changed_id, update))
+                self._target.stage_update(changed_id, self._compile_initial(changed_id, update))
                 continue
             lane = self._lane(changed_id, update)
             batch = self._staged.get(lane)
@@ -266,6 +288,15 @@ class ChangeQueue:
             self._busy_seconds = 0.0
             await asyncio.sleep(pause)
 
+    def _compile_initial(self, changed_id: str, update: Update | None) -> Update | None:
+        """Like `_compile`, but with many apps, leave small rules to their first request."""
+        is_crowded = len(self._compiled) >= _MAX_COMPILED_AT_START
+        if not is_crowded or not isinstance(update, AppUpdate) or not _can_wait(update.rules):
+            return self._compile(changed_id, update)
+        load = _DeferredConfig(self._compile, update)
+        config = replace(update.config, rules=_NOT_COMPILED, load=load)
+        return replace(update, config=config, rules=None)
+
     def _is_compiled(self, update: AppUpdate) -> bool:
         cached = self._compiled.get(update.app_id)
         return cached is not None and cached[0] == _fingerprint(update)
@@ -301,6 +332,14 @@ class ChangeQueue:
         if released := published & self._forced:
             self._forced -= released
             self._target.force_suspended(released, forced=False)
+
+
+def _can_wait(rules: bytes | None) -> bool:
+    """Return whether rules are quick to compile, and have no effect before their first request."""
+    if not rules or len(rules) > _MAX_DEFERRED_BYTES:
+        return False
+    # The document is canonical JSON, so a field name has only one spelling.
+    return not any(name in rules for name in (b'"check"', b'"python"', b'regex"'))
 
 
 def _tenant_key(app: AppUpdate) -> str:

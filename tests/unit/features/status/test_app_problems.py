@@ -130,3 +130,17 @@ async def test_a_lost_owner_has_the_same_advice_as_the_lost_quorum() -> None:
     (finding,) = await app_problems().findings(down, down, down, NOW, TOO_FEW_SERVERS)
     assert finding.facts["next"] == TOO_FEW_SERVERS.next
     assert finding.facts["effect"] == "Requests to shop fail."
+
+
+async def test_unchanged_apps_are_visited_only_until_their_problems_are_settled() -> None:
+    problems, visits = app_problems(), []
+    problems._context.apps.owner = visits.append
+    down = {f"app-{n}": replace(UNREACHABLE, since=NOW) for n in range(MAX_SEPARATE + 10)}
+    assert await problems.findings(down, {}, down, NOW) == []
+    for seconds in range(1, 40):
+        findings = await problems.findings(down, {}, down, NOW + seconds, is_unchanged=True)
+    assert subjects(findings).keys() == down.keys()
+    visits.clear()
+    assert await problems.findings(down, {}, down, NOW + 40, is_unchanged=True) == findings
+    assert not visits
+    assert await problems.findings({}, {}, {}, NOW + 41) == []
