@@ -28,6 +28,7 @@ KINDS = {
     ),
     "gateway_notes": (
         "data/gateway/changes.*",
+        "data/gateway/*.hints",
         "data/gateway/*.json",
         "data/gateway/outages.db*",
         "data/gateway/traffic.history",
