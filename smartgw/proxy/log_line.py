@@ -403,7 +403,7 @@ def _failure(entry: Entry, reason: str | None) -> str:
 
 
 def count_usage(entry: Entry, counts: TrafficCounts) -> None:
-    """Count only the billable usage of a request, for an entry that is dropped under overload."""
+    """Count only the metrics of a request's caller, for an entry that is dropped under overload."""
     app_id = entry[_APP]
     if app_id is not None and entry[_COST] is not None:
         if tenant := entry[_TENANT]:
@@ -422,13 +422,11 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
     if report is None and entry[_FORWARD] is not None and reason is None:
         return
     cost = entry[_COST]
-    caller, _, units, prompt, cached, output, _, denied = _NO_COST if cost is None else cost
+    caller, _, units, prompt, cached, output, _, _ = _NO_COST if cost is None else cost
     if caller is None:
         caller = UNKNOWN if reason in _AUTH_FAILURES else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
     app_id = entry[_APP] or ""
-    if denied:
-        counts.count_denied(app_id, caller, denied)
     requests = 1 if report is None or report.counted else 0
     numbers = [requests, units or 0, prompt or 0, cached or 0, output or 0]
     if report is None:

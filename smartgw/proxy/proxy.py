@@ -54,6 +54,7 @@ from smartgw.proxy.response_headers import ResponseHeaders, is_private
 from smartgw.proxy.selection import Selector
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.trace_environment import collector_url
+from smartgw.proxy.usage_meter import UsageMeter
 from smartgw.routing import cors
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
@@ -143,6 +144,7 @@ class Proxy(ExchangeHandler):
         self._loop = pools.loop
         self._response_names = headers.response_names()
         self._log = log
+        self.usage = UsageMeter()
         self._headers = ResponseHeaders(self.targets, self.limits, settings.cluster)
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
         self.answer_probe: Callable[[Exchange, bool], bytes | None] | None = None
@@ -320,6 +322,7 @@ class Proxy(ExchangeHandler):
     def body(self, exchange: Exchange, payload: bytes) -> None:
         """Send a part of the request body upstream, or buffer it until there is a connection."""
         exchange.received += len(payload)
+        self.usage.watch(exchange)
         routed = exchange.routed
         scans_body = routed is not None and routed.scans_body
         if scans_body and not self.filters.destinations.scan(exchange, payload):
@@ -535,6 +538,7 @@ class Proxy(ExchangeHandler):
         if not done:
             # The response may stream for a long time, so keep checking the caller's credential.
             self._credential_watch.add(exchange)
+            self.usage.watch(exchange)
             exchange.is_open_ended = head.length < 0
         self._headers.add(exchange, head)
         lines = head.lines
@@ -646,6 +650,7 @@ class Proxy(ExchangeHandler):
                 head.lines.append(b"Sec-WebSocket-Protocol: " + exchange.subprotocol)
             self.counters.websocket_upgrades += 1
             self._credential_watch.add(exchange)
+            self.usage.watch(exchange)
             # The relay takes over both connections, so the exchange itself is finished.
             exchange.downstream.upgrade(exchange, head, stream)
             self.settle(exchange)
@@ -863,6 +868,7 @@ class Proxy(ExchangeHandler):
         scoring.on_end(exchange, now)
         duration = now - exchange.started
         self._count(exchange, duration)
+        self.usage.finish(exchange, self.targets.snapshot)
         if self._log is not None and not exchange.is_probe:
             entry = build_log_entry(exchange, duration, self.cluster)
             self._log.append(entry)

@@ -653,6 +653,7 @@ class Router:
             started = exchange.response_state is not ResponseState.WAITING
             if started or plan is None or plan.next_action(outcome) is not NextAction.NEXT:
                 self._chooser.end_attempt(exchange, outcome, peer_replied=True)
+                attempts.rejected_by_peer = report.rejected
                 return True
             # A fallback cluster's 5xx is discarded, as if that cluster had no host.
             attempt = self._chooser.next_cluster(

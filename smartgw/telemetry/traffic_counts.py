@@ -11,9 +11,6 @@ from smartgw.telemetry.recent_requests import RecentRequestLog
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
-_MAX_API_KEY_ROWS: Final = 10_000
-"""Additional rows of `calls` for API keys, because a row's key determines its budget group."""
-_API_KEY_ID_LENGTH: Final = 12
 ANONYMOUS: Final = "(anonymous)"
 UNKNOWN: Final = "(unknown)"
 OTHER: Final = "(other)"
@@ -22,6 +19,10 @@ limit.
 """
 CallKey = tuple[str, str, int, bool, str]
 """App id, caller, status, whether the gateway rejected the request with a 4xx, and model."""
+UsageLabels = tuple[str, str, str, str, str, str]
+"""App id, caller, model, tenant, budget group and hostname."""
+MeteredUsage = tuple[UsageLabels, list[int]]
+"""A row of usage, whose numbers are in the order of `UsageSums`."""
 VariantKey = tuple[str, int, bool]
 """Rollout id, step, and whether the request used the new rules."""
 
@@ -85,9 +86,8 @@ class TrafficCounts:
         unanswered: Requests that a host received but did not respond to, by app id and host id.
         upstreams: Requests by app id, route and upstream, for apps with routing rules.
         calls: Requests, units, input, cached input and output tokens, calls with an estimated
-            cost, and the cost, by `CallKey`. Only for apps that identify callers or have budgets.
-        denied: The units of the largest call that a daily or monthly budget rejected, by app id
-            and caller.
+            cost, and the cost, by `CallKey`. For the metrics of apps with callers or budgets.
+        usage: What `UsageMeter` has counted. The same labels can appear more than once.
         models: The histograms of model calls.
         deployments: Calls by catalog, model and deployment id, timed until the first token.
         recent_requests: The most recent requests. `add` does not merge them.
@@ -112,7 +112,7 @@ class TrafficCounts:
     quotas: dict[str, TableQuota] = field(default_factory=dict)
     received: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
     deployments: dict[tuple[str, str, str], HostCounts] = field(default_factory=dict)
-    denied: dict[tuple[str, str], int] = field(default_factory=dict)
+    usage: list[MeteredUsage] = field(default_factory=list)
     outcomes: dict[str, Outcomes] = field(default_factory=dict)
 
     def count(
@@ -169,25 +169,15 @@ class TrafficCounts:
         """Add usage numbers to a row of `calls`."""
         row = self.calls.get(key)
         if row is None:
-            app_id, caller, status, refused, model = key
-            has_row = self._take_row("calls", app_id)
-            if not has_row and len(caller) == _API_KEY_ID_LENGTH and caller.isalnum():
-                has_row = self._take_row("api_key_calls", app_id, _MAX_API_KEY_ROWS)
-            if not has_row:
-                # Overflow rows keep the app id, because usage is billed. Reducing the status to its
-                # class limits these rows to a few per app.
+            app_id, _, status, refused, model = key
+            if not self._take_row("calls", app_id):
+                # Reducing the status to its class limits the overflow rows to a few per app.
                 key = (app_id, OTHER, status // 100 * 100, refused, model)
                 if model and key not in self.calls and not self._take_row("call_models", app_id):
                     key = (app_id, OTHER, key[2], refused, OTHER)
             row = self.calls.setdefault(key, [0] * len(numbers))
         for index, number in enumerate(numbers):
             row[index] += number
-
-    def count_denied(self, app_id: str, caller: str, units: int) -> None:
-        """Record a call that a daily or monthly budget rejected."""
-        key = app_id, caller
-        if key in self.denied or self._take_row("denied", app_id):
-            self.denied[key] = max(self.denied.get(key, 0), units)
 
     def model_histograms(self, labels: ModelLabels) -> ModelHistograms:
         """Return the histograms in which to count calls with these labels."""
@@ -222,8 +212,7 @@ class TrafficCounts:
         self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():
             self.count_call(call, numbers)
-        for (app_id, caller), units in other.denied.items():
-            self.count_denied(app_id, caller, units)
+        self.usage += other.usage
         for labels, histograms in other.models.items():
             self.model_histograms(labels).add(histograms)
         for deployment, counts in other.deployments.items():
@@ -275,11 +264,11 @@ class TrafficCounts:
         if key in counts or self._take_row(table, key[0]):
             counts[key] = counts.get(key, 0) + count
 
-    def _take_row(self, table: str, app_id: str, capacity: int = MAX_KEYS) -> bool:
+    def _take_row(self, table: str, app_id: str) -> bool:
         """Charge a new row to the tenant of an app. Return False if its share is used up."""
         quota = self.quotas.get(table)
         if quota is None:
-            quota = TableQuota(capacity)
+            quota = TableQuota(MAX_KEYS)
             self.quotas[table] = quota
         tenant = self.tenants.get(app_id, "")
         if not quota.available(tenant):

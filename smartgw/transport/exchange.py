@@ -238,9 +238,17 @@ class UpstreamStream(ABC):
 
 
 class UpgradedConnection(ABC):
-    """A connection that relays bytes after a 101 response."""
+    """A connection that relays bytes after a 101 response.
 
-    __slots__ = ()
+    Attributes:
+        bytes_received, bytes_sent: the bytes that were relayed from and to the client.
+    """
+
+    __slots__ = ("bytes_received", "bytes_sent")
+
+    def __init__(self) -> None:
+        self.bytes_received = 0
+        self.bytes_sent = 0
 
     @property
     @abstractmethod
@@ -664,6 +672,7 @@ class Attempts:
         move_reason: the error if this gateway does not reach `min_epoch` in time.
         rerouted_at: monotonic time at which the last wait for the owner ended, or 0.
         waits_at_peer: the request has gone back to a peer, to wait for that peer's host.
+        rejected_by_peer: the response is a 4xx of the peer's gateway, and not of the app.
         resets: how often a host has closed the connection after it got the request.
         was_stuck: the request has already left a stuck connection.
         tunnel_failures: how often a tunnel has failed the request.
@@ -678,6 +687,7 @@ class Attempts:
         "move_reason",
         "peer_url",
         "plan",
+        "rejected_by_peer",
         "rerouted_at",
         "resets",
         "restarting",
@@ -702,6 +712,7 @@ class Attempts:
         self.min_epoch = 0
         self.move_reason: Reason | None = None
         self.rerouted_at = 0.0
+        self.rejected_by_peer = False
         self.resets = 0
         self.was_stuck = False
         self.tunnel_failures = 0

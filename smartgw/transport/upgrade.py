@@ -47,6 +47,10 @@ class RelayEnd(asyncio.Protocol):
     def send(self, data: bytes) -> None:
         """Write to this side, unless it is closed."""
         if not self.transport.is_closing():
+            if self is self.relay.down:
+                self.relay.bytes_sent += len(data)
+            else:
+                self.relay.bytes_received += len(data)
             self.transport.write(data)
             if self.blocked:
                 self._report_backlog()  # a paused HTTP/2 stream still delivers its window
@@ -224,6 +228,7 @@ class UpgradeRelay(UpgradedConnection):
             idle: seconds without data after which the relay ends.
             on_lost: callbacks for when the client's and the host's connection close.
         """
+        super().__init__()
         self._loop = loop
         self._checker = checker
         self._idle = idle

@@ -59,7 +59,7 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.registry: discovery
     smartgw.features.hosts.tunnels: addresses departures enrollments handover handshakes inventories
         joining keys readiness replicas
-    smartgw.features.models: balances_api remote_api spending uploader
+    smartgw.features.models: balances_api remote_api spending uploader usage_callers usage_report
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins
     smartgw.features.status: apps avoided_hosts hostnames
@@ -87,7 +87,7 @@ DOES_IO = _patterns("""
     smartgw_dns: authority forwarder server
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
         key_exchange pinned_tls resolver segments servers signals system tasks ticks write_guard
-        race version
+        race text version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.deploy: app_check checks comparison control reads

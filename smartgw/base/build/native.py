@@ -110,6 +110,7 @@ MODULES = (
     "smartgw.proxy.plugins.python.process",
     "smartgw.proxy.plugins.runner",
     "smartgw.proxy.upstreams",
+    "smartgw.proxy.usage_meter",
     "smartgw.transport.upstream.issue_clock",
     "smartgw.transport.upstream.pool",
     "smartgw.transport.body_memory",

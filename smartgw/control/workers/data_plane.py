@@ -187,7 +187,7 @@ class DataPlane:
 
     def take_traffic(self) -> TrafficCounts:
         """Return the counts by app and host since the last call."""
-        return self.local.log.take_traffic()
+        return self.local.take_traffic()
 
     def findings(self) -> Iterator[Finding]:
         """Yield the findings of the extensions and the workers."""

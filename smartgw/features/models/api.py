@@ -1,10 +1,12 @@
-"""The `usage` API operation, which reports daily usage per caller."""
+"""The `usage` API operation, which reports the daily usage of every app."""
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable
+import json
+from collections.abc import AsyncIterator, Iterable
 from datetime import date, timedelta
-from typing import Annotated, Any, Final, Literal, TypeVar
+from functools import partial
+from typing import Annotated, Any, Final, Literal
 
 from aiohttp import web
 from pydantic import AfterValidator, Field, create_model
@@ -14,21 +16,23 @@ from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
     OperationScope,
-    Reply,
     ResponseSpec,
     endpoint,
 )
 from smartgw.control.api.responses import bad_parameter, unavailable
+from smartgw.control.context import Context
 from smartgw.features.models.service import (
     USAGE_RETENTION_DAYS,
     UsageLedger,
     today,
 )
-from smartgw.features.models.usage import (
-    UsageKey,
+from smartgw.features.models.spending import SpendingTracker
+from smartgw.features.models.usage import NUMBERS, UsageTable, UsageUnavailable
+from smartgw.features.models.usage_callers import CALLER_COLUMNS, CallerDetails
+from smartgw.features.models.usage_report import (
+    DIMENSIONS,
+    Cell,
     UsageReport,
-    UsageUnavailable,
-    amounts,
     csv_line,
     json_row,
     read_group_by,
@@ -38,10 +42,7 @@ DEFAULT_DAYS: Final = 7
 MAX_ROWS: Final = 10_000
 MAX_CSV_ROWS: Final = 100_000
 CSV: Final = "text/csv; charset=utf-8"
-_ROWS_PER_BATCH: Final = 500
-_DAYS_PER_BATCH: Final = 8
-
-T = TypeVar("T")
+_DAYS_PER_BATCH: Final = 4
 
 
 def _validate_day(value: str) -> str:
@@ -63,6 +64,10 @@ _FILTERS: Final[dict[str, Any]] = {
         str,
         Field("", max_length=600, description="Only this caller.", examples=["4f9k2m7q1x8z"]),
     ),
+    "hostname": (
+        str,
+        Field("", max_length=256, description="Only this hostname or wildcard.", examples=[""]),
+    ),
     "model": (str, Field("", max_length=256, description="Only this model.", examples=[""])),
     "tenant": (str, Field("", max_length=256, description="Only this tenant.", examples=[""])),
     "from": (
@@ -75,9 +80,9 @@ _FILTERS: Final[dict[str, Any]] = {
         Field(
             "",
             max_length=100,
-            description="A comma-separated list of `day`, `tenant`, `app`, `caller` and `model`. "
-            "Rows are sorted by these fields and summed over the others. The default is all five "
-            "fields.",
+            description="A comma-separated list of `day`, `tenant`, `app`, `hostname`, `caller` "
+            "and `model`. Rows are sorted by these fields and summed over the others. The default "
+            "is all fields except `hostname`.",
             examples=["model,caller"],
         ),
     ),
@@ -90,9 +95,9 @@ UsageOf = create_model("UsageOf", __base__=Model, __doc__="Selects usage.", **_F
 
 
 class UsageAmounts(Model):
-    """Totals of calls, tokens and cost."""
+    """Totals of requests, tokens, cost and bytes."""
 
-    calls: int = Field(examples=[120])
+    calls: int = Field(examples=[120], description="Requests, except refusals.")
     refusals: int = Field(
         examples=[3], description="Requests that the gateway rejected with a 4xx."
     )
@@ -109,6 +114,12 @@ class UsageAmounts(Model):
         examples=[0.01497],
         description="Based on `llm.prices` at the time of each call, or 0 if no prices are set.",
     )
+    bytes_received: int = Field(
+        examples=[96_000], description="Request bodies and WebSocket data from clients."
+    )
+    bytes_sent: int = Field(
+        examples=[2_400_000], description="Response bodies and WebSocket data to clients."
+    )
 
 
 class UsageRow(UsageAmounts):
@@ -121,6 +132,12 @@ class UsageRow(UsageAmounts):
         description="The app's tenant at the time of the calls, or empty if it was not recorded.",
     )
     app_id: str = Field(default="", examples=["chat"])
+    hostname: str = Field(
+        default="",
+        examples=["chat.example.com"],
+        description="The app's hostname or wildcard that the requests matched, `(other)` if they "
+        "matched none, or empty if it was not recorded.",
+    )
     caller: str = Field(
         default="",
         examples=["4f9k2m7q1x8z"],
@@ -134,6 +151,15 @@ class UsageRow(UsageAmounts):
         examples=["llama-3"],
         description="The model name, if any. Unknown models and those beyond the row limit appear "
         "as `(other)`.",
+    )
+    caller_name: str | None = Field(
+        default=None, examples=["alice"], description="With `caller`: the name of its API key."
+    )
+    budget_remaining: int | None = Field(
+        default=None,
+        examples=[51_800],
+        description="With `caller`: the units that it has left now, in the tightest of its daily, "
+        "monthly and group budgets. Null if it has none.",
     )
 
 
@@ -153,25 +179,27 @@ class UsagePage(Model):
 
 
 class UsageApi(Endpoints, tag="apps"):
-    """API operations for usage reports. `ledger` returns this gateway's usage ledger."""
+    """API operations for usage reports."""
 
-    def __init__(self, ledger: Callable[[], UsageLedger]) -> None:
+    def __init__(self, context: Context, ledger: UsageLedger, spending: SpendingTracker) -> None:
+        self._context = context
         self._ledger = ledger
-        # Each report reads the documents of all tenants, so tenants' reports run one at a time.
+        self._spending = spending
+        # A report can take seconds of CPU time, so tenants' reports run one at a time.
         self._tenant_report_lock = asyncio.Lock()
 
     @endpoint(
         "GET",
         "/api/v3/usage",
         ResponseSpec(200, "The usage.", UsagePage, other_media_type="text/csv"),
-        description="Covers all clusters, for apps that identify callers or have budgets. It is a "
+        description="Covers every app in all clusters. It is a "
         f"few seconds behind, and kept for {USAGE_RETENTION_DAYS} days. A tenant's token sees "
         "only that tenant's usage.",
         query=UsageOf,
         scope=OperationScope.TENANTS,
     )
-    async def usage(self, call: ApiRequest) -> Reply | web.Response:
-        """Get usage by day, app, caller and model."""
+    async def usage(self, call: ApiRequest) -> web.Response:
+        """Get usage by day, tenant, app, hostname, caller and model."""
         call.require_permission()
         query: Any = call.query
         last = date.fromisoformat(query.to) if query.to else today()
@@ -188,59 +216,65 @@ class UsageApi(Endpoints, tag="apps"):
         report = UsageReport(read_group_by(query.group_by), MAX_CSV_ROWS if as_csv else MAX_ROWS)
         async with contextlib.nullcontext() if call.tenants is None else self._tenant_report_lock:
             await self._fill(report, call, first, last)
+        if as_csv and not report.complete:
+            # CSV cannot indicate truncation, so reject the request instead.
+            raise bad_parameter(
+                "format",
+                f"the report has more than {MAX_CSV_ROWS:,} rows; "
+                "choose fewer days, add a filter or group by fewer fields",
+            )
+        rows = report.rows()
+        columns = (*report.labels, *NUMBERS)
+        if "caller" in report.labels:
+            callers = CallerDetails(self._context.state, self._spending, call.can_access, query.app)
+            rows = (row | await callers.cells(row) async for row in rows)
+            columns += CALLER_COLUMNS
         if as_csv:
-            return await _csv_response(report, f"usage-{first}-{last}.csv")
-        rows = [json_row(row) async for row in _iterate_cooperatively(report.rows())]
-        total = json_row(amounts(report.total))
-        return Reply({"usage": rows, "total": total, "complete": report.complete})
+            return await _csv_response(columns, rows, f"usage-{first}-{last}.csv")
+        return await _json_response(report, rows)
 
     async def _fill(self, report: UsageReport, call: ApiRequest, first: date, last: date) -> None:
         """Add the matching rows that the caller may see, a few days at a time to limit memory."""
         query = call.query
-        permissions = call.service.permissions
+        filters = {
+            column: value
+            for name, column in DIMENSIONS.items()
+            if name != "day" and (value := getattr(query, name))
+        }
+        tenants = [query.tenant] if query.tenant else call.tenants
 
-        def include(key: UsageKey) -> bool:
-            return (
-                permissions.can_access(key.tenant or None)
-                and query.tenant in ("", key.tenant)
-                and query.app in ("", key.app_id)
-                and query.caller in ("", key.caller)
-                and query.model in ("", key.model)
-            )
+        def add(day: date, table: UsageTable) -> None:
+            for column, value in filters.items():
+                table = table.where(column, value.__eq__)
+            if call.tenants is not None:
+                table = table.where("tenant", call.tenants.__contains__)
+            report.add(day.isoformat(), table)
 
-        span = (last - first).days
-        for offset in range(0, span + 1, _DAYS_PER_BATCH):
-            start = first + timedelta(offset)
-            end = first + timedelta(min(span, offset + _DAYS_PER_BATCH - 1))
-            try:
-                days = await self._ledger().read(start, end, include)
-            except UsageUnavailable as error:
-                raise unavailable(
-                    f"usage is temporarily unavailable ({error}); try again"
-                ) from None
-            for day, rows in days.items():
-                async for key, sums in _iterate_cooperatively(rows.items()):
-                    report.add(day, key, sums)
+        days = [first + timedelta(offset) for offset in range((last - first).days + 1)]
+        try:
+            for start in range(0, len(days), _DAYS_PER_BATCH):
+                batch = days[start : start + _DAYS_PER_BATCH]
+                await asyncio.gather(
+                    *(self._ledger.read(day, tenants, partial(add, day)) for day in batch)
+                )
+        except UsageUnavailable as error:
+            raise unavailable(f"usage is temporarily unavailable ({error}); try again") from None
 
 
-async def _csv_response(report: UsageReport, filename: str) -> web.Response:
-    if not report.complete:
-        # CSV cannot indicate truncation, so reject the request instead.
-        raise bad_parameter(
-            "format",
-            f"the report has more than {MAX_CSV_ROWS:,} rows; "
-            "choose fewer days, add a filter or group by fewer fields",
-        )
-    lines = [csv_line(row.values()) async for row in _iterate_cooperatively(report.rows())]
+async def _json_response(report: UsageReport, rows: AsyncIterator[dict[str, Cell]]) -> web.Response:
+    """Encode a `UsagePage` row by row, because doing it at once would hold up requests."""
+    encode = json.JSONEncoder(separators=(",", ":")).encode
+    usage = ",".join([encode(json_row(row)) async for row in rows])
+    total = encode(json_row(report.total))
+    text = f'{{"usage":[{usage}],"total":{total},"complete":{encode(report.complete)}}}\n'
+    return web.Response(body=text.encode(), content_type="application/json")
+
+
+async def _csv_response(
+    columns: Iterable[str], rows: AsyncIterator[dict[str, Cell]], filename: str
+) -> web.Response:
+    lines = [csv_line(row.values()) async for row in rows]
     return web.Response(
-        body="".join((csv_line(report.columns), *lines)).encode(),
+        body="".join((csv_line(columns), *lines)).encode(),
         headers={"Content-Type": CSV, "Content-Disposition": f'attachment; filename="{filename}"'},
     )
-
-
-async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
-    """Iterate over the items, yielding to the event loop after each batch."""
-    for number, item in enumerate(items, 1):
-        yield item
-        if number % _ROWS_PER_BATCH == 0:
-            await asyncio.sleep(0)

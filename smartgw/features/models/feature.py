@@ -1,13 +1,15 @@
 """Connects the models feature to the gateway."""
 
+import asyncio
 from collections.abc import Collection, Iterable, Sequence
+from typing import Final
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.records import APPS, App
 from smartgw.features.credentials.keys.budget_groups import GROUPS
-from smartgw.features.credentials.keys.records import KEYS, api_key_record_key
+from smartgw.features.credentials.keys.records import KEYS
 from smartgw.features.models.api import UsageApi
 from smartgw.features.models.balances_api import BalancesApi, BudgetEvents
 from smartgw.features.models.data.extension import SPENDING, SPENDING_LOADED
@@ -21,7 +23,9 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import Record
 from smartgw.telemetry.problem import Finding
-from smartgw.telemetry.traffic_counts import TrafficCounts
+
+_LAST_USAGE_POLLS: Final = 20
+_POLL_SECONDS: Final = 0.05
 
 
 class ModelsFeature(Feature):
@@ -43,11 +47,11 @@ class ModelsFeature(Feature):
         self.spending.on_change.append(self._publish_spending)
         self._budgeted_records: set[str] = set()
         self.budget_events = BudgetEvents(context, self.spending).source
-        context.monitor.on_traffic.append(self._record)
+        context.monitor.on_traffic.append(lambda traffic: self.ledger.add(traffic.usage))
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
     def routes(self) -> Iterable[BoundOperation]:
-        reports = UsageApi(lambda: self.ledger)
+        reports = UsageApi(self.context, self.ledger, self.spending)
         remote = RemoteUsageApi(self.context, lambda: self.ledger, self.spending)
         balances = BalancesApi(self.context, self.spending)
         return (*reports.routes(), *balances.routes(), *remote.routes())
@@ -71,25 +75,19 @@ class ModelsFeature(Feature):
 
     async def stop(self) -> None:
         await self.spending.stop()
-        await self.context.monitor.flush()
+        await self._collect_last_usage()
         await self.ledger.stop()
 
     async def check(self, now: float) -> Sequence[Finding]:
         return list(self.ledger.faults())
 
-    def _record(self, traffic: TrafficCounts) -> None:
-        # Workers report the tenant only when there are several tenants, but every row needs one.
-        apps = self.context.apps
-        tenants = {
-            app_id: traffic.tenants.get(app_id) or apps.tenant_of(app_id)
-            for app_id, *_ in traffic.calls
-        }
-        groups = {}
-        for _, caller, *_ in traffic.calls:
-            key = self.context.state.get(api_key_record_key(caller), ApiKey)
-            if key is not None and key.budget_group is not None:
-                groups[caller] = key.budget_group
-        self.ledger.add(traffic.calls, tenants, groups, traffic.denied)
+    async def _collect_last_usage(self) -> None:
+        """Wait for the requests that the drain has just aborted, which count only once they end."""
+        for _ in range(_LAST_USAGE_POLLS):
+            await self.context.monitor.flush()
+            if not self.context.data_plane.counters().requests_in_flight:
+                return
+            await asyncio.sleep(_POLL_SECONDS)
 
     def _publish_spending(self, spenders: Collection[Spender]) -> None:
         changes = {spender.id: self.spending.totals.get(spender) for spender in spenders}

@@ -1,8 +1,12 @@
 """Stores the usage of all gateways in a dedicated JetStream bucket.
 
-Each process writes its own keys, made of the day, cluster, gateway, start time and a sequence
-number. Writers therefore never conflict, and a restart overwrites nothing. A remote gateway has no
-access to the bucket, so it sends its documents to a source, which stores them under such keys.
+Each process writes its own keys, so writers never conflict, and a restart overwrites nothing. A
+writer is named `CLUSTER.GATEWAY.START`, and `usage.py` describes the two formats:
+
+    tables.DAY.SHARD.WRITER.N          a table, for reports
+    DAY.WRITER.copy-N                  a document that repeats rows of the tables, for budgets
+    DAY.WRITER.N                       a document that 0.1.0 wrote, for both
+    DAY.remote.GATEWAY.TENANT.RUN.N    a document that a remote gateway submitted, for both
 """
 
 import asyncio
@@ -10,28 +14,24 @@ import contextlib
 import itertools
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from smartgw.features.models.usage import (
-    UsageBook,
-    UsageKey,
-    UsageSums,
-    UsageUnavailable,
-    read_document,
-)
+from smartgw.base import slices
+from smartgw.features.models.usage import UsageTable, UsageUnavailable, read_document
+from smartgw.features.models.usage_book import Part, UsageBook, shard_of
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
-from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw.state.watcher import bucket_lost
 from smartgw.telemetry.problem import Finding
-from smartgw.telemetry.traffic_counts import CallKey
+from smartgw.telemetry.traffic_counts import MeteredUsage
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import BackgroundService, spawn
 
 if TYPE_CHECKING:
     from smartgw.features.models.uploader import UsageUploader
@@ -43,7 +43,12 @@ WRITE_INTERVAL: Final = 10.0
 _IDLE_CHECK_INTERVALS: Final = 6
 """Without usage to write, the bucket's identity is checked only once in this many intervals,
 because NATS copies that request to every server."""
-_MAX_CONCURRENT_READS: Final = 32
+_READS_PER_BATCH: Final = 64
+_WRITES_PER_BATCH: Final = 16
+_TABLES: Final = "tables"
+_COPY: Final = "copy-"
+_DOCUMENT_PATTERNS: Final = ("*.*.*.*.*", "*.remote.*.*.*.*")
+"""These match no table, because the key of a table has seven segments."""
 _log = logging.getLogger(__name__)
 
 
@@ -78,11 +83,13 @@ class UsageLedger(BackgroundService):
         self, settings: "Settings", bus: NatsClient | None, uploader: "UsageUploader | None" = None
     ) -> None:
         self.uploader = uploader
-        self._book = UsageBook()
+        self._book = UsageBook(is_remote=uploader is not None)
+        self._unsummed: deque[tuple[str, MeteredUsage]] = deque()
+        self._summing: set[asyncio.Task[None]] = set()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
         self._replicas: int = settings.state.replicas
-        self._writer_id = f"{settings.cluster}.{settings.gateway}.{int(time.time())}"
+        self._writer_id = f"{settings.cluster}.{settings.gateway}.{time.time_ns() // 1_000_000}"
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.u"
         self._kv = (
             None
@@ -92,7 +99,6 @@ class UsageLedger(BackgroundService):
         self._bucket_exists = False
         self._last_bucket: Bucket | None = None
         self._lost = False
-        self._read_slots = asyncio.Semaphore(_MAX_CONCURRENT_READS)
 
     def start(self) -> None:
         """Start the background writer."""
@@ -111,15 +117,21 @@ class UsageLedger(BackgroundService):
         if self._bus is not None:
             await self._bus.wait_connected()
 
-    def add(
-        self,
-        calls: Mapping[CallKey, Sequence[int]],
-        tenants: Mapping[str, str] | None = None,
-        groups: Mapping[str, str] | None = None,
-        denied: Mapping[tuple[str, str], int] | None = None,
-    ) -> None:
-        """Add the counts since the last call. See `UsageBook.add`."""
-        self._book.add(today().isoformat(), calls, tenants, groups, denied)
+    def add(self, usage: Iterable[MeteredUsage]) -> None:
+        """Add to today's usage. A large batch is summed in the background."""
+        day = today().isoformat()
+        self._unsummed.extend((day, row) for row in usage)
+        if self._unsummed and not self._summing:
+            spawn(self._summing, self._sum())
+
+    async def _sum(self) -> None:
+        await slices.run(self._sum_rows())
+
+    def _sum_rows(self) -> Iterator[None]:
+        while self._unsummed:
+            day, (labels, numbers) = self._unsummed.popleft()
+            self._book.add(day, labels, numbers)
+            yield
 
     def faults(self) -> Iterator[Finding]:
         """Yield a finding if the bucket was lost and has not been restored."""
@@ -128,21 +140,35 @@ class UsageLedger(BackgroundService):
             yield bucket_lost(self._bucket, reason, "Usage reports lack the usage before the loss.")
 
     async def read(
-        self, first: date, last: date, include: Callable[[UsageKey], bool] = lambda _: True
-    ) -> Mapping[str, Mapping[UsageKey, UsageSums]]:
-        """Return the usage of all gateways by day, filtered by `include`.
-        Raises UsageUnavailable.
+        self, day: date, tenants: Collection[str] | None, put: Callable[[UsageTable], None]
+    ) -> None:
+        """Pass a day's usage of all gateways to `put`. Raises UsageUnavailable.
+
+        Args:
+            tenants: The tenants that are needed, or None for all. `put` may get others too.
         """
-        days = [first + timedelta(number) for number in range((last - first).days + 1)]
-        names = [day.isoformat() for day in days]
+        shards = None if tenants is None else {shard_of(tenant) for tenant in tenants}
+        await self._sum()
+        own_tables = self._book.tables(day.isoformat())
+        async for part in slices.sliced(own_tables):
+            if shards is None or part.shard in shards:
+                put(UsageTable.of(part.rows))
+        if self._kv is None:
+            return
         try:
-            found = await asyncio.gather(*(self._read_day(name, include) for name in names))
+            keys = await _report_keys(self._kv, day, shards)
+            if own_tables:  # they are newer than what this process has stored
+                keys = [key for key in keys if f".{self._writer_id}." not in key]
+            for start in range(0, len(keys), _READS_PER_BATCH):
+                batch = keys[start : start + _READS_PER_BATCH]
+                async for entry in slices.sliced(await asyncio.gather(*map(self._kv.get, batch))):
+                    if entry is not None and entry.value:
+                        put(_table_of(entry.key, entry.value))
         except (NatsUnavailable, JetStreamError, ValueError) as error:
             raise UsageUnavailable(str(error)) from None
-        return dict(zip(names, found, strict=True))
 
     async def follow(self, first: date, cursor: str, put: Callable[[str, bytes], None]) -> str:
-        """Pass the records written since `cursor` to `put`, and return the next cursor.
+        """Pass the documents written since `cursor` to `put`, and return the next cursor.
 
         Without a cursor, or after the bucket was recreated, all days from `first` on are read.
 
@@ -161,7 +187,10 @@ class UsageLedger(BackgroundService):
                 # This includes tomorrow, because the clocks may differ around midnight.
                 for offset in range((today() - first).days + 2):
                     await _scan(kv, f"{first + timedelta(offset)}.>", 0, put)
-            return f"{bucket.identity} {await _scan(kv, '>', revision, put)}"
+            if revision < bucket.revision:
+                for pattern in _DOCUMENT_PATTERNS:
+                    await _scan(kv, pattern, revision, put)
+            return f"{bucket.identity} {bucket.revision}"
         except (NatsUnavailable, JetStreamError) as error:
             raise UsageUnavailable(str(error)) from None
 
@@ -191,25 +220,6 @@ class UsageLedger(BackgroundService):
         except (NatsUnavailable, JetStreamError) as error:
             self._bucket_exists = False
             raise UsageUnavailable(str(error)) from None
-
-    async def _read_day(
-        self, day: str, include: Callable[[UsageKey], bool]
-    ) -> Mapping[UsageKey, UsageSums]:
-        local_rows = self._book.rows(day)
-        total = {row: replace(sums) for row, sums in local_rows.items() if include(row)}
-        in_memory = bool(local_rows)
-        if self._kv is not None:
-            own_prefix = f"{day}.{self._writer_id}."
-            async with self._read_slots:
-                keys = await self._kv.keys(f"{day}.>") or []
-            # This process's stored records are older than its in-memory totals, so skip them.
-            keys = [key for key in keys if not (in_memory and key.startswith(own_prefix))]
-            for entry in await asyncio.gather(*(self._get(self._kv, key) for key in keys)):
-                for row, numbers in read_document(entry.value) if entry and entry.value else ():
-                    if include(row):
-                        total.setdefault(row, UsageSums()).add(numbers)
-                await asyncio.sleep(0)
-        return total
 
     # ---- the bucket ----
 
@@ -256,47 +266,64 @@ class UsageLedger(BackgroundService):
                 headers = jetstream.put_headers(key_revision=0)
                 with contextlib.suppress(JetStreamError):
                     await self._kv.put(LOST_KEY, b"{}", headers)
-            if self._book.rows(day := today().isoformat()):
-                self._book.changed.add(day)
+            self._book.mark_changed(today().isoformat())
         self._last_bucket = bucket
         self._lost = await self._kv.get(LOST_KEY) is not None
 
     async def _write(self) -> None:
-        """Write the days that have changed. Failed writes are retried on the next call."""
+        """Write the parts that have changed. Failed writes are retried on the next call."""
+        await self._sum()
         if self.uploader is not None:
             await self.uploader.upload(self._book)
-        if self._kv is None:
+        if self._kv is None or not self._book.changed:
             return
-        for day in sorted(self._book.changed):
-            self._book.changed.discard(day)
-            written = False
-            try:
-                await self._ensure_bucket(self._kv)
-                for number, document in enumerate(self._book.documents(day)):
-                    await self._kv.put(f"{day}.{self._writer_id}.{number}", document)
-                if self._last_bucket is None or not self._last_bucket.revision:
-                    await self._check_for_loss()  # remember the bucket now that it holds data
-                written = True
-            except (NatsUnavailable, JetStreamError) as error:
-                self._bucket_exists = False
-                _log.info("could not store the usage for %s, will retry: %s", day, error)
-                return
-            finally:
-                if not written:  # includes cancellation by `stop`, which then flushes again
-                    self._book.changed.add(day)
+        try:
+            await self._ensure_bucket(self._kv)
+            changed = self._book.take_changed()
+            # A few at a time, so that a distant NATS server does not delay the last parts.
+            while batch := list(itertools.islice(changed, _WRITES_PER_BATCH)):
+                await self._store(self._kv, batch)
+            if self._last_bucket is None or not self._last_bucket.revision:
+                await self._check_for_loss()  # remember the bucket now that it holds data
+        except (NatsUnavailable, JetStreamError) as error:
+            self._bucket_exists = False
+            _log.info("could not store the usage, will retry: %s", error)
+
+    async def _store(self, kv: KeyValue, parts: Sequence[Part]) -> None:
+        try:
+            values = [(self._key_of(part), part.encode()) async for part in slices.sliced(parts)]
+            await asyncio.gather(*itertools.starmap(kv.put, values))
+        except BaseException:  # includes cancellation by `stop`, which then flushes again
+            self._book.changed.update(parts)
+            raise
+
+    def _key_of(self, part: Part) -> str:
+        if part.shard is None:
+            return f"{part.day}.{self._writer_id}.{_COPY}{part.number}"
+        return f"{_TABLES}.{part.day}.{part.shard}.{self._writer_id}.{part.number}"
 
     async def _ensure_bucket(self, kv: KeyValue) -> None:
         if not self._bucket_exists:
             await kv.ensure(self._replicas)
             self._bucket_exists = True
 
-    async def _get(self, kv: KeyValue, key: str) -> KeyValueEntry | None:
-        async with self._read_slots:
-            return await kv.get(key)
+
+async def _report_keys(kv: KeyValue, day: date, shards: Collection[int] | None) -> list[str]:
+    """Return the keys that together hold each row of a day's shards once."""
+    patterns = [f"{_TABLES}.{day}.{shard}.>" for shard in (("*",) if shards is None else shards)]
+    listings = await asyncio.gather(*map(kv.keys, (f"{day}.>", *patterns)))
+    keys = (key for listing in listings for key in listing or ())
+    return [key for key in keys if not key.rpartition(".")[2].startswith(_COPY)]
 
 
-async def _scan(kv: KeyValue, pattern: str, after: int, put: Callable[[str, bytes], None]) -> int:
-    """Pass the matching records after a revision to `put`, and return the last revision."""
+def _table_of(key: str, value: bytes) -> UsageTable:
+    if key.startswith(_TABLES):
+        return UsageTable.decode(value)
+    return UsageTable.of(list(read_document(value)))
+
+
+async def _scan(kv: KeyValue, pattern: str, after: int, put: Callable[[str, bytes], None]) -> None:
+    """Pass the matching records after a revision to `put`."""
     # A pass must end even if documents are rewritten faster than they can be read.
     repeats = 0
     seen: set[str] = set()
@@ -310,7 +337,6 @@ async def _scan(kv: KeyValue, pattern: str, after: int, put: Callable[[str, byte
         after = write.revision
         repeats += write.key in seen
         seen.add(write.key)
-    return after
 
 
 def today() -> date:

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from smartgw.base.table_quota import TableQuota
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.service import UsageLedger, today
-from smartgw.features.models.usage import UsageKey, UsageSums, UsageUnavailable, read_document
+from smartgw.features.models.usage import UsageKey, UsageUnavailable, read_document
 from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -93,8 +93,7 @@ class MonthSums:
             _log.warning("budgets ignore the usage record %s: %s", key, error)
             return
         added: dict[_Account, int] = {}
-        for row, numbers in rows:
-            sums = UsageSums(*numbers)
+        for row, sums in rows:
             if sums.denied:
                 for account in self._accounts_of(row):
                     account.add(day, 0, sums.denied)
@@ -170,6 +169,10 @@ class SpendingTracker(BackgroundService):
             changes = SpendingChanges.model_validate_json(response)
             self._cursor = changes.cursor
             self._update(dict(changes.totals))
+
+    def spenders_of(self, tenant: str) -> list[Spender]:
+        """Return a tenant's callers and groups that have spent something this month."""
+        return list(self._versions.get(tenant, ()))
 
     def changes_since(self, cursor: str, tenants: Collection[str]) -> SpendingChanges:
         """Return these tenants' changed totals, or all of them if the cursor is not recognized."""

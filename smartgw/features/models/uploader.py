@@ -5,7 +5,8 @@ import secrets
 from typing import Final
 
 from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
-from smartgw.features.models.usage import UsageBook, UsageUnavailable
+from smartgw.features.models.usage import UsageUnavailable
+from smartgw.features.models.usage_book import UsageBook
 from smartgw.settings.gateway import Settings
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
@@ -25,23 +26,21 @@ class UsageUploader:
         self._log = RateLimitedLogger(600.0, _log)
 
     async def upload(self, book: UsageBook) -> None:
-        """Send the days that have changed. A day that no source has received stays changed."""
-        for day in sorted(book.changed):
-            book.changed.discard(day)
+        """Send the parts that have changed. A part that no source has received stays changed."""
+        for part in book.take_changed():
             is_done = False
             try:
-                for number, document in enumerate(book.documents(day)):
-                    await self._send(day, number, document)
+                await self._send(part.day, part.number, part.encode())
                 is_done = True
             except SourceUnavailable as error:
                 is_done = error.status in _REJECTED
                 if not is_done:
-                    self._log(logging.INFO, "retry", f"usage: will retry {day}: {error}")
+                    self._log(logging.INFO, "retry", f"usage: will retry {part.day}: {error}")
                     return
-                self._log(logging.WARNING, "rejected", f"usage: {day} was rejected: {error}")
+                self._log(logging.WARNING, "rejected", f"usage: {part.day} was rejected: {error}")
             finally:
                 if not is_done:  # includes cancellation at shutdown, which then uploads again
-                    book.changed.add(day)
+                    book.changed.add(part)
 
     async def fetch_spending(self, cursor: str) -> bytes:
         """Return the totals that have changed since `cursor`. Raises UsageUnavailable."""

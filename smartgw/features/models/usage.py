@@ -1,21 +1,18 @@
-"""Sums each caller's daily usage, and groups stored usage into reports."""
+"""The rows of usage, and the two formats in which they are stored.
+
+A *document* lists rows as JSON. Budgets follow these documents, remote gateways submit them, and
+they hold all usage that 0.1.0 recorded. A *table* is compressed and arranged by column, so that a
+report can sum a month of every app quickly.
+"""
 
 import json
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
-from decimal import Decimal
-from typing import Final, NamedTuple
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Self
 
-from smartgw.base.table_quota import TableQuota
-from smartgw.routing.model_catalog import COST_SCALE
-from smartgw.telemetry.traffic_counts import OTHER, CallKey
 from smartgw_hosts.protocol.strict_json import parse_object
 
-MAX_ROWS: Final = 10_000
-"""Maximum (app, caller) pairs per tenant, day and gateway. Additional pairs are aggregated."""
-_GUARANTEED_ROWS: Final = 1_000
-"""Rows guaranteed to each tenant, regardless of how many the other tenants use."""
 MAX_DAYS: Final = 31
 """Maximum days kept in memory when they cannot be stored. The oldest is dropped first."""
 MAX_DOCUMENT_BYTES: Final = 45_000
@@ -24,6 +21,7 @@ _MAX_NUMBER: Final = 1 << 80
 _MAX_NAME_LENGTH: Final = 1_024
 _ROW_NUMBERS: Final = 8
 """The number of counters in each entry of `rows`. `denied` follows them unless it is 0."""
+_TABLE_VERSION: Final = 2
 
 
 class UsageUnavailable(Exception):
@@ -38,6 +36,7 @@ class UsageKey(NamedTuple):
             not see the row. Empty if it is not known; then only the platform sees the row.
         model: empty for requests without a model.
         group: the budget group of the caller's key when the call finished, or empty.
+        hostname: the app's name or wildcard that the client used. Empty if it was not recorded.
     """
 
     app_id: str
@@ -45,17 +44,19 @@ class UsageKey(NamedTuple):
     model: str = ""
     tenant: str = ""
     group: str = ""
+    hostname: str = ""
 
 
-@dataclass(slots=True)
-class UsageSums:
+class UsageSums(NamedTuple):
     """The totals of one row.
 
     Attributes:
         cached: the cached input tokens, which are included in `input`.
         estimated: calls whose cost is an estimate because the host reported no usage.
         cost: in 1/`COST_SCALE` of the currency unit.
-        denied: see `TrafficCounts.denied`. It is not a sum, so reports omit it.
+        bytes_received, bytes_sent: the body bytes from and to clients.
+        denied: the units of the largest call that a daily or monthly budget rejected. It is not a
+            sum, so reports omit it.
     """
 
     calls: int = 0
@@ -66,150 +67,51 @@ class UsageSums:
     output: int = 0
     estimated: int = 0
     cost: int = 0
+    bytes_received: int = 0
+    bytes_sent: int = 0
     denied: int = 0
 
-    def add(self, numbers: Iterable[int]) -> None:
-        """Add numbers in the order of the attributes, ignoring `denied`."""
-        for name, number in zip(NUMBERS, numbers, strict=False):
-            setattr(self, name, getattr(self, name) + number)
 
-    @property
-    def numbers(self) -> list[int]:
-        """The numbers in the order of the attributes."""
-        return [getattr(self, name) for name in NUMBERS]
+NUMBERS: Final = tuple(name for name in UsageSums._fields if name != "denied")
+"""The fields that reports sum."""
+Row = tuple[UsageKey, Sequence[int]]
+"""A key, and numbers in the order of `UsageSums`."""
 
 
-NUMBERS: Final = tuple(field.name for field in fields(UsageSums) if field.name != "denied")
+def write_document(rows: Iterable[Row]) -> bytes:
+    """Encode rows as a document.
 
-
-class _Day:
-    """The rows of one day, shared among tenants."""
-
-    def __init__(self) -> None:
-        self.rows: dict[UsageKey, UsageSums] = {}
-        self._pairs: set[UsageKey] = set()
-        self._callers = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
-        self._apps = TableQuota(MAX_ROWS, _GUARANTEED_ROWS)
-        self._models = TableQuota(2 * MAX_ROWS, 2 * _GUARANTEED_ROWS)
-
-    def row(self, key: UsageKey) -> UsageSums:
-        """Return the row for a key, or an aggregated `(other)` row if a quota is exceeded.
-
-        Models have a separate quota, so that a flood of model names cannot displace a caller's row.
-        """
-        if key not in self.rows:
-            key = self._pair(key)._replace(model=key.model)
-        if key not in self.rows and key.model not in ("", OTHER):
-            if self._models.available(key.tenant):
-                self._models.add(key.tenant)
-            else:
-                key = key._replace(model=OTHER)
-        return self.rows.setdefault(key, UsageSums())
-
-    def _pair(self, key: UsageKey) -> UsageKey:
-        """Return the (app, caller) key to count under, aggregated if a quota is exceeded."""
-        tenant = key.tenant
-        for caller, quota in ((key.caller, self._callers), (OTHER, self._apps)):
-            pair = UsageKey(key.app_id, caller, tenant=tenant, group=key.group)
-            if pair not in self._pairs and quota.available(tenant):
-                quota.add(tenant)
-                self._pairs.add(pair)
-            if pair in self._pairs:
-                return pair
-        caller = f"(tenant {tenant})" if tenant else OTHER
-        return UsageKey(OTHER, caller, tenant=tenant, group=key.group)
-
-
-class UsageBook:
-    """In-memory usage for the days that are not yet stored, and for the current day.
-
-    Attributes:
-        changed: the days that have unsaved totals.
+    Hostnames and bytes are in a separate list, `traffic`, because 0.1.0 rejects longer rows.
     """
-
-    def __init__(self) -> None:
-        self.changed: set[str] = set()
-        self._days: dict[str, _Day] = {}
-
-    def add(
-        self,
-        day: str,
-        calls: Mapping[CallKey, Sequence[int]],
-        tenants: Mapping[str, str] | None = None,
-        groups: Mapping[str, str] | None = None,
-        denied: Mapping[tuple[str, str], int] | None = None,
-    ) -> None:
-        """Add one reporting period's counts to a day.
-
-        Args:
-            tenants: the tenant of each app.
-            groups: the budget group of each caller that has one.
-            denied: see `TrafficCounts`.
-        """
-        if not calls:
-            return
-        if day not in self._days and len(self._days) >= MAX_DAYS:
-            oldest = min(self._days)
-            del self._days[oldest]
-            self.changed.discard(oldest)
-        rows = self._days.setdefault(day, _Day())
-        for (app_id, caller, _, refused, model), numbers in calls.items():
-            tenant = tenants.get(app_id, "") if tenants else ""
-            group = groups.get(caller, "") if groups else ""
-            requests, *others = numbers
-            counts = (0, requests) if refused else (requests, 0)
-            sums = rows.row(UsageKey(app_id, caller, model, tenant, group))
-            sums.add((*counts, *others))
-            if denied:
-                sums.denied = max(sums.denied, denied.get((app_id, caller), 0))
-        self.changed.add(day)
-
-    def rows(self, day: str) -> Mapping[UsageKey, UsageSums]:
-        """Return the sums of a day."""
-        return self._days[day].rows if day in self._days else {}
-
-    def documents(self, day: str) -> list[bytes]:
-        """Return the sums of a day as JSON, in documents of limited size."""
-        documents: list[bytes] = []
-        rows: list[str] = []
-        size = 0
-        for key, sums in self.rows(day).items():
-            row = _row(key, [*sums.numbers, sums.denied] if sums.denied else sums.numbers)
-            if size + len(row) > MAX_DOCUMENT_BYTES:
-                documents.append(_document(rows))
-                rows = []
-                size = 0
-            rows.append(row)
-            size += len(row) + 1
-        return [*documents, _document(rows)] if rows else documents
-
-    def forget(self, today: str) -> None:
-        """Drop the days before `today` that have already been stored."""
-        for day in [day for day in self._days if day < today and day not in self.changed]:
-            del self._days[day]
+    entries = []
+    traffic = []
+    for key, numbers in rows:
+        sums = UsageSums(*numbers)
+        denied = [sums.denied] if sums.denied else []
+        labels = (key.app_id, key.caller, key.model, key.tenant, key.group)
+        entries.append([*labels, *sums[:_ROW_NUMBERS], *denied])
+        traffic.append([key.hostname, sums.bytes_received, sums.bytes_sent])
+    return _json({"v": 1, "rows": entries, "traffic": traffic})
 
 
-def _row(key: UsageKey, numbers: Sequence[int]) -> str:
-    return json.dumps([*key, *numbers], separators=(",", ":"))
-
-
-def _document(rows: Iterable[str]) -> bytes:
-    return f'{{"v":1,"rows":[{",".join(rows)}]}}'.encode()
-
-
-def read_document(document: bytes) -> Iterator[tuple[UsageKey, list[int]]]:
+def read_document(document: bytes) -> Iterator[tuple[UsageKey, UsageSums]]:
     """Yield the rows of a usage document. Raises ValueError if its format is unsupported."""
     data = parse_object(document)
     rows = data.get("rows")
     if data.get("v") != 1 or not isinstance(rows, list):
         raise ValueError("unsupported usage document version")
-    for row in rows:
-        match row:
-            case [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers] if len(
-                numbers
-            ) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
-                key = UsageKey(app_id, caller, model, tenant, group)
-                yield key, [int(number) for number in numbers]
+    traffic = data.get("traffic", [["", 0, 0]] * len(rows))
+    if not isinstance(traffic, list) or len(traffic) != len(rows):
+        raise ValueError("invalid row format")
+    for entries in zip(rows, traffic, strict=True):
+        match entries:
+            case (
+                [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers],
+                [str(hostname), received, sent],
+            ) if len(numbers) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
+                numbers[_ROW_NUMBERS:_ROW_NUMBERS] = received, sent
+                key = UsageKey(app_id, caller, model, tenant, group, hostname)
+                yield key, UsageSums(*map(int, numbers))
             case _:
                 raise ValueError("invalid row format")
 
@@ -220,108 +122,87 @@ def filter_document(document: bytes, include: Callable[[UsageKey], bool]) -> byt
     The result is always readable, so that one bad document cannot break everyone's reports.
     """
     try:
-        entries = list(read_document(document))
+        rows = list(read_document(document))
     except (OverflowError, TypeError):
         raise ValueError("invalid row format") from None
-    rows = []
-    for key, numbers in entries:
-        if not all(0 <= number < _MAX_NUMBER for number in numbers):
+    for key, sums in rows:
+        if not all(0 <= number < _MAX_NUMBER for number in sums):
             raise ValueError("a number is out of range")
         if max(map(len, key)) > _MAX_NAME_LENGTH:
             raise ValueError("a name is too long")
-        if include(key):
-            rows.append(_row(key, numbers))
-    if sum(map(len, rows)) > MAX_DOCUMENT_BYTES:
+    included = [row for row in rows if include(row[0])]
+    content = write_document(included)
+    if len(content) > MAX_DOCUMENT_BYTES and not any(key.hostname for key, _ in included):
+        # The sender filled the document without `traffic`, so there is no room to add it.
+        content = _json({"v": 1, "rows": json.loads(content)["rows"]})
+    if len(content) > MAX_DOCUMENT_BYTES + len(write_document(())):
         raise ValueError(f"larger than {MAX_DOCUMENT_BYTES} bytes")
-    return _document(rows)
+    return content
 
 
-DIMENSIONS: Final = {
-    "day": "day",
-    "tenant": "tenant",
-    "app": "app_id",
-    "caller": "caller",
-    "model": "model",
-}
-"""Maps each `group_by` dimension to its column name."""
-_FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d\uff20])""")
-"""The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
-
-Cell = str | int | Decimal
-
-
-def read_group_by(text: str) -> tuple[str, ...]:
-    """Parse a comma-separated list of dimensions. An empty text means all. Raises ValueError."""
-    names = tuple(text.split(",")) if text else tuple(DIMENSIONS)
-    if not {*names} <= DIMENSIONS.keys() or len({*names}) < len(names):
-        raise ValueError(f"must list one or more of {', '.join(DIMENSIONS)}, such as model,caller")
-    return names
-
-
-class UsageReport:
-    """Sums of usage, grouped by some of the `DIMENSIONS`.
+@dataclass(frozen=True, slots=True)
+class UsageTable:
+    """Rows by column.
 
     Attributes:
-        columns: the names of the cells of each row.
-        complete: False if there were more than `max_rows` groups, and later ones are missing.
-        total: the sum of all usage that was added, including that of missing groups.
+        columns: the fields of `UsageKey` and `NUMBERS`. A column whose cells are all equal is a
+            single value, and is omitted if that value is empty or 0.
     """
 
-    def __init__(self, group_by: Sequence[str], max_rows: int) -> None:
-        self.columns = (*(DIMENSIONS[name] for name in group_by), *NUMBERS)
-        self.complete = True
-        self.total = UsageSums()
-        self._positions = [[*DIMENSIONS].index(name) for name in group_by]
-        self._max_rows = max_rows
-        self._groups: dict[tuple[str, ...], UsageSums] = {}
+    length: int
+    columns: dict[str, Any]
 
-    def add(self, day: str, key: UsageKey, sums: UsageSums) -> None:
-        """Add one stored row."""
-        values = (day, key.tenant, key.app_id, key.caller, key.model)
-        group = tuple(values[position] for position in self._positions)
-        numbers = sums.numbers
-        self.total.add(numbers)
-        if group in self._groups or len(self._groups) < self._max_rows:
-            self._groups.setdefault(group, UsageSums()).add(numbers)
-        else:
-            self.complete = False
+    @classmethod
+    def of(cls, rows: Sequence[Row]) -> Self:
+        """Return the table of some rows."""
+        labels = zip(UsageKey._fields, zip(*(key for key, _ in rows), strict=True), strict=False)
+        sums = zip(NUMBERS, zip(*(numbers for _, numbers in rows), strict=True), strict=False)
+        columns: dict[str, Any] = {}
+        for name, cells in (*labels, *sums):
+            if cells.count(cells[0]) < len(cells):
+                columns[name] = list(cells)
+            elif cells[0]:
+                columns[name] = cells[0]
+        return cls(len(rows), columns)
 
-    def rows(self) -> Iterator[dict[str, Cell]]:
-        """Yield the groups in sorted order."""
-        for group in sorted(self._groups):
-            labels: dict[str, Cell] = dict(zip(self.columns, group, strict=False))
-            yield labels | amounts(self._groups[group])
+    @classmethod
+    def decode(cls, content: bytes) -> Self:
+        """Parse the result of `encode`. Raises ValueError."""
+        try:
+            data = json.loads(zlib.decompress(content))
+        except zlib.error as error:
+            raise ValueError(f"invalid usage table: {error}") from None
+        match data:
+            case {"v": version, "length": int(length), "columns": dict(columns)} if (
+                version == _TABLE_VERSION
+            ):
+                return cls(length, columns)
+        raise ValueError("unsupported usage table version")
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        data = {"v": _TABLE_VERSION, "length": self.length, "columns": self.columns}
+        return zlib.compress(_json(data))
+
+    def labels(self, name: str) -> list[str]:
+        """Return the cells of a field of `UsageKey`."""
+        cells = self.columns.get(name, "")
+        return cells if isinstance(cells, list) else [cells] * self.length
+
+    def numbers(self, name: str) -> list[int]:
+        """Return the cells of a field in `NUMBERS`."""
+        cells = self.columns.get(name, 0)
+        return cells if isinstance(cells, list) else [cells] * self.length
+
+    def where(self, name: str, is_wanted: Callable[[str], bool]) -> "UsageTable":
+        """Return the rows whose label in a column is wanted."""
+        kept = [index for index, label in enumerate(self.labels(name)) if is_wanted(label)]
+        columns = {
+            column: [cells[index] for index in kept] if isinstance(cells, list) else cells
+            for column, cells in self.columns.items()
+        }
+        return UsageTable(len(kept), columns)
 
 
-def amounts(sums: UsageSums) -> dict[str, Cell]:
-    """Return the sums by name, with the cost in currency units."""
-    numbers: dict[str, Cell] = dict(zip(NUMBERS, sums.numbers, strict=True))
-    numbers["cost"] = Decimal(sums.cost) / COST_SCALE
-    return numbers
-
-
-def json_row(row: Mapping[str, Cell]) -> dict[str, str | float]:
-    """Return a row with values that JSON can hold."""
-    return {name: float(cell) if isinstance(cell, Decimal) else cell for name, cell in row.items()}
-
-
-def csv_line(cells: Iterable[Cell]) -> str:
-    """Return one CSV record (RFC 4180) in which no cell is a spreadsheet formula.
-
-    Callers choose their token subjects and model names, so text that would start a formula gets
-    a leading apostrophe, as OWASP recommends.
-    """
-    return ",".join(map(_csv_cell, cells)) + "\r\n"
-
-
-def _csv_cell(cell: Cell) -> str:
-    if isinstance(cell, Decimal):
-        return f"{cell:f}"
-    if isinstance(cell, int):
-        return str(cell)
-    if not cell.isprintable():
-        cell = "".join(char if char.isprintable() else "?" for char in cell)
-    cell = _FORMULA.sub("'", cell)
-    if "," in cell or '"' in cell:
-        return '"' + cell.replace('"', '""') + '"'
-    return cell
+def _json(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()

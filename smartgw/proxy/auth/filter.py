@@ -404,11 +404,31 @@ class Authenticator:
             return self._record_result(exchange, self._check_forwarded_caller(exchange, access))
         if access is None or not access.checks_credentials:
             if not requires_caller(exchange.routed) and not _has_key_for_sign_in(exchange):
-                self._strip_api_keys(exchange)
+                self._identify_optional_key(exchange)
                 return None
             access = _ANY_CREDENTIAL
         result = self.identify(exchange, access, self._callback)
         return result if isinstance(result, FilterAction) else self._record_result(exchange, result)
+
+    def _identify_optional_key(self, exchange: Exchange) -> None:
+        """Identify the caller of a public app by its API key, so that the key's budgets apply.
+
+        The app needs no key, so a key that does not allow the request is only removed.
+        """
+        request = exchange.request
+        if not _presents_key(request):
+            return
+        presented = extract_credential(request.lines, keys_only=True)
+        key = presented.credential
+        if self.stale is None and presented.valid and key is not None and key.startswith(_PREFIX):
+            if self._identify_by_key(exchange, _ANY_CREDENTIAL, key, optional=True) is None:
+                if presented.subprotocol:
+                    exchange.subprotocol = SUBPROTOCOL + key
+                self.watch.add(exchange)
+            else:
+                exchange.consumer = None
+                exchange.credential = None
+        self._strip_api_keys(exchange)
 
     def strip_credentials(self, exchange: Exchange) -> None:
         """Strip any remaining credentials from a request bound for a tenant's app."""
@@ -532,8 +552,13 @@ class Authenticator:
         credential = presented.cookie if presented.credential is None else presented.credential
         is_anonymous = credential is None and not key_id
         if access is None or is_anonymous or not presented.valid or self.stale is not None:
-            # The real check has no credential to verify in these cases.
+            # The real check needs no credential in these cases, and must not verify a secret.
+            if access is None:
+                self._strip_api_keys(exchange)
             reason = self.authenticate(exchange, config)
+            may_use_key = access is None and key_id and self.stale is None
+            if may_use_key and self._predict_key(exchange, _ANY_CREDENTIAL, key_id) is not None:
+                exchange.consumer = None
             return CallerRefusal(reason, exchange.detail) if isinstance(reason, Reason) else None
         exchange.request = headers.with_lines(exchange.request, presented.lines)
         if credential is None:

@@ -39,6 +39,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_cluster_identity
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding
+from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw.transport import peer_tls
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
@@ -383,6 +384,12 @@ class LocalDataPlane:
         await self.proxy.filters.callers.stop()
         await self.proxy.limits.selector.stop()
         await self.log.stop()
+
+    def take_traffic(self) -> TrafficCounts:
+        """Return the counts and the usage since the last call."""
+        traffic = self.log.take_traffic()
+        traffic.usage = self.proxy.usage.take(self.proxy.targets.snapshot)
+        return traffic
 
     def faults(self) -> Iterator[Finding]:
         """Yield the problems reported by the extensions."""

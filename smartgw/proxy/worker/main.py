@@ -200,7 +200,7 @@ class Worker:
         self._reported_filling = plane.routes.table.filling
         report = WorkerReport(
             counters=export_counters(plane.counters),
-            traffic=plane.log.take_traffic(),
+            traffic=plane.take_traffic(),
             connections=plane.listeners.server.accepted,
             log_written=plane.log.written,
             log_dropped=plane.log.dropped,

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from smartgw.base.errors import Reason
 
 _VALUE = re.compile(
-    rb"(?:(?:failed=([a-z_]{1,40}); sent=(none|partial|full)(; restarting)?|(declined))(?:; |\Z))?"
-    rb"(?:directory=([0-9a-f]{16}|none))?"
+    rb"(?:(?:failed=([a-z_]{1,40}); sent=(none|partial|full)(; restarting)?|(declined|rejected))"
+    rb"(?:; |\Z))?(?:directory=([0-9a-f]{16}|none))?"
 )
 _FAILURE = (502, 503, 504)
 """Gateway error statuses that mean this cluster could not serve the request."""
@@ -30,6 +30,7 @@ class ForwardStatus:
         other_directory: the gateway's directory has a different hash than the sender's.
         declined: a model server declined the call at no cost, so it may go elsewhere.
         restarting: the gateway expects a host back soon, so the request may return to wait for it.
+        rejected: the response is the gateway's own 4xx to a request that no host has received.
     """
 
     failed: Reason | None
@@ -37,6 +38,7 @@ class ForwardStatus:
     other_directory: bool
     declined: bool = False
     restarting: bool = False
+    rejected: bool = False
 
 
 NO_FORWARD_STATUS = ForwardStatus(failed=None, sent=b"", other_directory=False)
@@ -67,6 +69,8 @@ def line(
             parts.append(b"restarting")
     elif declined and reason is None:
         parts.append(b"declined")
+    elif reason is not None and 400 <= status < 500 and sent == b"none":
+        parts.append(b"rejected")
     if other_directory is not None:
         parts.append(b"directory=" + other_directory.encode())
     return b"x-smartgw-answer: " + b"; ".join(parts) if parts else None
@@ -82,7 +86,7 @@ def parse(value: bytes | None, status: int) -> ForwardStatus:
     match = None if value is None else _VALUE.fullmatch(value)
     if match is None:
         return NO_FORWARD_STATUS
-    name, sent, restarting, declined, directory_hash = match.groups()
+    name, sent, restarting, verdict, directory_hash = match.groups()
     failed = None
     if name is not None:
         try:
@@ -93,6 +97,7 @@ def parse(value: bytes | None, status: int) -> ForwardStatus:
         failed,
         sent or b"",
         other_directory=directory_hash is not None,
-        declined=declined is not None,
+        declined=verdict == b"declined",
+        rejected=verdict == b"rejected",
         restarting=restarting is not None,
     )

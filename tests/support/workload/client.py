@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,10 +34,34 @@ _IDLE_SECONDS = 15
 """An older idle connection is not reused, because its server may have lost power meanwhile."""
 _UNACKNOWLEDGED_MS = 10_000
 """When to give up a silent HTTP/2 connection. Browsers use pings for the same purpose."""
+_DELIVERY_SECONDS = 1
+"""A request whose connection stays open for this long has reached the server."""
 _READ_BYTES = 64 * 1024
 _TCP_ESTABLISHED = b"\x01"
 _FRAME_HEADER_BYTES = 9
 _GOAWAY = 7
+
+
+@dataclass
+class Totals:
+    """What clients have sent and read.
+
+    Attributes:
+        requests: The requests that the server has seen.
+        lost: The requests whose connection ended right away, which it may not have seen.
+        uploaded, downloaded: Bytes of bodies and WebSocket frames.
+    """
+
+    requests: int = 0
+    lost: int = 0
+    uploaded: int = 0
+    downloaded: int = 0
+
+    def add(self, exchange: "Exchange") -> None:
+        self.lost += exchange.is_lost
+        self.requests += not exchange.is_lost
+        self.uploaded += exchange.uploaded
+        self.downloaded += exchange.downloaded
 
 
 class Exchange(ABC):
@@ -44,7 +69,14 @@ class Exchange(ABC):
 
     def __init__(self) -> None:
         self.status = 0
+        self.is_lost = False
+        self.uploaded = 0
+        self.downloaded = 0
         self.headers: dict[str, str] = {}
+        self._started = time.monotonic()
+
+    def _lose_connection(self) -> None:
+        self.is_lost = time.monotonic() - self._started < _DELIVERY_SECONDS
 
     @property
     def ok(self) -> bool:
@@ -93,6 +125,7 @@ class _Http1Exchange(Exchange):
             self._write(h11.EndOfMessage())
 
     async def send(self, data: bytes, *, last: bool = False) -> None:
+        self.uploaded += len(data)
         if self.status == 101:
             self._writer.write(data)
             return
@@ -101,16 +134,23 @@ class _Http1Exchange(Exchange):
             self._write(h11.EndOfMessage())
 
     async def read_headers(self) -> None:
-        event = await self._next_event()
+        try:
+            event = await self._next_event()
+        except OSError:
+            self._lose_connection()
+            raise
         assert isinstance(event, h11.Response | h11.InformationalResponse)
         self.status = event.status_code
         self.headers = {name.decode(): value.decode() for name, value in event.headers}
 
     async def read(self) -> bytes:
         if self.status == 101:
-            return await self._reader.read(_READ_BYTES)
-        event = await self._next_event()
-        return bytes(event.data) if isinstance(event, h11.Data) else b""
+            data = await self._reader.read(_READ_BYTES)
+        else:
+            event = await self._next_event()
+            data = bytes(event.data) if isinstance(event, h11.Data) else b""
+        self.downloaded += len(data)
+        return data
 
     def is_cut_off(self) -> bool:
         if not _is_established(self._writer):
@@ -162,6 +202,8 @@ class _Http2Exchange(Exchange):
 
     def fail(self, error: OSError) -> None:
         self._failed = True
+        if not self.status and self.events.empty():
+            self._lose_connection()
         self.events.put_nowait(error)
 
     async def send(self, data: bytes, *, last: bool = False) -> None:
@@ -173,6 +215,7 @@ class _Http2Exchange(Exchange):
                 continue
             state.send_data(self._id, data[:size], end_stream=last and len(data) <= size)
             self._connection.flush()
+            self.uploaded += min(size, len(data))
             data = data[size:]
 
     async def read_headers(self) -> None:
@@ -189,6 +232,7 @@ class _Http2Exchange(Exchange):
             state = self._connection.state
             state.increment_flow_control_window(event.flow_controlled_length, self._id)
             self._connection.flush()
+        self.downloaded += len(event.data)
         return event.data
 
     def is_cut_off(self) -> bool:
@@ -322,6 +366,7 @@ class Client:
         tls: False for plain HTTP, True for TLS without verification, or the CA file to trust.
         connect_timeout: Seconds for connecting, including the TLS handshake.
         source: The local IP address to connect from.
+        totals: Where to count the requests.
     """
 
     def __init__(
@@ -332,7 +377,9 @@ class Client:
         tls: bool | Path = False,
         connect_timeout: float = 50,
         source: str | None = None,
+        totals: Totals | None = None,
     ) -> None:
+        self._totals = totals or Totals()
         self.protocol = protocol
         self._hostname = hostname
         self._connect_timeout = connect_timeout
@@ -367,7 +414,10 @@ class Client:
             all_headers["sec-websocket-version"] = "13"
         open_exchange = self._open_http2 if self.protocol == HTTP2 else self._open_http1
         async with open_exchange(address, method, path, all_headers) as exchange:
-            yield exchange
+            try:
+                yield exchange
+            finally:
+                self._totals.add(exchange)
 
     @asynccontextmanager
     async def request(

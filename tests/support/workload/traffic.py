@@ -26,7 +26,7 @@ from tests.support.gateway import wait_until
 from tests.support.networks import Machine
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.workload.app import PREFIX
-from tests.support.workload.client import CLIENT_ERRORS, PROTOCOLS, Address, Client
+from tests.support.workload.client import CLIENT_ERRORS, PROTOCOLS, Address, Client, Totals
 from tests.support.workload.unruly import KINDS, Tally, Visitor
 
 WRITE_BODY = b"an order"
@@ -78,6 +78,7 @@ class Workload:
     Attributes:
         results: All ordinary requests, in the order in which they started.
         tallies: What the unruly visitors achieved, by kind and protocol.
+        totals: The requests and bytes of all clients, counted when each request ends.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class Workload:
     ) -> None:
         self.results: list[Result] = []
         self.tallies = {key: Tally() for key in itertools.product(kinds, PROTOCOLS)}
+        self.totals = Totals()
         self._hostname = hostname
         self._addresses = addresses if callable(addresses) else lambda: addresses
         self._tls = tls
@@ -177,7 +179,7 @@ class Workload:
         kinds = [kind for kind, used in self.tallies if used == protocol]
         running: dict[tuple[str, Address], asyncio.Task[None]] = {}
         seeds = Random(f"{self._seed} {protocol}")
-        client = Client(self._hostname, protocol, tls=self._tls)
+        client = Client(self._hostname, protocol, tls=self._tls, totals=self.totals)
         async with aclosing(client), asyncio.TaskGroup() as tasks:
             while not self._stopping.is_set():
                 for key in itertools.product(kinds, self._addresses()):
@@ -194,7 +196,7 @@ class Workload:
         await visitor.run(lambda: address in self._addresses() and not self._stopping.is_set())
 
     async def _run_ordinary(self, protocol: str) -> None:
-        client = Client(self._hostname, protocol, tls=self._tls)
+        client = Client(self._hostname, protocol, tls=self._tls, totals=self.totals)
         # The protocols take turns, so that the requests are evenly spaced.
         offset = PROTOCOLS.index(protocol)
         start = time.monotonic()

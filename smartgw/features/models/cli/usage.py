@@ -1,4 +1,4 @@
-"""`smartgw usage`: reports usage by day, app, caller and model."""
+"""`smartgw usage`: reports usage by day, tenant, app, hostname, caller and model."""
 
 import argparse
 import sys
@@ -14,19 +14,28 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.resource import query_parameters
 
 EXAMPLES = """\
-Budgets are measured in units, which are requests or model tokens. Totals cover all clusters. Costs
-are based on the prices set with `smartgw models set --price`. A tenant's token shows only that
-tenant's usage.
+Totals cover every app in all clusters. RECEIVED and SENT are the bytes from and to clients, which
+--csv and --json give exactly. Budgets are measured in units, which are requests or model tokens,
+and LEFT is what a caller has left now. Costs are based on the prices set with
+`smartgw models set --price`. A tenant's token shows only that tenant's usage.
 
 examples:
   smartgw usage
+  smartgw usage --by tenant,app,hostname
   smartgw usage --by model,caller
   smartgw usage --app chat --from 2027-01-01 --to 2027-01-31 --csv
 """
 
 
 _CSV = "text/csv; charset=utf-8"
-_HEADINGS = {"app_id": "APP", "refusals": "REFUSED"}
+_HEADINGS = {
+    "app_id": "APP",
+    "refusals": "REFUSED",
+    "bytes_received": "RECEIVED",
+    "bytes_sent": "SENT",
+    "budget_remaining": "LEFT",
+}
+_HIDDEN_IF_UNUSED = ("refusals", "units", "input", "output", "estimated", "cost")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -41,20 +50,18 @@ def run(args: argparse.Namespace) -> int:
         sys.stdout.write(api.get(f"{path}&format=csv", headers={"Accept": _CSV}).decode())
         return 0
     report = api.get(path)
-    if not args.json and _is_used(report["usage"], "caller"):
-        keys = api.visible_items(KEYS.path, KEYS.key)
-        names = {key["id"]: key["labels"].get("name") for key in keys}
-        for row in report["usage"]:
-            if name := names.get(row["caller"]):
-                row["caller"] = f"{name} ({row['caller']})"
     return print_result(args, report, _table(report, grouped=bool(args.group_by)))
 
 
 def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
     """Format the report as a table, omitting columns that carry no information."""
-    rows = report["usage"]
-    hidden = {name for name in ("refusals", "estimated", "cost") if not _is_used(rows, name)}
-    hidden.add("cached")  # to fit 80 columns; CSV and JSON have it
+    rows = [_with_caller_name(row) for row in report["usage"]]
+    hidden = {name for name in _HIDDEN_IF_UNUSED if not _is_used(rows, name)}
+    hidden |= {"cached", "caller_name"}  # CSV and JSON have them
+    if all(row.get("budget_remaining") is None for row in rows):
+        hidden.add("budget_remaining")
+    if not grouped and all(row["caller"] == "(anonymous)" for row in rows):
+        hidden.add("caller")
     if not grouped and not _is_used(rows, "model"):
         hidden.add("model")
     if not grouped and len({row.get("tenant") for row in rows} - {""}) <= 1:
@@ -69,6 +76,20 @@ def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
         yield "some rows are missing; add a filter, choose fewer days or use --csv"
 
 
+def _with_caller_name(row: dict[str, Any]) -> dict[str, Any]:
+    name = row.get("caller_name")
+    return {**row, "caller": f"{name} ({row['caller']})"} if name else row
+
+
+def _size(size: float) -> str:
+    """Format bytes in decimal units, as bandwidth is usually billed."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if size < 999.5:
+            return f"{size:.3g} {unit}"
+        size /= 1000
+    return f"{size:,.2f} TB"
+
+
 def _is_used(rows: list[dict[str, Any]], column: str) -> bool:
     return any(row.get(column) for row in rows)
 
@@ -78,12 +99,15 @@ def _cell(column: str, value: str | float | None) -> str:
         return ""
     if isinstance(value, str):
         return value or "-"
+    if column.startswith("bytes_"):
+        return _size(value)
     return f"{value:,.6f}" if column == "cost" else f"{value:,}"
 
 
 _FILTERS = (
     argument("--app", help="filter by app"),
     argument("--caller", type=key_id, help="filter by caller, such as an API key's name or ID"),
+    argument("--hostname", help="filter by hostname or wildcard"),
     argument("--model", help="filter by model"),
     argument("--tenant", help="filter by tenant"),
     argument("--from", metavar="DAY", help="first day, as YYYY-MM-DD (default: a week ago)"),
@@ -92,7 +116,8 @@ _FILTERS = (
         "--by",
         dest="group_by",
         metavar="FIELDS",
-        help="fields to group by (default: day,tenant,app,caller,model)",
+        help="fields to group by: day, tenant, app, hostname, caller or model (default: all except "
+        "hostname)",
     ),
 )
 _AS_CSV = argument("--csv", action="store_true", help="print CSV instead of text")

@@ -68,12 +68,17 @@ async def test_the_operator_groups_and_exports_usage(
 ) -> None:
     async with open_dashboard(chromium, platform.gateway, route="usage") as dashboard:
         await dashboard.wait_text("rival-model")
-        assert (await dashboard.page.evaluate(TABLE_ROWS))[0] == ["large", "3", "0", "6", "9"]
+        busiest, *_ = await dashboard.page.evaluate(TABLE_ROWS)
+        name, calls, rejected, sent, received, *tokens = busiest
+        assert [name, calls, rejected, *tokens] == ["large", "3", "0", "6", "9"]
+        assert (sent[-1], received) == ("B", "201 B")
         await assert_accessible_everywhere(dashboard)
         await dashboard.click("Tokens")
         await dashboard.wait_text("Tokens per day")
         await dashboard.click("30 days")
         await dashboard.page.wait_for("document.querySelectorAll('.daily-bars li').length === 30")
+        await dashboard.click("By hostname")
+        await dashboard.wait_text(f"chat.{BASE_DOMAIN}", "main table")
         await dashboard.click("By tenant")
         await dashboard.wait_text("acme", "main table")
         assert [row[:2] for row in await dashboard.page.evaluate(TABLE_ROWS)] == [
@@ -106,6 +111,26 @@ async def test_a_tenant_sees_only_its_own_usage_and_quotas(
         await dashboard.wait_text("2 of 1,000")
         assert not await dashboard.can_click("Edit Apps")
         await dashboard.assert_never_received("rival")
+
+
+async def test_a_key_is_shown_with_its_name_and_remaining_budget(
+    platform: Platform, chromium: Chromium
+) -> None:
+    platform.call_ok("PUT", "apps/site", {})
+    fields = {"apps": ["site"], "budget": {"day": 2}, "labels": {"name": "alice"}}
+    header = f"X-Api-Key: {platform.call_ok('POST', 'keys?wait=30', fields)['key']}"
+    platform.cluster.host(app="site")
+    responses = [platform.gateway.request(f"site.{BASE_DOMAIN}", "/", "GET", header) for _ in "123"]
+    assert [response.status for response in responses] == [200, 200, 429]
+    wait_until(lambda: platform.call_ok("GET", "budgets?app=site")["budgets"])
+    route = "apps/site/usage?by=caller&match=alice"
+    async with open_dashboard(chromium, platform.gateway, route=route) as dashboard:
+        await dashboard.wait_text("alice", "main table")
+        (row,) = await dashboard.page.evaluate(TABLE_ROWS)
+        assert [*row[1:3], row[-1]] == ["2", "1", "0"]
+        await dashboard.go("keys")
+        await dashboard.wait_text("Budget exhausted")
+        await dashboard.wait_text("0 left today")
 
 
 async def test_the_operator_changes_a_quota(platform: Platform, chromium: Chromium) -> None:

@@ -129,8 +129,8 @@ def test_the_next_owner_of_an_app_does_not_get_its_usage(site: Site) -> None:
 def test_the_command_prints_a_table_and_csv(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     assert site.run("usage", "--app", "acme", "--by", "model") == 0
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert lines[0] == ["MODEL", "CALLS", "REFUSED", "UNITS", "INPUT", "OUTPUT", "COST"]
-    assert lines[-1] == ["total", "24", "60", "120", "48", "72", "0.000180"]
+    assert " ".join(lines[0]) == "MODEL CALLS REFUSED UNITS INPUT OUTPUT COST RECEIVED SENT"
+    assert lines[-1][:7] == ["total", "24", "60", "120", "48", "72", "0.000180"]
     assert site.run("usage", "--app", "acme", "--by", "model", "--csv") == 0
     rows = csv.DictReader(capsys.readouterr().out.splitlines())
     costs = {row["model"]: row["cost"] for row in rows}
@@ -144,6 +144,9 @@ def test_keys_are_shown_and_selected_by_name(
     capsys.readouterr()
     assert site.run("usage", "--caller", "alice", "--by", "caller") == 0
     assert f"alice ({site.key_id})" in capsys.readouterr().out
+    assert site.run("usage", "--app", "acme", "--by", "hostname,caller", "--csv") == 0
+    (row,) = csv.DictReader(capsys.readouterr().out.splitlines())
+    assert (row["hostname"], row["caller_name"]) == (f"acme.{BASE_DOMAIN}", "alice")
 
 
 def test_a_deployment_has_its_own_price(site: Site, capsys: pytest.CaptureFixture[str]) -> None:

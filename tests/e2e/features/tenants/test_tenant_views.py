@@ -400,7 +400,7 @@ def test_renewals_are_limited_and_stop_with_a_suspension(world: World) -> None:
         ("explain shop", "app shop, active"),
         ("explain shop-down", "No healthy host is available"),
         ("status", "shop-down is down"),
-        ("usage", "no usage recorded"),
+        ("usage", "shop-down"),
         ("apps", "shop-down"),
         ("hosts", "healthy"),
         ("apps show shop", "REQUESTS"),

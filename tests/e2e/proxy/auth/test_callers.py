@@ -177,13 +177,13 @@ def test_a_cdn_cannot_share_the_response_to_a_credential(
 def test_public_app_receives_its_own_credentials(cluster: Cluster, gateway: Gateway) -> None:
     """An app's own credentials are forwarded, but gateway API keys never are."""
     host = cluster.host()
-    _, key = make_key(gateway, host.app)
+    key_id, key = make_key(gateway, host.app)
     fields = received_headers(
         send_request(gateway, host, "Authorization: Basic abc", f"X_Api_Key: {key}")
     )
     assert fields["authorization"] == "Basic abc"
     assert "x_api_key" not in fields
-    assert "x-smartgw-caller" not in fields
+    assert fields["x-smartgw-caller"] == f'key;id="{key_id}"'
 
 
 def test_rotated_key_accepts_both_secrets_during_overlap(

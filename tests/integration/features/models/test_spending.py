@@ -4,32 +4,31 @@ from datetime import date
 
 import pytest
 
-from smartgw.features.models import service, spending, usage
+from smartgw.features.models import service, spending, usage_book
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.service import UsageLedger
 from smartgw.features.models.spending import MonthSums, SpendingTracker
-from smartgw.features.models.usage import UsageBook
+from smartgw.features.models.usage import UsageKey
 from smartgw.proxy.limits.window import EPOCH
 from smartgw.settings.gateway import Settings
-from smartgw.telemetry.traffic_counts import ANONYMOUS, CallKey
+from smartgw.telemetry.traffic_counts import ANONYMOUS, MeteredUsage
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import Nats
+from tests.support.usage import book_of, documents_of, metered
 
 FIRST = date(2027, 1, 1)
 DAY = (FIRST - EPOCH).days
-TENANTS = {"chat": "acme"}
 ANN = Spender("acme", "chat", "ann")
 TEAM = Spender("acme", group="team")
 
 
-def calls(units: int, *callers: str) -> dict[CallKey, list[int]]:
-    return {("chat", caller, 200, False, "m"): [1, units, 0, 0, 0, 0, 0] for caller in callers}
+def calls(units: int, *callers: str, group: str = "") -> list[MeteredUsage]:
+    keys = [UsageKey("chat", caller, "m", "acme", group) for caller in callers]
+    return [metered(key, calls=1, units=units) for key in keys]
 
 
 def document(units: int, *callers: str, group: str = "") -> bytes:
-    book = UsageBook()
-    book.add("day", calls(units, *callers), TENANTS, dict.fromkeys(callers, group))
-    return book.documents("day")[0]
+    return documents_of(book_of(calls(units, *callers, group=group)))[0]
 
 
 def test_a_document_replaces_its_earlier_version_in_any_order_of_days() -> None:
@@ -46,7 +45,7 @@ def test_a_document_replaces_its_earlier_version_in_any_order_of_days() -> None:
 
 
 def test_a_group_counts_the_callers_beyond_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage, "MAX_ROWS", 10)
+    monkeypatch.setattr(usage_book, "MAX_ROWS", 10)
     monkeypatch.setattr(spending, "MAX_SPENDERS", 5)
     sums = MonthSums(FIRST)
     sums.put("2027-01-01.east.0", document(1, *map(str, range(50)), group="team"))
@@ -60,7 +59,7 @@ async def test_totals_follow_the_ledger_into_a_new_month(monkeypatch: pytest.Mon
         for module in (service, spending):
             monkeypatch.setattr(module, "today", lambda: day)
         ledger.start()
-        ledger.add(calls(units, *callers), TENANTS, dict.fromkeys(callers, "team"))
+        ledger.add(calls(units, *callers, group="team"))
         await ledger.stop()
 
     with Nats("max_payload: 65536", jetstream=True) as nats:

@@ -1,35 +1,38 @@
-"""Tests for callers' daily usage, summed across all gateways."""
+"""Tests for daily usage, summed across all gateways."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+from collections.abc import AsyncIterator
 from datetime import timedelta
+from random import Random
 
 import pytest
 
-from smartgw.features.models import service, usage
-from smartgw.features.models.service import UsageLedger, today
+from smartgw.features.models import service, usage_book
+from smartgw.features.models.service import RemoteDocument, UsageLedger, today
 from smartgw.features.models.usage import (
     MAX_DAYS,
     MAX_DOCUMENT_BYTES,
-    UsageBook,
     UsageKey,
     UsageSums,
+    UsageTable,
+    filter_document,
     read_document,
 )
+from smartgw.features.models.usage_book import UsageBook
 from smartgw.settings.gateway import Settings
-from smartgw.telemetry.traffic_counts import OTHER
+from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.servers import Nats
 from tests.support.state_stores import until
+from tests.support.usage import DAY, book_of, documents_of, metered, read_day, rows_of
 
-CALLS = {
-    ("chat", "key1", 200, False, "llama"): [2, 90, 60, 0, 30, 1, 700],
-    ("chat", "key1", 429, True, "llama"): [1, 0, 0, 0, 0, 0, 0],
-}
-SUMS = [2, 1, 90, 60, 0, 30, 1, 700]
-KEY = UsageKey("chat", "key1", "llama")
+KEY = UsageKey("chat", "key1", "llama", "acme", hostname="chat.a.example")
+SUMS = UsageSums(2, 1, 90, 60, 0, 30, 1, 700, bytes_received=11, bytes_sent=22)
+CALLS = [metered(KEY, **SUMS._asdict())]
 
 
 def settings(gateway: str) -> Settings:
@@ -37,48 +40,93 @@ def settings(gateway: str) -> Settings:
     return Settings.model_validate({**required, "gateway": gateway})
 
 
+@contextlib.asynccontextmanager
+async def two_ledgers() -> AsyncIterator[tuple[UsageLedger, UsageLedger]]:
+    with Nats("max_payload: 65536", jetstream=True) as nats:
+        client = NatsClient([nats.url], name="one")
+        ledgers = UsageLedger(settings("gw-1"), client), UsageLedger(settings("gw-2"), client)
+        await client.start()
+        await client.wait_connected()
+        try:
+            yield ledgers
+        finally:
+            await client.stop()
+
+
 def test_a_day_is_written_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Documents fit in a NATS message, and rows beyond the limit are aggregated."""
-    monkeypatch.setattr(usage, "MAX_ROWS", 3_000)
-    usage_book = UsageBook()
-    for number in range(3_100):
-        usage_book.add(
-            "2027-01-31", {("chat", f"key{number}", 200, False, "m"): [1, 2, 3, 4, 5, 0, 6]}
-        )
-    documents = usage_book.documents("2027-01-31")
+    monkeypatch.setattr(usage_book, "MAX_ROWS", 3_000)
+    keys = [UsageKey("chat", f"key{number}", "m") for number in range(3_100)]
+    documents = documents_of(book_of(metered(key, calls=1, units=2) for key in keys))
     assert len(documents) > 1
-    assert max(map(len, documents)) < MAX_DOCUMENT_BYTES + 100
+    assert max(map(len, documents)) < MAX_DOCUMENT_BYTES
     rows = dict(row for document in documents for row in read_document(document))
     assert len(rows) == 3_001
-    assert rows[UsageKey("chat", "key7", "m")] == [1, 0, 2, 3, 4, 5, 0, 6]
-    assert rows[UsageKey("chat", OTHER, "m")] == [100, 0, 200, 300, 400, 500, 0, 600]
+    assert rows[UsageKey("chat", "key7", "m")] == UsageSums(calls=1, units=2)
+    assert rows[UsageKey("chat", OTHER, "m")] == UsageSums(calls=100, units=200)
+
+
+def test_long_names_and_large_numbers_fit_in_a_message() -> None:
+    random = Random(0)
+    callers = ["".join(chr(random.randrange(32, 9_000)) for _ in range(600)) for _ in range(40)]
+    callers += map(str, range(1_000))
+    large = dict.fromkeys(("calls", "units", "input", "output", "cost", "bytes_sent"), 10**13)
+    book = book_of(metered(KEY._replace(caller=caller), **large) for caller in callers)
+    assert max(len(part.encode()) for part in book.take_changed()) < MAX_DOCUMENT_BYTES
 
 
 def test_documents_in_unknown_formats_are_rejected() -> None:
     """Only documents in this version's format count as usage."""
-    for invalid_document in ({"v": 2, "rows": []}, {"v": 1, "rows": [["chat", "key1", 1]]}, {}):
+    row = ["chat", "key1", "", "", "", *[0] * 8]
+    for invalid_document in (
+        {"v": 2, "rows": []},
+        {"v": 1, "rows": [["chat", "key1", 1]]},
+        {"v": 1, "rows": [row], "traffic": []},
+        {"v": 1, "rows": [row], "traffic": [[1, 2, 3]]},
+        {},
+    ):
         with pytest.raises(ValueError, match=r"version|form"):
             list(read_document(json.dumps(invalid_document).encode()))
 
 
-def test_the_stored_form_of_a_document() -> None:
-    """Each row has the app, caller, model, tenant and budget group, and then the sums."""
-    usage_book = UsageBook()
-    usage_book.add("2027-01-31", CALLS, {"chat": "acme"})
-    (new,) = usage_book.documents("2027-01-31")
-    assert json.loads(new) == {"v": 1, "rows": [["chat", "key1", KEY.model, "acme", "", *SUMS]]}
-    assert [*read_document(new)] == [(KEY._replace(tenant="acme"), SUMS)]
+def test_the_stored_forms() -> None:
+    """The `rows` of a document are as 0.1.0 reads them."""
+    public = KEY._replace(caller=ANONYMOUS, model="")
+    document, table = book_of([*CALLS, metered(public, calls=2, bytes_sent=5)]).take_changed()
+    assert json.loads(document.encode()) == {
+        "v": 1,
+        "rows": [["chat", "key1", "llama", "acme", "", 2, 1, 90, 60, 0, 30, 1, 700]],
+        "traffic": [["chat.a.example", 11, 22]],
+    }
+    assert [*read_document(document.encode())] == [(KEY, SUMS)]
+    assert table.shard == 62
+    columns = UsageTable.decode(table.encode()).columns
+    assert (columns["caller"], columns["calls"]) == (["key1", ANONYMOUS], 2)
+    assert "cached" not in columns
+
+
+def test_a_full_document_of_an_older_remote_gateway_is_accepted() -> None:
+    rows = [["chat", "key1", "", "acme", "", *[1] * 8]] * 1_000
+    document = json.dumps({"v": 1, "rows": rows}, separators=(",", ":")).encode()
+    assert len(document) > 0.95 * MAX_DOCUMENT_BYTES
+    assert filter_document(document, bool) == document
+
+
+def test_only_the_changed_parts_are_written_again() -> None:
+    keys = [UsageKey("shop", ANONYMOUS, tenant=f"t{number}") for number in range(500)]
+    book = book_of(metered(key, calls=1) for key in keys)
+    assert len(list(book.take_changed())) == usage_book.SHARDS
+    assert not list(book.take_changed())
+    book.add(DAY, *metered(keys[0], calls=1))
+    assert len(list(book.take_changed())) == 1
 
 
 def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """Models have their own quota, and the sums survive it."""
-    monkeypatch.setattr(usage, "MAX_ROWS", 10)
-    usage_book = UsageBook()
-    numbers = [1, 0, 0, 0, 0, 0, 5]
-    usage_book.add("day", {("chat", "noisy", 200, False, f"m{n}"): numbers for n in range(500)})
-    usage_book.add("day", {("chat", "quiet", 200, False, "m1"): numbers})
-    usage_book.add("day", {("own", "key", 200, False, "m1"): numbers}, {"own": "acme"})
-    rows = usage_book.rows("day")
+    monkeypatch.setattr(usage_book, "MAX_ROWS", 10)
+    keys = [UsageKey("chat", "noisy", f"m{number}") for number in range(500)]
+    keys += [UsageKey("chat", "quiet", "m1"), UsageKey("own", "key", "m1", "acme")]
+    rows = rows_of(book_of(metered(key, calls=1, cost=5) for key in keys))
     assert len(rows) == 23
     assert rows[UsageKey("chat", "noisy", OTHER)].cost == 480 * 5
     assert rows[UsageKey("chat", "quiet", OTHER)].calls == 1
@@ -87,55 +135,86 @@ def test_many_models_never_cost_a_caller_its_row(monkeypatch: pytest.MonkeyPatch
 
 async def test_usage_is_summed_across_gateways() -> None:
     """Each gateway reports the total usage, and its own usage survives a restart."""
-    with Nats(jetstream=True) as nats:
-        clients = [NatsClient([nats.url], name=name) for name in ("one", "two")]
-        first_ledger, second_ledger = (
-            UsageLedger(settings(f"gw-{number}"), nats_client)
-            for number, nats_client in enumerate(clients)
+    async with two_ledgers() as (first, second):
+        assert await read_day(second, today()) == {}
+        first.start()
+        first.add(CALLS)
+        await first.stop()
+        second.add(CALLS)
+        for ledger, factor in ((first, 1), (second, 2)):
+            assert await read_day(ledger, today()) == {KEY: tuple(factor * n for n in SUMS)}
+
+
+async def test_documents_of_older_and_remote_gateways_are_reported() -> None:
+    async with two_ledgers() as (ledger, _):
+        public = KEY._replace(caller=ANONYMOUS, model="")
+        (content,) = documents_of(book_of([metered(public, bytes_sent=9)], is_remote=True))
+        document = RemoteDocument(
+            today(), "edge", "acme", "a" * 16, 0, filter_document(content, bool)
         )
-        for nats_client in clients:
-            await nats_client.start()
-            await nats_client.wait_connected()
-        day = today()
-        assert await second_ledger.read(day, day) == {day.isoformat(): {}}
-        first_ledger.start()
-        first_ledger.add(CALLS)
-        await first_ledger.stop()
-        second_ledger.add(CALLS)
-        report = await second_ledger.read(day - timedelta(1), day)
-        assert report[day.isoformat()] == {KEY: UsageSums(*[2 * n for n in SUMS])}
-        await asyncio.gather(*(nats_client.stop() for nats_client in clients))
+        await ledger.store_remote(document, limit=1)
+        assert ledger._kv is not None
+        old = b'{"v":1,"rows":[["chat","key1","llama","acme","",2,1,90,60,0,30,1,700,4]]}'
+        await ledger._kv.put(f"{today()}.c1.gw-1.1700000000.0", old)
+        assert await read_day(ledger, today(), ["acme"]) == {
+            public: UsageSums(bytes_sent=9),
+            KEY._replace(hostname=""): UsageSums(2, 1, 90, 60, 0, 30, 1, 700),
+        }
+        followed: dict[str, bytes] = {}
+        cursor = await ledger.follow(today() + timedelta(5), "", followed.__setitem__)
+        await ledger.follow(today(), f"{cursor.rpartition(' ')[0]} 0", followed.__setitem__)
+        assert sorted(followed.values()) == sorted([old, document.content])
+
+
+async def test_one_tenants_report_reads_only_its_shard() -> None:
+    async with two_ledgers() as (first, second):
+        first.start()
+        first.add(
+            metered(UsageKey("shop", ANONYMOUS, tenant=f"t{number}"), calls=number)
+            for number in range(640)
+        )
+        await first.stop()
+        assert len(await read_day(second, today())) == 640
+        rows = await read_day(second, today(), ["t7"])
+        assert rows[UsageKey("shop", ANONYMOUS, tenant="t7")].calls == 7
+        assert len(rows) < 20
+
+
+async def test_a_day_can_have_more_keys_than_fit_in_a_message() -> None:
+    async with two_ledgers() as (ledger, _):
+        kv, table = ledger._kv, UsageTable.of([(KEY, UsageSums(calls=1))]).encode()
+        assert kv is not None
+        await kv.ensure(1)
+        keys = [f"tables.{today()}.0.c1.gw-2.{start}.0" for start in range(2_000)]
+        await asyncio.gather(*(kv.put(key, table) for key in keys))
+        assert await read_day(ledger, today()) == {KEY: UsageSums(calls=2_000)}
 
 
 async def test_earlier_days_are_read_from_the_shared_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """A gateway drops a stored day from memory and can still report it."""
-    with Nats(jetstream=True) as nats:
-        nats_client, day = NatsClient([nats.url], name="one"), today()
-        usage_book = UsageLedger(settings("gw-1"), nats_client)
-        await nats_client.start()
-        await nats_client.wait_connected()
-        usage_book.add(CALLS)
+    async with two_ledgers() as (ledger, _):
+        day = today()
+        ledger.add(CALLS)
+        await until(lambda: ledger._book.tables(day.isoformat()))
         monkeypatch.setattr(service, "today", lambda: day + timedelta(1))
         monkeypatch.setattr(service, "WRITE_INTERVAL", 0.01)
-        usage_book.start()
-        await until(lambda: not usage_book._book.rows(day.isoformat()))
-        report = await usage_book.read(day, day)
-        assert report[day.isoformat()] == {KEY: UsageSums(*SUMS)}
-        await usage_book.stop()
-        await nats_client.stop()
+        ledger.start()
+        await until(lambda: not ledger._book.tables(day.isoformat()))
+        assert await read_day(ledger, day) == {KEY: SUMS}
+        await ledger.stop()
 
 
 def test_the_number_of_unstored_days_is_bounded() -> None:
     """Without shared state, the oldest day is dropped."""
-    usage_book = UsageBook()
+    book = UsageBook()
     for number in range(MAX_DAYS + 1):
-        usage_book.add(f"2027-{1 + number // 28:02}-{1 + number % 28:02}", CALLS)
-    assert not usage_book.rows("2027-01-01")
-    assert len(usage_book.changed) == MAX_DAYS
+        book.add(f"2027-{1 + number // 28:02}-{1 + number % 28:02}", *CALLS[0])
+    assert not book.tables("2027-01-01")
+    assert len({part.day for part in book.changed}) == MAX_DAYS
 
 
 async def test_a_standalone_gateway_reports_its_own_usage() -> None:
     """Without shared state, the report covers this gateway since it started."""
-    usage_book = UsageLedger(settings("gw-1"), None)
-    usage_book.add(CALLS)
-    assert await usage_book.read(today(), today()) == {today().isoformat(): {KEY: UsageSums(*SUMS)}}
+    ledger = UsageLedger(settings("gw-1"), None)
+    ledger.add(CALLS)
+    assert await read_day(ledger, today()) == {KEY: SUMS}

@@ -8,9 +8,9 @@ from smartgw.features.models.balances import Balance
 from smartgw.features.models.balances_api import audience_of
 from smartgw.features.models.data.spending import Spender
 from smartgw.features.models.spending import MonthSums
-from smartgw.features.models.usage import UsageBook, filter_document
+from smartgw.features.models.usage import UsageKey, filter_document
 from smartgw.state.config_state import ConfigState
-from smartgw.telemetry.traffic_counts import TrafficCounts
+from tests.support.usage import book_of, documents_of, metered
 
 CALLER = Spender("acme", "chat", "alice")
 
@@ -33,16 +33,10 @@ def test_state(used: int, denied: int, state: str) -> None:
 
 
 def test_a_rejection_reaches_the_totals_on_a_day_without_spending() -> None:
-    counts = TrafficCounts()
-    for units in (90, 70):
-        worker = TrafficCounts()
-        worker.count_call(("chat", "alice", 429, True, ""), [1, 0, 0, 0, 0, 0, 0])
-        worker.count_denied("chat", "alice", units)
-        counts.add(worker)
-    book = UsageBook()
-    book.add("1970-01-02", counts.calls, {"chat": "acme"}, denied=counts.denied)
+    key = UsageKey("chat", "alice", tenant="acme")
+    book = book_of(metered(key, refusals=1, denied=units) for units in (30, 90, 60))
     sums = MonthSums(date(1970, 1, 1))
-    sums.put("1970-01-02.writer", filter_document(book.documents("1970-01-02")[0], bool))
+    sums.put("1970-01-02.writer", filter_document(documents_of(book)[0], bool))
     spent = sums.take_changes()[CALLER]
     assert (spent.denied_on(1), spent.denied_on(2)) == (90, 0)
 

@@ -2,16 +2,15 @@
 
 import pytest
 
-from smartgw.features.models import usage
-from smartgw.features.models.usage import UsageBook, UsageKey
+from smartgw.features.models import usage_book
+from smartgw.features.models.usage import UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.proxy.worker.channel import FrameDecoder, WorkerReport, encode
-from smartgw.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.telemetry.traffic_counts import ANONYMOUS, MAX_KEYS, OTHER, TrafficCounts
 from tests.support.access_log import entry
 from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
-
-DAY = "2027-01-31"
+from tests.support.usage import book_of, metered, rows_of
 
 
 async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
@@ -25,20 +24,18 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
     for worker in range(2):
         counts = TrafficCounts(tenants={"flood": "noisy"})
         for number in range(2 * MAX_KEYS):
-            counts.count_call(
-                ("flood", f"{worker}-{number}", 200 + number % 100, False, ""),
-                [1, 7, 0, 0, 0, 0, 0],
-            )
+            caller = f"{worker}-{number}"
+            counts.count_call(("flood", caller, 200 + number % 100, False, ""), [1, 7])
             counts.count("flood", f"host{number}", 200, 0.1)
+            counts.usage.append(metered(UsageKey("flood", caller, tenant="noisy"), units=7))
         if worker:
             count([build_log_entry(exchange, 0.1, "c1")], counts, RequestSampler())
+            counts.usage += gateway.proxy.usage.take(gateway.proxy.targets.snapshot)
         (report,) = FrameDecoder().feed(encode(WorkerReport({}, counts)))
         assert isinstance(report, WorkerReport)
         total.add(report.traffic)
-    ledger = UsageBook()
-    ledger.add(DAY, total.calls, total.tenants)
 
-    rows = ledger.rows(DAY)
+    rows = rows_of(book_of(total.usage))
     (caller,) = (key.caller for key in rows if key.app_id == "shop")
     assert key_id_of("anna") in caller
     assert "shop" in {app_id for app_id, _ in total.hosts}
@@ -47,7 +44,7 @@ async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:
     assert flood == 4 * MAX_KEYS * 7
 
 
-async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
+async def test_callers_are_counted_when_a_flood_overflows_the_log() -> None:
     log = AccessLog("off", max_entries=10)
     log.start()
     local = entry()
@@ -70,14 +67,10 @@ async def test_usage_is_counted_when_a_flood_overflows_the_log() -> None:
 
 
 def test_a_full_day_keeps_usage_with_its_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage, "MAX_ROWS", 10)
-    ledger = UsageBook()
-    for number in range(100):
-        app_id = f"app{number}"
-        ledger.add(DAY, {(app_id, "key", 200, False, ""): [1, 1, 0, 0, 0, 0, 0]}, {app_id: "noisy"})
-    ledger.add(DAY, {("shop", "key", 200, False, ""): [1, 1, 0, 0, 0, 0, 0]}, {"shop": "quiet"})
-
-    rows = ledger.rows(DAY)
+    monkeypatch.setattr(usage_book, "MAX_ROWS", 10)
+    keys = [UsageKey(f"app{number}", "key", tenant="noisy") for number in range(100)]
+    keys.append(UsageKey("shop", "key", tenant="quiet"))
+    rows = rows_of(book_of(metered(key, units=1) for key in keys))
     assert len(rows) == 22
     assert rows[UsageKey("app19", OTHER, tenant="noisy")].units == 1
     assert rows[UsageKey(OTHER, "(tenant noisy)", tenant="noisy")].units == 80
@@ -85,11 +78,21 @@ def test_a_full_day_keeps_usage_with_its_tenant(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_group_keeps_its_usage_when_the_tables_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage, "MAX_ROWS", 10)
-    counts = TrafficCounts()
-    for number in range(MAX_KEYS):
-        counts.count_call((f"app{number}", "issuer subject", 200, False, ""), [1, 1])
-    counts.count_call(("shop", key_id_of("anna"), 200, False, ""), [1, 7])
-    ledger = UsageBook()
-    ledger.add(DAY, counts.calls, groups={key_id_of("anna"): "team"})
-    assert [sums.units for key, sums in ledger.rows(DAY).items() if key.group] == [7]
+    monkeypatch.setattr(usage_book, "MAX_ROWS", 10)
+    keys = [UsageKey(f"app{number}", "issuer subject") for number in range(100)]
+    keys.append(UsageKey("shop", key_id_of("anna"), group="team"))
+    rows = rows_of(book_of(metered(key, units=7) for key in keys))
+    assert [sums.units for key, sums in rows.items() if key.group] == [7]
+
+
+def test_public_apps_and_hostnames_never_cost_a_caller_its_row(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(usage_book, "MAX_ROWS", 10)
+    monkeypatch.setattr(usage_book, "MAX_CONFIGURED_ROWS", 50)
+    keys = [UsageKey(f"app{n % 40}", ANONYMOUS, hostname=f"{n}.example") for n in range(200)]
+    keys.append(UsageKey("shop", "key", hostname="shop.example"))
+    rows = rows_of(book_of(metered(key, calls=1) for key in keys))
+    assert len(rows) == 50 + 40 + 1
+    assert rows[UsageKey("shop", "key", hostname=OTHER)].calls == 1
+    assert sum(sums.calls for sums in rows.values()) == len(keys)

@@ -168,7 +168,7 @@ async def test_the_host_learns_the_caller_but_never_the_key(proxy: InProcessProx
     assert [
         received_request.consumer and received_request.consumer.name
         for received_request in received
-    ] == [ANN, ANN, None]
+    ] == [ANN, ANN, ANN]
     assert not any(
         key.encode() in line
         for received_request in received

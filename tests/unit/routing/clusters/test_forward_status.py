@@ -25,14 +25,21 @@ def test_failure_round_trips(reason: Reason, sent: bytes, directory_hash: str | 
     )
 
 
-@pytest.mark.parametrize("reason", [Reason.RESERVED_PATH, Reason.BAD_REQUEST, None])
-def test_other_responses_are_not_tagged(reason: Reason | None) -> None:
-    """Other responses are not tagged."""
-    status = 500 if reason is None else ERROR_SPECS[reason].status
-    assert line(reason, status, b"none", None) is None
-    assert (
-        line(reason, status, b"none", "0123456789abcdef") == _NAME + b"directory=0123456789abcdef"
+@pytest.mark.parametrize("reason", [Reason.RESERVED_PATH, Reason.BAD_REQUEST])
+@pytest.mark.parametrize("directory_hash", [None, "0123456789abcdef"])
+def test_a_rejection_is_not_a_failure(reason: Reason, directory_hash: str | None) -> None:
+    status = ERROR_SPECS[reason].status
+    header = line(reason, status, b"none", directory_hash)
+    assert header is not None
+    assert parse(header.removeprefix(_NAME), status) == ForwardStatus(
+        None, b"", directory_hash is not None, rejected=True
     )
+
+
+@pytest.mark.parametrize("status", [404, 500])
+def test_other_responses_are_not_tagged(status: int) -> None:
+    assert line(None, status, b"none", None) is None
+    assert line(None, status, b"none", "0123456789abcdef") == _NAME + b"directory=0123456789abcdef"
 
 
 def test_the_apps_own_503_is_not_tagged() -> None:

@@ -38,14 +38,15 @@ let cachedConfiguration = null;
 
 /** @param {string} app */
 async function fetchConfiguration(app) {
-  const [record, routes, domains, certificates, keys, usage] = await Promise.all([
+  const [record, routes, domains, certificates, keys] = await Promise.all([
     optional(get(path`apps/${app}`)),
     optional(get(path`apps/${app}/routes`)),
     optional(get("domains", { app_id: app, limit: MAX_LISTED })),
     optional(get("certificates", { app, limit: MAX_LISTED })),
     optional(get("keys", { app, limit: MAX_LISTED })),
-    optional(get("usage", { app, group_by: "model" })),
   ]);
+  const filters = { app, tenant: record?.tenant ?? undefined, group_by: "model" };
+  const usage = record?.protocol === "llm" ? await optional(get("usage", filters)) : null;
   const hasBudgets = record?.protocol === "llm" || record?.budget;
   const budgets = hasBudgets ? await loadBudgets(app) : undefined;
   return { record, routes, domains, certificates, keys, usage, budgets };

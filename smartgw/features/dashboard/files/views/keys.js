@@ -23,6 +23,7 @@ import {
   revokeKey,
   rotateKey,
 } from "./keys/dialogs.js";
+import { optional } from "./shared/common.js";
 
 const MAX_APPS_SHOWN = 3;
 
@@ -31,10 +32,25 @@ function isPast(moment) {
   return moment !== null && Date.parse(moment) <= now();
 }
 
+/**
+ * Returns a key's budget with the fewest units left, or undefined if it has used none.
+ * @param {any} key
+ * @param {any[]} budgets
+ */
+function tightestBudget(key, budgets) {
+  const applies = (/** @type {any} */ { tenant, caller, group }) =>
+    tenant === key.tenant && (group ? group === key.budget_group : caller === key.id);
+  return budgets.filter(applies).sort((left, right) => left.remaining - right.remaining)[0];
+}
+
 /** @param {any} key */
 function status(key) {
   if (key.revoked_at) return badge("neutral", "Revoked");
   if (isPast(key.expires)) return badge("warning", "Expired");
+  if (key.balance?.state === "exhausted") {
+    return html`${badge("critical", "Budget exhausted")}
+      <div class="small text-muted">Resets ${time(key.balance.resets_at)}</div>`;
+  }
   if (key.rotating_until && !isPast(key.rotating_until)) {
     return html`${badge("info", "Rotating")}
       <div class="small text-muted">Old secret ends ${time(key.rotating_until)}</div>`;
@@ -60,7 +76,8 @@ function appsCell({ apps }) {
 }
 
 /** @param {any} key */
-function accessCell({ scopes, models, budget, budget_group: group }) {
+function accessCell({ scopes, models, budget, budget_group: group, balance }) {
+  const period = balance?.period === "day" ? "today" : "this month";
   const limits = [
     ...scopes.filter((/** @type {string} */ scope) => scope !== "* /*"),
     models.includes("*") ? "" : `Models: ${models.join(", ") || "none"}`,
@@ -68,6 +85,7 @@ function accessCell({ scopes, models, budget, budget_group: group }) {
     budget?.day ? `${count(budget.day)} units per day` : "",
     budget?.month ? `${count(budget.month)} units per month` : "",
     group ? `Budget group: ${group}` : "",
+    balance ? `${count(balance.remaining)} left ${period}` : "",
   ].filter(Boolean);
   if (!limits.length) return html`<span class="text-muted">None</span>`;
   return limits.map((limit) => html`<div class="text-break">${limit}</div>`);
@@ -155,7 +173,11 @@ export default {
     const app = appId ? await getOrNull(path`apps/${appId}`) : null;
     // Another tenant's key may have a pattern that matches this app, but it does not work here.
     const tenant = appId && (app?.tenant ?? DEFAULT_TENANT);
-    const list = await get("keys", { app: appId, tenant, match, cursor, limit });
+    const [list, report] = await Promise.all([
+      get("keys", { app: appId, tenant, match, cursor, limit }),
+      optional(get("budgets", { app: appId, tenant })),
+    ]);
+    for (const key of list.keys) key.balance = tightestBudget(key, report?.budgets ?? []);
     return { list, app };
   },
 

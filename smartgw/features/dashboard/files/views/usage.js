@@ -1,5 +1,5 @@
-// Calls, tokens and cost by day, for all apps or for one app.
-import { get, queryString, request } from "../core/api.js";
+// Requests, bytes, tokens and cost by day, for all apps or for one app.
+import { get, getOrNull, path, queryString, request } from "../core/api.js";
 import { count, now, percent } from "../core/format.js";
 import { href, setQuery } from "../core/router.js";
 import { isOperator, session } from "../core/session.js";
@@ -31,7 +31,7 @@ loadStyles(new URL("./usage/usage.css", import.meta.url));
  * @typedef {object} Report
  * @property {string[]} days Every day of the period, oldest first.
  * @property {string} by The dimension of `breakdown`.
- * @property {{app?: string, from: string, to: string}} filters
+ * @property {{app?: string, tenant?: string, from: string, to: string}} filters
  * @property {any} daily
  * @property {any} breakdown
  */
@@ -41,9 +41,10 @@ const PERIODS = ["7", "30", "90"];
 
 /** @type {Record<string, {label: string, field: string}>} */
 const DIMENSIONS = {
-  model: { label: "Model", field: "model" },
   app: { label: "App", field: "app_id" },
+  hostname: { label: "Hostname", field: "hostname" },
   caller: { label: "Caller", field: "caller" },
+  model: { label: "Model", field: "model" },
   tenant: { label: "Tenant", field: "tenant" },
 };
 
@@ -53,6 +54,17 @@ const tokensOf = (row) => row.input + row.output;
 /** @param {number} value */
 function compact(value) {
   return value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
+}
+
+/**
+ * Formats bytes in decimal units, as bandwidth is usually billed.
+ * @param {number} value
+ */
+function bytes(value) {
+  const units = ["B", "kB", "MB", "GB", "TB"];
+  const exponent = units.findLastIndex((_, index) => index === 0 || value >= 1000 ** index);
+  const size = (value / 1000 ** exponent).toLocaleString("en", { maximumSignificantDigits: 3 });
+  return `${size} ${units[exponent]}`;
 }
 
 /**
@@ -68,6 +80,13 @@ function cost(value) {
 /** @type {Record<string, import("./usage/daily-chart.js").Measure>} */
 const MEASURES = {
   calls: { label: "Calls", valueOf: (row) => row.calls, format: count, formatAxis: compact },
+  sent: { label: "Data sent", valueOf: (row) => row.bytes_sent, format: bytes, formatAxis: bytes },
+  received: {
+    label: "Data received",
+    valueOf: (row) => row.bytes_received,
+    format: bytes,
+    formatAxis: bytes,
+  },
   tokens: { label: "Tokens", valueOf: tokensOf, format: count, formatAxis: compact },
   cost: { label: "Cost", valueOf: (row) => row.cost, format: cost, formatAxis: compact },
 };
@@ -83,9 +102,9 @@ function chosen(requested, choices) {
 
 /** @param {Route} route */
 function dimensionsFor({ params }) {
-  if (params.app) return ["model", "caller"];
+  if (params.app) return ["hostname", "caller", "model"];
   const hasSeveralTenants = isOperator() || (session.tenants?.length ?? 0) > 1;
-  return hasSeveralTenants ? Object.keys(DIMENSIONS) : ["model", "app", "caller"];
+  return hasSeveralTenants ? Object.keys(DIMENSIONS) : ["app", "hostname", "caller", "model"];
 }
 
 /**
@@ -105,18 +124,21 @@ function lastDays(length) {
  */
 async function load(route) {
   const days = lastDays(Number(chosen(route.query.days, PERIODS)));
-  const by = chosen(route.query.by, dimensionsFor(route));
-  const filters = { app: route.params.app, from: days[0], to: days[days.length - 1] };
-  const [daily, breakdown] = await Promise.all([
-    get("usage", { ...filters, group_by: "day" }),
-    get("usage", { ...filters, group_by: by }),
-  ]);
+  const { app } = route.params;
+  // With a tenant, the gateway does not have to read the usage of all others.
+  const tenant = app && (await getOrNull(path`apps/${app}`))?.tenant;
+  const filters = { app, tenant: tenant || undefined, from: days[0], to: days[days.length - 1] };
+  const daily = await get("usage", { ...filters, group_by: "day" });
+  const preferred = tokensOf(daily.total) ? "model" : undefined;
+  const by = chosen(route.query.by ?? preferred, dimensionsFor(route));
+  const breakdown = await get("usage", { ...filters, group_by: by });
   return { days, by, filters, daily, breakdown };
 }
 
-/** @param {Report["filters"]} filters */
-async function downloadCsv(filters) {
-  const url = `api/v3/usage${queryString({ ...filters, format: "csv" })}`;
+/** @param {Report} report */
+async function downloadCsv({ filters, by }) {
+  const columns = by === "hostname" ? "day,tenant,app,hostname" : undefined;
+  const url = `api/v3/usage${queryString({ ...filters, group_by: columns, format: "csv" })}`;
   const text = await request(url, { asText: true });
   const link = document.createElement("a");
   link.href = URL.createObjectURL(new Blob([text], { type: "text/csv" }));
@@ -136,8 +158,14 @@ function costHint(total) {
 /** @param {any} total */
 function totals(total) {
   const cached = total.cached ? `${percent(total.cached / total.input)} cached` : "None cached";
-  return stats([
+  const traffic = [
     stat({ label: "Calls", value: count(total.calls), hint: `${count(total.refusals)} rejected` }),
+    stat({ label: "Data sent", value: bytes(total.bytes_sent), hint: "To clients" }),
+    stat({ label: "Data received", value: bytes(total.bytes_received), hint: "From clients" }),
+  ];
+  if (!tokensOf(total) && !total.cost) return stats(traffic);
+  return stats([
+    ...traffic,
     stat({ label: "Input tokens", value: compact(total.input), hint: cached }),
     stat({ label: "Output tokens", value: compact(total.output), hint: "As reported by hosts" }),
     stat({ label: "Cost", value: total.cost ? cost(total.cost) : "–", hint: costHint(total) }),
@@ -167,9 +195,12 @@ function dailyCard({ days, daily }, route) {
 
 /**
  * @param {string} by
- * @param {string} name
+ * @param {any} row
  */
-function nameCell(by, name) {
+function nameCell(by, row) {
+  const name = row[DIMENSIONS[by].field];
+  if (row.caller_name)
+    return html`<div class="fw-medium usage-name">${row.caller_name}</div><code>${name}</code>`;
   if (!name) return html`<span class="text-muted">No ${by}</span>`;
   // Names such as "(other)" and "(anonymous)" stand for groups.
   if (name.startsWith("(")) return html`<span class="text-muted">${name}</span>`;
@@ -201,17 +232,23 @@ function breakdownTable({ by, breakdown }, route) {
   const { label, field } = DIMENSIONS[by];
   const busiestFirst = [...breakdown.usage].sort((left, right) => right.calls - left.calls);
   const columns = [
-    { title: label, sort: field, cell: (/** @type {any} */ row) => nameCell(by, row[field]) },
+    { title: label, sort: field, cell: (/** @type {any} */ row) => nameCell(by, row) },
     amountColumn("Calls", "calls"),
     amountColumn("Rejected", "refusals"),
-    amountColumn("Input tokens", "input"),
-    amountColumn("Output tokens", "output"),
+    amountColumn("Sent", "bytes_sent", bytes),
+    amountColumn("Received", "bytes_received", bytes),
   ];
+  if (tokensOf(breakdown.total))
+    columns.push(amountColumn("Input tokens", "input"), amountColumn("Output tokens", "output"));
   if (breakdown.total.cost) columns.push(amountColumn("Cost", "cost", cost));
+  if (busiestFirst.some((row) => Number.isInteger(row.budget_remaining))) {
+    const units = (/** @type {number | null} */ left) => (left === null ? "–" : count(left));
+    columns.push(amountColumn("Budget left", "budget_remaining", units));
+  }
   return table({
     label: `Usage by ${by}`,
     columns,
-    ...paginate(busiestFirst, route, { text: (row) => row[field] }),
+    ...paginate(busiestFirst, route, { text: (row) => `${row[field]} ${row.caller_name ?? ""}` }),
     key: (row) => row[field],
     search: `Search ${by}s`,
     toolbar: segmented({
@@ -227,15 +264,13 @@ function breakdownTable({ by, breakdown }, route) {
 }
 
 /** @param {Report} report */
-function noUsage({ days, filters }) {
-  const keys = filters.app ? href("apps", filters.app, "keys") : href("keys");
+function noUsage({ days }) {
   return card(
     { flush: true },
     emptyState({
       icon: "bar-chart",
       title: `No usage in the last ${days.length} days`,
-      text: "Usage is recorded for apps that serve models, identify their callers or have budgets.",
-      action: button({ label: "View API keys", href: keys }),
+      text: "Requests appear here within about 15 seconds.",
     }),
   );
 }
@@ -247,13 +282,14 @@ function noUsage({ days, filters }) {
 function details(report, route) {
   const { by, filters, breakdown } = report;
   const app = filters.app ? ["--app", filters.app] : [];
+  const tenant = filters.tenant ? ["--tenant", filters.tenant] : [];
   const truncated = "This table is cut off. Choose a shorter period, or export the data as CSV.";
   return html`
     ${totals(report.daily.total)}
     ${dailyCard(report, route)}
     ${breakdown.complete ? nothing : notice("warning", truncated)}
     ${breakdownTable(report, route)}
-    ${cli(command("usage", ...app, "--from", filters.from, "--by", by))}
+    ${cli(command("usage", ...tenant, ...app, "--from", filters.from, "--by", by))}
   `;
 }
 
@@ -270,12 +306,12 @@ function render(report, route) {
       value: chosen(route.query.days, PERIODS),
       onChange: (days) => setQuery({ days, offset: "" }),
     })}
-    ${button({ label: "Export CSV", disabled: !hasUsage, onClick: () => downloadCsv(report.filters) })}
+    ${button({ label: "Export CSV", disabled: !hasUsage, onClick: () => downloadCsv(report) })}
   `;
   return page(
     {
       title: "Usage",
-      subtitle: "Calls, tokens and cost in all clusters. Days are in UTC.",
+      subtitle: "Requests, data, tokens and cost in all clusters. Days are in UTC.",
       actions,
     },
     html`

@@ -20,7 +20,8 @@ from smartgw.features.models.data.call_reports import (
 from smartgw.features.models.data.operations import FORMATS, EventStyle
 from smartgw.features.models.data.output_counter import OutputCounter
 from smartgw.features.models.data.usage import UsageReader
-from smartgw.features.models.usage import UsageKey, UsageReport, UsageSums, csv_line
+from smartgw.features.models.usage import UsageKey, UsageSums, UsageTable
+from smartgw.features.models.usage_report import UsageReport, csv_line
 from smartgw.features.traffic.api.metrics import gen_ai_families
 from smartgw.proxy.worker.channel import WorkerReport, encode
 from smartgw.routing.model_catalog import COST_SCALE
@@ -259,10 +260,10 @@ def test_no_csv_cell_is_a_formula(text: str, safe: str) -> None:
     assert [*csv.reader([line])] == [[safe, "5", "0.000000000001"]]
 
 
-def test_a_report_that_is_cut_off_has_correct_sums() -> None:
+async def test_a_report_that_is_cut_off_has_correct_sums() -> None:
     usage = UsageReport(["model"], max_rows=2)
     for caller in ("anna", "ben"):
-        for model in ("b", "a", "c"):
-            usage.add("2027-01-31", UsageKey("chat", caller, model), UsageSums(calls=1))
-    assert [(row["model"], row["calls"]) for row in usage.rows()] == [("a", 2), ("b", 2)]
-    assert (usage.complete, usage.total.calls) == (False, 6)
+        rows = [(UsageKey("chat", caller, model), UsageSums(calls=1)) for model in "bac"]
+        usage.add("2027-01-31", UsageTable.of(rows))
+    assert [(row["model"], row["calls"]) async for row in usage.rows()] == [("a", 2), ("b", 2)]
+    assert (usage.complete, usage.total["calls"]) == (False, 6)

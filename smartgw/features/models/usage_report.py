@@ -1,0 +1,126 @@
+"""Groups stored usage into reports, and formats them as JSON and CSV."""
+
+import re
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import Final
+
+from smartgw.base import slices
+from smartgw.features.models.usage import NUMBERS, UsageTable
+from smartgw.routing.model_catalog import COST_SCALE
+
+DIMENSIONS: Final = {
+    "day": "day",
+    "tenant": "tenant",
+    "app": "app_id",
+    "hostname": "hostname",
+    "caller": "caller",
+    "model": "model",
+}
+"""Maps each `group_by` dimension to its column name."""
+_DEFAULT_DIMENSIONS: Final = ("day", "tenant", "app", "caller", "model")
+_FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d\uff20])""")
+"""The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
+
+Cell = str | int | Decimal | None
+
+
+def read_group_by(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of dimensions, which may be empty. Raises ValueError."""
+    names = tuple(text.split(",")) if text else _DEFAULT_DIMENSIONS
+    if not {*names} <= DIMENSIONS.keys() or len({*names}) < len(names):
+        raise ValueError(f"must list one or more of {', '.join(DIMENSIONS)}, such as tenant,app")
+    return names
+
+
+class _Positions(dict[tuple[str, ...], int]):
+    """Numbers the groups from 1. All groups beyond the limit share the position 0."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self.is_complete = True
+        self._limit = limit
+
+    def __missing__(self, group: tuple[str, ...]) -> int:
+        if len(self) >= self._limit:
+            self.is_complete = False
+            return 0
+        position = self[group] = len(self) + 1
+        return position
+
+
+class UsageReport:
+    """Sums of usage, grouped by some of the `DIMENSIONS`.
+
+    Attributes:
+        labels: the names of the cells that identify a row.
+    """
+
+    def __init__(self, group_by: Sequence[str], max_rows: int) -> None:
+        self.labels = tuple(DIMENSIONS[name] for name in group_by)
+        self._positions = _Positions(max_rows)
+        self._sums = {name: [0] for name in NUMBERS}
+
+    @property
+    def complete(self) -> bool:
+        """False if there were more than `max_rows` groups, and later ones are missing."""
+        return self._positions.is_complete
+
+    @property
+    def total(self) -> dict[str, Cell]:
+        """The sum of all usage that was added, including that of missing groups."""
+        return _amounts(map(sum, self._sums.values()))
+
+    def add(self, day: str, table: UsageTable) -> None:
+        """Add stored rows. This works on whole columns, because a month can have a million rows."""
+        labels = [
+            [day] * table.length if name == "day" else table.labels(name) for name in self.labels
+        ]
+        positions = list(map(self._positions.__getitem__, zip(*labels, strict=True)))
+        for name, sums in self._sums.items():
+            sums += [0] * (len(self._positions) + 1 - len(sums))
+            if name in table.columns:
+                for position, number in zip(positions, table.numbers(name), strict=True):
+                    sums[position] += number
+
+    async def rows(self) -> AsyncIterator[dict[str, Cell]]:
+        """Yield the groups in sorted order."""
+        async for group in slices.sliced(await slices.sort(self._positions, key=tuple)):
+            position = self._positions[group]
+            labels: dict[str, Cell] = dict(zip(self.labels, group, strict=True))
+            yield labels | _amounts([sums[position] for sums in self._sums.values()])
+
+
+def _amounts(numbers: Iterable[int]) -> dict[str, Cell]:
+    """Return sums by name, with the cost in currency units."""
+    sums = dict(zip(NUMBERS, numbers, strict=True))
+    return {**sums, "cost": Decimal(sums["cost"]) / COST_SCALE}
+
+
+def json_row(row: Mapping[str, Cell]) -> dict[str, str | float | None]:
+    """Return a row with values that JSON can hold."""
+    return {name: float(cell) if isinstance(cell, Decimal) else cell for name, cell in row.items()}
+
+
+def csv_line(cells: Iterable[Cell]) -> str:
+    """Return one CSV record (RFC 4180) in which no cell is a spreadsheet formula.
+
+    Callers choose their token subjects and model names, so text that would start a formula gets
+    a leading apostrophe, as OWASP recommends.
+    """
+    return ",".join(map(_csv_cell, cells)) + "\r\n"
+
+
+def _csv_cell(cell: Cell) -> str:
+    if cell is None:
+        return ""
+    if isinstance(cell, Decimal):
+        return f"{cell:f}"
+    if isinstance(cell, int):
+        return str(cell)
+    if not cell.isprintable():
+        cell = "".join(char if char.isprintable() else "?" for char in cell)
+    cell = _FORMULA.sub("'", cell)
+    if "," in cell or '"' in cell:
+        return '"' + cell.replace('"', '""') + '"'
+    return cell

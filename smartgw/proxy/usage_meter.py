@@ -1,0 +1,256 @@
+"""Counts the requests and body bytes of every app, for usage reports.
+
+The gateway that the client is connected to counts a request and its bytes, so it does not matter
+where the request goes from there, or how often. A model call is the exception: the gateway that
+reads its tokens counts it (see `CallReport.counted`). Units are counted wherever they are charged.
+"""
+
+from typing import Final
+
+from smartgw.base.errors import Reason
+from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.routing.snapshot import Snapshot, VirtualHost
+from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN, MeteredUsage, UsageLabels
+from smartgw.transport.exchange import Exchange, PricedCall, Sent
+
+_AUTH_FAILURES: Final = frozenset(
+    (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.NOT_ALLOWED)
+)
+_MAX_CACHED_HOSTNAMES: Final = 2_048
+"""Clients choose the hostnames that match a wildcard, so the cache needs a limit."""
+
+
+def configured_name(snapshot: Snapshot, app_id: str, hostname: bytes, listener: bytes) -> str:
+    """Return the name or wildcard of an app that a hostname matches, or `OTHER`.
+
+    The result always comes from the configuration, so clients cannot add rows to a report.
+    """
+    label, _, parent = hostname.partition(b".")
+    if not listener and parent in snapshot.bases:
+        return hostname.decode() if snapshot.labels.get(label) == app_id else OTHER
+    suffix = b"@" + listener if listener else b""
+    if snapshot.hostnames.get(hostname + suffix) == app_id:
+        return hostname.decode()
+    if snapshot.hostnames.get(b"*." + parent + suffix) == app_id:
+        return "*." + parent.decode()
+    while parent:
+        if snapshot.hostnames.get(b"." + parent + suffix) == app_id:
+            return "*." + parent.decode()
+        parent = parent.partition(b".")[2]
+    return "*" if snapshot.hostnames.get(b"*" + suffix) == app_id else OTHER
+
+
+class _Row:
+    """The usage of one combination of labels since the last report. See `UsageSums`."""
+
+    __slots__ = (
+        "bytes_received",
+        "bytes_sent",
+        "cached",
+        "calls",
+        "cost",
+        "denied",
+        "estimated",
+        "input",
+        "output",
+        "refusals",
+        "units",
+        "vhost",
+    )
+
+    def __init__(self, vhost: VirtualHost) -> None:
+        self.vhost = vhost
+        self.calls = 0
+        self.refusals = 0
+        self.units = 0
+        self.input = 0
+        self.cached = 0
+        self.output = 0
+        self.estimated = 0
+        self.cost = 0
+        self.bytes_received = 0
+        self.bytes_sent = 0
+        self.denied = 0
+
+    def add_cost(self, call: PricedCall) -> None:
+        _, _, units, prompt, cached, output, _, denied = call.cost(None)
+        self.units += units or 0
+        self.input += prompt or 0
+        self.cached += cached or 0
+        self.output += output or 0
+        self.denied = max(self.denied, denied)
+        if call.report is not None:
+            self.estimated += int(call.report.estimated)
+            self.cost += call.report.cost
+
+    def numbers(self) -> list[int]:
+        return [
+            self.calls,
+            self.refusals,
+            self.units,
+            self.input,
+            self.cached,
+            self.output,
+            self.estimated,
+            self.cost,
+            self.bytes_received,
+            self.bytes_sent,
+            self.denied,
+        ]
+
+
+class _Stream:
+    """What has been counted of a request that is still open.
+
+    Attributes:
+        name: The `configured_name`, which is kept in case the app loses it. Empty until it is used.
+    """
+
+    __slots__ = ("is_counted", "name", "received", "sent")
+
+    def __init__(self) -> None:
+        self.is_counted = False
+        self.name = ""
+        self.received = 0
+        self.sent = 0
+
+
+class UsageMeter:
+    """Counts the usage of one process between two reports."""
+
+    def __init__(self) -> None:
+        self._rows: dict[UsageLabels, _Row] = {}
+        self._anonymous_rows: dict[bytes, _Row] = {}
+        self._streams: dict[Exchange, _Stream] = {}
+
+    def watch(self, exchange: Exchange) -> None:
+        """Count a request's bytes in every report from now on, instead of only when it ends."""
+        if exchange in self._streams or exchange.forward_token is not None or exchange.ended:
+            return
+        # The row of a model call depends on its outcome, so it is counted when it ends.
+        is_model_call = exchange.call is not None and exchange.call.is_model
+        if not is_model_call or exchange.status == 101:
+            self._streams[exchange] = _Stream()
+
+    def finish(self, exchange: Exchange, snapshot: Snapshot) -> None:
+        """Count a request that has ended, or that has become an upgraded connection."""
+        stream = self._streams.get(exchange) if self._streams else None
+        if stream is not None and exchange.relay is None:
+            del self._streams[exchange]
+        vhost = exchange.vhost
+        if vhost is None or not vhost.app_id or exchange.is_probe:
+            return
+        call = exchange.call
+        is_forwarded = exchange.forward_token is not None
+        if is_forwarded and call is None:
+            return
+        row = self._row(exchange, vhost, snapshot, stream)
+        counts_here = not is_forwarded
+        if call is not None:
+            row.add_cost(call)
+            if call.report is not None:
+                counts_here = call.report.counted
+        is_counted = stream is not None and stream.is_counted
+        if _is_refused(exchange) and not is_counted:
+            row.refusals += int(counts_here)
+            return
+        if counts_here and not is_counted:
+            row.calls += 1
+        if stream is not None:
+            stream.is_counted = True
+            _add_new_bytes(row, stream, exchange.received, exchange.sent_bytes)
+        elif not is_forwarded:
+            row.bytes_received += exchange.received
+            row.bytes_sent += exchange.sent_bytes
+
+    def take(self, snapshot: Snapshot) -> list[MeteredUsage]:
+        """Return the usage since the last call, including that of open streams."""
+        closed: list[Exchange] = []
+        for exchange, stream in self._streams.items():
+            self._count_progress(exchange, stream, snapshot)
+            if exchange.relay is not None and exchange.relay.closed:
+                closed.append(exchange)
+        for exchange in closed:
+            del self._streams[exchange]
+        usage: list[MeteredUsage] = []
+        for labels, row in self._rows.items():
+            numbers = row.numbers()
+            if any(numbers):
+                usage.append((labels, numbers))
+        self._rows = {}
+        self._anonymous_rows = {}
+        return usage
+
+    def _count_progress(self, exchange: Exchange, stream: _Stream, snapshot: Snapshot) -> None:
+        vhost = exchange.vhost
+        # A request that no host has yet may still be refused, or may not know its caller.
+        if vhost is None or not vhost.app_id or not (exchange.status or exchange.upstream):
+            return
+        is_model_call = exchange.call is not None and exchange.call.is_model
+        if (is_model_call and exchange.relay is None) or _is_refused(exchange):
+            return
+        received = exchange.received
+        sent = exchange.sent_bytes
+        if exchange.relay is not None:
+            received += exchange.relay.bytes_received
+            sent += exchange.relay.bytes_sent
+        has_begun = exchange.status != 0 and not stream.is_counted
+        if has_begun or received != stream.received or sent != stream.sent:
+            row = self._row(exchange, vhost, snapshot, stream)
+            _add_new_bytes(row, stream, received, sent)
+            if has_begun:
+                row.calls += 1
+                stream.is_counted = True
+
+    def _row(
+        self, exchange: Exchange, vhost: VirtualHost, snapshot: Snapshot, stream: _Stream | None
+    ) -> _Row:
+        consumer = exchange.consumer
+        name = "" if stream is None else stream.name
+        is_plain = (
+            consumer is None and exchange.call is None and exchange.reason is None and not name
+        )
+        if is_plain and stream is None:
+            row = self._anonymous_rows.get(exchange.hostname)
+            if row is not None and row.vhost is vhost:
+                return row
+        if not name:
+            listener = exchange.downstream.client_address.listener
+            name = configured_name(snapshot, vhost.app_id, exchange.hostname, listener)
+            if stream is not None:
+                stream.name = name
+        group = ""
+        if consumer is None:
+            caller = UNKNOWN if exchange.reason in _AUTH_FAILURES else ANONYMOUS
+        else:
+            caller = consumer.text
+            group = consumer.budget_group or ""
+        report = None if exchange.call is None else exchange.call.report
+        model = "" if report is None else report.model
+        labels = (vhost.app_id, caller, model, vhost.tenant or DEFAULT_TENANT, group, name)
+        row = self._rows.get(labels)
+        if row is None:
+            row = _Row(vhost)
+            self._rows[labels] = row
+        if is_plain and len(self._anonymous_rows) < _MAX_CACHED_HOSTNAMES:
+            row.vhost = vhost
+            self._anonymous_rows[exchange.hostname] = row
+        return row
+
+
+def _is_refused(exchange: Exchange) -> bool:
+    """Return whether this gateway or a peer has rejected a request with a 4xx."""
+    if not 400 <= exchange.status < 500:
+        return False
+    if exchange.reason is None:
+        return exchange.attempts is not None and exchange.attempts.rejected_by_peer
+    # An upload that breaks off gets a 4xx too, but only after it has used the app. A model call may
+    # have been sent to servers that declined it.
+    return exchange.sent is Sent.NONE or (exchange.call is not None and exchange.call.is_model)
+
+
+def _add_new_bytes(row: _Row, stream: _Stream, received: int, sent: int) -> None:
+    row.bytes_received += received - stream.received
+    row.bytes_sent += sent - stream.sent
+    stream.received = received
+    stream.sent = sent

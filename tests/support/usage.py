@@ -1,0 +1,47 @@
+"""Builds and reads rows of usage."""
+
+from collections.abc import Iterable
+from datetime import date
+
+from smartgw.features.models.service import UsageLedger
+from smartgw.features.models.usage import NUMBERS, UsageKey, UsageSums, UsageTable
+from smartgw.features.models.usage_book import UsageBook
+from smartgw.telemetry.traffic_counts import MeteredUsage
+
+DAY = "2027-01-31"
+
+
+def metered(key: UsageKey, **numbers: int) -> MeteredUsage:
+    """Return a row as a worker reports it."""
+    return key, list(UsageSums(**numbers))
+
+
+def book_of(rows: Iterable[MeteredUsage], *, is_remote: bool = False) -> UsageBook:
+    book = UsageBook(is_remote=is_remote)
+    for labels, numbers in rows:
+        book.add(DAY, labels, numbers)
+    return book
+
+
+def rows_of(book: UsageBook) -> dict[UsageKey, UsageSums]:
+    return {key: UsageSums(*numbers) for part in book.tables(DAY) for key, numbers in part.rows}
+
+
+def documents_of(book: UsageBook) -> list[bytes]:
+    """Return the documents that are waiting to be stored."""
+    return [part.encode() for part in book.take_changed() if part.shard is None]
+
+
+async def read_day(
+    ledger: UsageLedger, day: date, tenants: list[str] | None = None
+) -> dict[UsageKey, UsageSums]:
+    """Return the sums of all rows that a ledger reads for a report."""
+    rows: dict[UsageKey, UsageSums] = {}
+
+    def put(table: UsageTable) -> None:
+        keys = map(UsageKey, *map(table.labels, UsageKey._fields))
+        for key, sums in zip(keys, map(UsageSums, *map(table.numbers, NUMBERS)), strict=True):
+            rows[key] = UsageSums(*map(sum, zip(sums, rows.get(key, UsageSums()), strict=True)))
+
+    await ledger.read(day, tenants, put)
+    return rows
