@@ -102,7 +102,12 @@ class BalancesApi(Endpoints, tag="apps"):
         state = self._context.state
         callers: list[Spender] = []
         groups: set[tuple[str, str]] = set()
-        async for spender in slices.sliced(list(self._spending.totals)):
+        named = (query.tenant,) if query.tenant else tenants
+        if named is None:
+            spenders = list(self._spending.totals)
+        else:
+            spenders = [each for name in named for each in self._spending.spenders_of(name)]
+        async for spender in slices.sliced(spenders):
             is_match = query.app in ("", spender.app_id) and query.caller in ("", spender.caller)
             if is_match and not spender.group:
                 callers.append(spender)
@@ -110,7 +115,7 @@ class BalancesApi(Endpoints, tag="apps"):
                     groups.add((key.tenant, key.budget_group))
         if not query.app and not query.caller:
             records = state.listed_records(GROUPS.prefix, BudgetGroup)
-            if (named := (query.tenant,) if query.tenant else tenants) is not None:
+            if named is not None:
                 records = (
                     each for name in named for each in state.find(BudgetGroup, BY_TENANT, name)
                 )
