@@ -19,11 +19,13 @@ from smartgw.telemetry.readiness import (
     Readiness,
     evaluate_readiness,
 )
+from smartgw_hosts.ticks import next_tick
 
 _SETTLE_MARGIN = 1.0
 _LARGE_STATE_RECORDS = 2_000
 _MAX_HOLD_SECONDS = 30.0
 """How long background work waits for readiness, once the routing table has all apps."""
+_CATCH_UP_SECONDS = 120
 _POLL_SECONDS = 0.05
 _log = logging.getLogger("smartgw.app")
 
@@ -56,8 +58,16 @@ class ReadinessTracker:
         if records >= _LARGE_STATE_RECORDS and self._hurrying is None:
             held = contextlib.ExitStack()
             held.enter_context(pacing.starting())
-            self._hurrying = asyncio.create_task(self._wait_until_served(), name="starting")
+            self._hurrying = asyncio.create_task(self._start_large(held), name="starting")
             self._hurrying.add_done_callback(lambda _: held.close())
+
+    async def _start_large(self, held: contextlib.ExitStack) -> None:
+        await self._wait_until_served()
+        held.close()
+        # The postponed work builds large tables, which one collection would take 0.2 s to visit.
+        for _ in range(_CATCH_UP_SECONDS):
+            await next_tick(1.0)
+            memory.freeze_growth()
 
     async def _wait_until_served(self) -> None:
         with memory.loading():

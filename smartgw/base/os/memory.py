@@ -75,6 +75,14 @@ def freeze_heap() -> None:
     gc.freeze()
 
 
+def freeze_growth() -> None:
+    """Exclude new objects from garbage collection if there are many, while that is still quick."""
+    has_grown = gc.get_count()[1] > 0
+    if has_grown:
+        gc.collect(1)
+        gc.freeze()
+
+
 class BulkChangeFreezer:
     """Excludes a table from garbage collection during bulk changes.
 
