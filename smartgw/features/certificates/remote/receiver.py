@@ -143,6 +143,9 @@ class CertificateReceiver:
                     pause = _UNSUPPORTED_RETRY_SECONDS
                 else:
                     self._failed(str(error), is_temporary=error.status != 409)
+                if error.status == 409 and self._usable_from is None:
+                    # Waiting cannot fix a refused key, and `certs.files` can still be served.
+                    self._usable_from = 0.0
                 self._client.next_source()
             except ValueError as error:
                 pause = _RETRY_SECONDS
