@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
 from pathlib import Path
 from typing import Any, get_args
 
@@ -133,7 +132,7 @@ def load(
         found = error.errors(include_url=False)
     else:
         found = []
-    source_lines = cache(partial(SourceLines, text))
+    lines = SourceLines(text)
 
     def problem(place: Place, fault: str, fix: str) -> ConfigProblem:
         key = _names(place)
@@ -143,7 +142,7 @@ def load(
                 return ConfigProblem(
                     source=origins[key[:length]], key=dotted, line=None, fault=fault, fix=fix
                 )
-        line = source_lines().line_of_path(tuple(map(str, place)))
+        line = lines.line_of_path(tuple(map(str, place)))
         return ConfigProblem(
             source=str(path) if path else "environment",
             key=dotted,
