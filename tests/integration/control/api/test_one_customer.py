@@ -26,6 +26,8 @@ from tests.support.state_stores import until
 FEW, ADDED = 5, 300
 ATTEMPTS = 6
 """Periodic work may coincide with a call, but only a scan by the call itself does so every time."""
+BOUNDED = ":ReportedProblem.of"
+"""Reports name only the first apps that have no hosts, but more than `FEW` of them."""
 OLD = Customer(1)
 GUARD = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
 DOMAIN = "apps/NEW/domains/NEW.example.org"
@@ -215,7 +217,7 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
                     (step, function)
                     for step, counts in many.items()
                     for function, lines in (counts - few[step]).items()
-                    if lines >= ADDED
+                    if lines >= ADDED and not function.endswith(BOUNDED)
                 }
                 scans = found if scans is None else scans & found
                 if not scans:
