@@ -111,7 +111,6 @@ def wait_until_none_is_listed(operator: Operator, command: Command) -> None:
     def is_empty() -> bool:
         time.sleep(3)  # each command takes CPU time from the gateways
         remaining[:] = listed(operator, command)
-        print(len(remaining), *remaining[:1])
         return not remaining
 
     wait_until(is_empty, TIMEOUT, lambda: remaining[:5])

@@ -1,6 +1,7 @@
 """A bulk import finishes by itself on a tenth of a core, while changes and visits keep working.
 
-Run it with `-s` to see the progress.
+It takes about 15 minutes, most of them for the certificates. Run it with `-s`
+to see the progress.
 """
 
 import os
@@ -15,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from smartgw_certs.local import new_local_ca
 from tests.bench import proc
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
 from tests.support.gateway import wait_until
@@ -23,11 +23,9 @@ from tests.support.servers import command
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(2400)]
 
-ORDERED = [f"shop{number}.new.example.org" for number in range(30)]
-UPLOADED = [f"shop{number}.old.example.org" for number in range(420)]
-"""One uploaded wildcard covers these. An order for each would take three times as long."""
-DOMAINS = [*ORDERED, *UPLOADED]
-ADDED_SINGLY = 200
+DOMAINS = [f"shop{number}.customers.example.org" for number in range(450)]
+ADDED_SINGLY = len(DOMAINS) * 4 // 9
+OTHER_HOSTNAMES = (f"api.{BASE_DOMAIN}", f"shop.{BASE_DOMAIN}")
 CPU_SHARE = 0.1
 PERIOD_SECONDS = 0.1
 POLL_SECONDS = 0.003
@@ -60,16 +58,6 @@ def throttled(pid: int) -> Iterator[None]:
         thread.join()
 
 
-def upload_wildcard(platform: Platform) -> None:
-    ca = new_local_ca("customers", "example.org", time.time())
-    with platform.internet.trust.open("ab") as trust:
-        trust.write(ca.root)
-    names = ["*.old.example.org"]
-    chain, key = ca.sign(names, time.time())
-    body = {"certificate": chain.decode(), "key": key.decode(), "hostnames": names, "renew": False}
-    platform.call("PUT", "/certificates/old", body)
-
-
 def count_live(platform: Platform) -> int:
     metrics = platform.gateway.run("curl -sS 127.0.0.1:9080/metrics")
     return int(re.findall(r'smartgw_hostnames\{reason="",state="live"\} (\d+)', metrics)[0])
@@ -91,16 +79,14 @@ def test_an_import_finishes_while_changes_and_visits_work(tmp_path: Path) -> Non
         platform.add_host("shop-1", "shop")
         platform.call("PUT", "/apps/other", {})
         target = platform.call("PUT", "/apps/shop/domain-target", {"enabled": True})["target"]
-        for wildcard in ("*.new.example.org", "*.old.example.org"):
-            platform.internet.set_records(wildcard, f"CNAME {target}.")
-        upload_wildcard(platform)
+        platform.internet.set_records("*.customers.example.org", f"CNAME {target}.")
         wait_until(lambda: platform.visit(f"shop.{BASE_DOMAIN}").works, 60)
         wait_until(lambda: platform.internet.count_certificates(f"other.{BASE_DOMAIN}"), 60)
+        wait_until(lambda: platform.internet.count_certificates(f"api.{BASE_DOMAIN}"), 60)
         pebble = platform.internet.pebble
         orders_before = pebble.orders()
         gateway = next(pid for pid in proc.tree(os.getpid()) if "smartgw serve" in command(pid))
         started = time.monotonic()
-        live_before = count_live(platform)
 
         def is_finished() -> bool:
             before = time.monotonic()
@@ -108,7 +94,7 @@ def test_an_import_finishes_while_changes_and_visits_work(tmp_path: Path) -> Non
             change_seconds = time.monotonic() - before
             visit = platform.visit(f"shop.{BASE_DOMAIN}")
             assert visit.works, visit
-            live = count_live(platform) - live_before
+            live = count_live(platform) - len(OTHER_HOSTNAMES)
             elapsed = time.monotonic() - started
             print(f"{elapsed:.0f} s: {live} live; a change took {change_seconds:.1f} s")
             time.sleep(8)  # the test must not use up the gateway's CPU time
@@ -121,6 +107,7 @@ def test_an_import_finishes_while_changes_and_visits_work(tmp_path: Path) -> Non
         with throttled(gateway), ThreadPoolExecutor(1) as pool:
             importing = pool.submit(import_domains, platform)
             wait_until(is_finished, 2000)
-        assert len(platform.call("GET", "/domains?status=live&limit=1000")["domains"]) == 450
-        assert pebble.orders() - orders_before == len(ORDERED)
+        live = platform.call("GET", "/domains?status=live&limit=1000")["domains"]
+        assert len(live) == len(DOMAINS)
+        assert pebble.orders() - orders_before == len(DOMAINS)
         assert platform.visit(DOMAINS[-1]).works

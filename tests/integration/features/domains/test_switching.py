@@ -162,3 +162,12 @@ async def test_a_slow_check_continues_in_the_background(
     assert (response.status, response.body["state"]) == (202, "pending")
     answered.set()
     assert (await expect(gateway, "leave its DNS as it is", ready=False))["state"] == "active"
+
+
+async def test_a_slow_api_call_is_not_blamed_on_an_app(gateway: InProcessGateway) -> None:
+    await gateway.ok(f"PUT {PATH}", {})
+    bearer = (await gateway.ok("POST tokens", {"name": "backend"}))["token"]
+    await gateway.set({"timeouts.response_headers": 1})
+    response = await gateway.request(f"GET /api/v3/{PATH}?wait=3", token=bearer)
+    assert response.status == 504
+    assert response.body["error"]["message"].startswith("The gateway's API did not respond")
