@@ -24,7 +24,12 @@ from smartgw.base.documents import validation_memory
 from smartgw.base.permissions import TENANT_HEADER, Permission, Permissions
 from smartgw.client.operator_proof import NONCE_HEADER
 from smartgw.control.api.anonymous import leave_anonymous_allowance, wait_outside_allowance
-from smartgw.control.api.authentication import READ_ONLY_ISSUER, Credentials, Operator
+from smartgw.control.api.authentication import (
+    API_TOKEN_ISSUER,
+    READ_ONLY_ISSUER,
+    Credentials,
+    Operator,
+)
 from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.responses import (
@@ -130,8 +135,8 @@ class Operation:
         for_apps: Tokens that are limited to apps may call the operation, although its scope is not
             `APP`. Unless the path names the app, the handler must check `covers_app`.
         for_domains: The `domains` permission is enough. Implies `for_apps`.
-        for_backends: The `write` permission is enough for a part of an `admin` operation. The
-            handler must refuse the rest.
+        for_backends: An API token with `write` may use a part of this `admin` operation, and the
+            handler must refuse the rest. A session or a JWT may not, because it ends too soon.
         read_only: The fields to ignore in a body that came from a GET. See `with_patches`.
         stateless: The operation does not write the shared state, although it is not a GET.
         internal: Only the internal listener serves the operation.
@@ -185,7 +190,8 @@ class Operation:
         granted = frozenset() if caller is None else caller.permissions.granted
         if self.for_domains and Permission.DOMAINS in granted:
             return Permission.DOMAINS
-        if self.for_backends and Permission.WRITE in granted:
+        has_api_token = caller is not None and caller.issuer == API_TOKEN_ISSUER
+        if self.for_backends and has_api_token and Permission.WRITE in granted:
             return Permission.WRITE
         return self.required_permission
 

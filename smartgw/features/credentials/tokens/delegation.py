@@ -4,11 +4,9 @@ These are the tokens of its customers. Each is limited to tenants, and has only 
 backend already has for every tenant, so creating or revoking one gives the backend no new power.
 """
 
-import math
 from typing import Final
 
 from smartgw.base.permissions import Permission
-from smartgw.control.api.authentication import API_TOKEN_ISSUER, SESSION_ISSUER
 from smartgw.control.api.responses import forbidden
 from smartgw.features.credentials.tokens.records import ApiToken, TokenRole
 from smartgw.proxy.auth.jwt import Caller
@@ -32,12 +30,6 @@ def can_manage(caller: Caller, token: ApiToken) -> bool:
 
 def check_can_create(caller: Caller, token: ApiToken) -> None:
     """Raise ApiError unless a caller may create this token."""
-    if is_admin(caller):
-        return
-    is_sign_in_link = caller.issuer != API_TOKEN_ISSUER and math.isinf(caller.ends)
-    if is_sign_in_link or caller.issuer == SESSION_ISSUER:
-        # The token would stay valid after signing out.
-        raise forbidden("a dashboard session cannot create API tokens; use an API token")
     if not can_manage(caller, token):
         raise forbidden(
             "without the admin permission, you can create only a token that is limited to tenants "

@@ -148,11 +148,12 @@ def test_login_rejects_unsafe_urls(run: Run, url: str) -> None:
         run(f"login {url}")
 
 
-def test_only_admins_manage_tokens(platform: Platform) -> None:
+def test_only_admins_manage_the_platforms_tokens(platform: Platform) -> None:
     everything_else = ["read", "write", "rollout", "approve", "gateways"]
     for bearer in (create(platform, "strong", permissions=everything_else), jwt()):
         for method, path in (("GET", "tokens"), ("POST", "tokens"), ("DELETE", "tokens/strong")):
-            assert platform.call(method, path, {"name": "x"}, bearer).status == 403
+            body = {"name": "x"} if method == "POST" else None
+            assert platform.call(method, path, body, bearer).status == 403
 
 
 def test_a_token_cannot_create_a_stronger_or_longer_lived_credential(platform: Platform) -> None:
