@@ -4,6 +4,7 @@ import asyncio
 import base64
 import contextlib
 import secrets
+import shlex
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, replace
@@ -82,7 +83,8 @@ class DomainListQuery(LabeledPage):
             examples=[""],
         ),
     ] = ""
-    app_id: str | None = Field(default=None, description="Return only this app's domains.")
+    app: str | None = Field(default=None, description="Return only this app's domains.")
+    app_id: str | None = Field(default=None, description="Another name for `app`.")
     state: ClaimState | None = Field(
         default=None, description="Return only domains in this ownership state."
     )
@@ -320,7 +322,7 @@ class Domains(Endpoints, tag="domains"):
             return (
                 isinstance(record, DomainClaim)
                 and call.service.permissions.covers_app(record.app_id)
-                and query.app_id in (None, record.app_id)
+                and {query.app, query.app_id} <= {None, record.app_id}
                 and query.state in (None, record.state)
                 and query.match.casefold() in f"{record.domain} {record.app_id}".casefold()
                 and query.matches_labels(record.labels)
@@ -333,8 +335,8 @@ class Domains(Endpoints, tag="domains"):
 
         state = self._gateway.state
         among: Keys | None = None
-        if query.app_id is not None:
-            among = state.find_keys(DOMAINS, BY_APP, query.app_id)
+        if app_id := query.app or query.app_id:
+            among = state.find_keys(DOMAINS, BY_APP, app_id)
         elif (tenants := tenants_listed(call)) is not None:
             apps = (app for tenant in tenants for app in state.find(App, BY_TENANT, tenant))
             among = [key for app in apps for key in state.find_keys(DOMAINS, BY_APP, app.app_id)]
@@ -407,7 +409,8 @@ class Domains(Endpoints, tag="domains"):
             _check_session(body, 0 if exists else watcher.claim_count(app_id))
         await store.sync()
         if get_app(store.state, app_id) is None:
-            message = f"app {app_id} is not registered; run `smartgw apps create {app_id}`"
+            create = f"smartgw apps create {shlex.quote(app_id)}"
+            message = f"app {app_id} is not registered; run `{create}`"
             raise ApiError(404, "unknown_app", message)
         if body.source is not None and await self._transfer(call, domain, body.source, app_id):
             return await self._read(call, domain, app_id)
