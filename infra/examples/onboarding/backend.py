@@ -1,29 +1,71 @@
-"""Adds customers' domains to their apps, and learns by webhook when each of them is live.
+"""A platform's backend, which takes a customer from sign-up to deletion through the API.
 
-The package smart_gateway_client is not published. Generate it from your gateway first:
-
-    pip install openapi-python-client standardwebhooks
-    openapi-python-client generate --url https://api.apps.example.com/api/v3/openapi.json
-    pip install ./smart-gateway-client
-
-Usage: python backend.py < customers.txt, where each line is `APP CUSTOMER DOMAIN`.
-Set SMARTGW_ENDPOINT, SMARTGW_TOKEN and WEBHOOK_SECRET. See docs/guides/app-per-customer.md.
+Usage: python backend.py COMMAND ARGUMENT..., where each command is one of the functions below.
+Set SMARTGW_ENDPOINT and SMARTGW_TOKEN. `listen` also needs WEBHOOK_SECRET and the package
+standardwebhooks. See docs/guides/app-per-customer.md.
 """
 
+import json
 import os
+import re
 import sys
 import time
+import uuid
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from threading import Thread
+from typing import Any
+from urllib.error import HTTPError
+from urllib.parse import urlencode
+from urllib.request import Request, urlopen
 
-from smart_gateway_client import AuthenticatedClient, models
-from smart_gateway_client.api.domains import put_domain, read_domain
-from standardwebhooks import Webhook, WebhookVerificationError
+ATTEMPTS = 8
+MAX_EVENT_BYTES = 65_536
+NAME = re.compile(r"[\w-]+(\.[\w-]+)*", re.ASCII)
 
-MAX_BODY = 65_536
 
-client = AuthenticatedClient(os.environ["SMARTGW_ENDPOINT"], token=os.environ["SMARTGW_TOKEN"])
-webhook = Webhook(os.environ["WEBHOOK_SECRET"])
+class Refused(Exception):
+    """The API rejected a request."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def call(method: str, *path: str, body: Any = None, create: bool = False, **query: str) -> Any:
+    """Call the API, and retry if it is busy or does not answer. Raises Refused."""
+    for segment in path:
+        # Customers choose some of these, and a name such as ".." would lead to another resource.
+        if not NAME.fullmatch(segment):
+            raise Refused(400, f"{segment!r} is not a valid name")
+    headers = {
+        "Authorization": f"Bearer {os.environ['SMARTGW_TOKEN']}",
+        "Content-Type": "application/json",
+        # All attempts share the key, so that a lost response never creates a second token.
+        "Idempotency-Key": str(uuid.uuid4()),
+        **({"If-None-Match": "*"} if create else {}),
+    }
+    url = f"{os.environ['SMARTGW_ENDPOINT']}/api/v3/{'/'.join(path)}?{urlencode(query)}"
+    data = None if body is None else json.dumps(body).encode()
+    for attempt in range(ATTEMPTS):
+        try:
+            with urlopen(Request(url, data, headers, method=method), timeout=45) as response:
+                return json.loads(response.read() or "null")
+        except HTTPError as error:
+            if error.code < 500 and "Retry-After" not in error.headers:
+                raise Refused(error.code, json.load(error)["error"]["message"]) from None
+            time.sleep(int(error.headers.get("Retry-After", 2**attempt)))
+        except OSError:
+            time.sleep(2**attempt)
+    raise Refused(503, "the API is unavailable")
+
+
+def list_all(resource: str, field: str, **filters: str) -> list[Any]:
+    items: list[Any] = []
+    cursor = ""
+    while cursor is not None:
+        page = call("GET", resource, cursor=cursor, **filters)
+        items += page[field]
+        cursor = page["next_cursor"]
+    return items
 
 
 def notify(customer: str, message: str) -> None:
@@ -32,47 +74,156 @@ def notify(customer: str, message: str) -> None:
     sys.stdout.flush()
 
 
-def onboard(app: str, customer: str, name: str) -> None:
-    body = models.DomainWrite.from_dict({"labels": {"customer": customer}})
-    while True:
-        # The condition keeps this request from taking a domain that another customer has.
-        response = put_domain.sync_detailed(app, name, client=client, body=body, if_none_match="*")
-        if response.status_code == 412:
-            response = read_domain.sync_detailed(app, name, client=client)
-        if response.status_code not in (429, 503):
-            break
-        time.sleep(int(response.headers.get("Retry-After", 1)))
-    if not isinstance(response.parsed, models.Domain):
-        notify(customer, f"cannot add {name}: {response.content.decode()}")
-        return
-    if response.parsed.labels.to_dict().get("customer") != customer:
-        notify(customer, f"cannot add {name}: another customer has it")
-        return
-    for record in response.parsed.records:
-        if record.required:
-            notify(customer, f"create {record.name} {record.type_} {record.value}")
+# ---- signing up ----
+
+
+def sign_up(customer: str, app: str) -> None:
+    """Safe to repeat. It fails if another customer has the app's name."""
+    call("PUT", "tenants", customer, body={"apps": 1})
+    created = call("PUT", "apps", app, body={"tenant": customer})
+    notify(customer, f"your site will be at https://{created['served'][0]}/")
+
+
+def invite_host(customer: str, app: str) -> None:
+    token = call("POST", "apps", app, "join-tokens", body={"prefix": customer})
+    notify(customer, f"connect the host with {token['join']}")
+
+
+def create_token(customer: str) -> None:
+    body = {"name": f"{customer}-{uuid.uuid4().hex[:8]}", "tenant": customer}
+    token = call("POST", "tokens", body=body)
+    notify(customer, f"your API token is {token['token']} until {token['expires']}")
+
+
+# ---- domains ----
+
+
+def add_domain(customer: str, app: str, name: str) -> None:
+    path = ("apps", app, "domains", name)
+    try:
+        # In a shared app, the condition protects a domain that another customer has.
+        domain = call("PUT", *path, body={"labels": {"customer": customer}}, create=True)
+    except Refused as refusal:
+        if refusal.status != 412:
+            raise
+        domain = call("GET", *path)
+    if domain["labels"].get("customer") != customer:
+        raise Refused(409, f"another customer has {name}")
+    for record in domain["records"]:
+        if record["required"]:
+            notify(customer, f"create {record['name']} {record['type']} {record['value']}")
+
+
+def add_www(customer: str, app: str, name: str) -> None:
+    add_domain(customer, app, f"www.{name}")
+    call("PUT", "apps", app, "domains", f"www.{name}", body={"redirect_to": name})
+
+
+def check_domain(customer: str, app: str, name: str) -> None:
+    call("POST", "apps", app, "domains", name, "check")
+    report_status(customer, call("GET", "apps", app, "domains", name, wait="15"))
+
+
+def report_status(customer: str, domain: Any) -> None:
+    status = domain["status"]
+    verdict = "is live" if status["live"] else f"is not live. {status['message']}"
+    notify(customer, f"{domain['domain']} {verdict}")
+
+
+def subscribe(url: str) -> None:
+    webhook = call("POST", "webhooks", body={"url": url, "events": ["domain"]})
+    notify("platform", f"the webhook's secret is {webhook['secret']}")
 
 
 class Events(BaseHTTPRequestHandler):
     timeout = 5
 
     def do_POST(self) -> None:
+        from standardwebhooks import Webhook, WebhookVerificationError
+
         length = int(self.headers.get("Content-Length", 0))
-        body = self.rfile.read(length if 0 <= length <= MAX_BODY else 0)
+        body = self.rfile.read(length if 0 <= length <= MAX_EVENT_BYTES else 0)
         try:
-            data = webhook.verify(body, dict(self.headers))["data"]
+            data = Webhook(os.environ["WEBHOOK_SECRET"]).verify(body, dict(self.headers))["data"]
         except WebhookVerificationError:
             self.send_error(401)
             return
         # An event can arrive twice, so whatever happens here must be safe to repeat.
-        if (status := data.get("status")) and (customer := data["labels"].get("customer")):
-            verdict = "is live" if status["live"] else f"is not live. {status['message']}"
-            notify(customer, f"{data['domain']} {verdict}")
+        if data.get("status") and (customer := data["labels"].get("customer")):
+            report_status(customer, data)
         self.send_response(204)
         self.end_headers()
 
 
+def listen() -> None:
+    HTTPServer(("", 8000), Events).serve_forever()
+
+
+# ---- support and billing ----
+
+
+def show(customer: str) -> None:
+    for app in list_all("apps", "apps", tenant=customer):
+        notify(customer, f"app {app['app_id']} is {app['status']['state']}")
+    for domain in list_all("domains", "domains", tenant=customer):
+        report_status(customer, domain)
+
+
+def bill(customer: str, first_day: str, last_day: str) -> None:
+    period = {"from": first_day, "to": last_day}
+    for row in call("GET", "usage", tenant=customer, group_by="hostname", **period)["usage"]:
+        size = row["bytes_received"] + row["bytes_sent"]
+        notify(customer, f"{row['hostname']} had {row['calls']} requests and {size} bytes")
+
+
+def outages(customer: str, hostname: str) -> None:
+    for outage in call("GET", "outages", tenant=customer, hostname=hostname)["outages"]:
+        period = f"from {outage['start']} to {outage['end'] or 'now'}"
+        notify(customer, f"down {period}: {outage['message']}")
+
+
+# ---- stopping ----
+
+
+def pause(app: str, name: str) -> None:
+    call("PUT", "apps", app, "domains", name, body={"mapped": False})
+
+
+def resume(app: str, name: str) -> None:
+    call("PUT", "apps", app, "domains", name, body={"mapped": True})
+
+
+def suspend(customer: str) -> None:
+    call("PATCH", "tenants", customer, body={"suspended": True})
+
+
+def reinstate(customer: str) -> None:
+    call("PATCH", "tenants", customer, body={"suspended": False})
+
+
+def delete(customer: str) -> None:
+    suspend(customer)  # so that the end of its hosts is no outage
+    for token in list_all("join-tokens", "tokens", tenant=customer):
+        call("DELETE", "join-tokens", token["token_id"])
+    for app in list_all("apps", "apps", tenant=customer):
+        call("DELETE", "apps", app["app_id"], force="true")  # with its domains
+    call("DELETE", "tenants", customer)
+
+
+COMMANDS: dict[str, Any] = {
+    function.__name__.replace("_", "-"): function
+    for function in (
+        *(sign_up, invite_host, create_token),
+        *(add_domain, add_www, check_domain, subscribe, listen),
+        *(show, bill, outages),
+        *(pause, resume, suspend, reinstate, delete),
+    )
+}
+
 if __name__ == "__main__":
-    Thread(target=HTTPServer(("", 8000), Events).serve_forever).start()
-    for line in sys.stdin:
-        onboard(*line.split())
+    if len(sys.argv) < 2 or sys.argv[1] not in COMMANDS:
+        sys.exit(f"usage: backend.py {'|'.join(COMMANDS)} ARGUMENT...")
+    try:
+        COMMANDS[sys.argv[1]](*sys.argv[2:])
+    except Refused as refusal:
+        sys.exit(f"error: {refusal}")

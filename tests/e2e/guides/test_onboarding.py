@@ -1,12 +1,12 @@
 """The example backend onboards 200 domains while a gateway is killed."""
 
-import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.api.generated_client import generate_python_client
 from tests.support.domains.platform import BASE_DOMAIN, run_platform
 from tests.support.gateway import wait_until
 from tests.support.third_party import install_in_venv
@@ -23,10 +23,9 @@ def test_the_backend_learns_when_each_domain_is_live(tmp_path: Path) -> None:
         gateways = [platform.gateway, platform.add_gateway("gw-2"), platform.add_gateway("gw-3")]
         platform.call("PUT", "/apps/shop", {})
         platform.add_host("host", "shop")
-        (tmp_path / "api.json").write_text(json.dumps(platform.call("GET", "/openapi.json")))
-        client = generate_python_client(tmp_path, "--path", "api.json")
+        subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
         python = tmp_path / "venv/bin/python"
-        install_in_venv(python, client, "standardwebhooks==1.4.2")
+        install_in_venv(python, "standardwebhooks==1.4.2")
         wait_until(lambda: platform.visit(f"shop.{BASE_DOMAIN}").works, 120)
 
         machine = internet.add_machine("backend")
@@ -36,9 +35,10 @@ def test_the_backend_learns_when_each_domain_is_live(tmp_path: Path) -> None:
         endpoint = {"url": f"http://{machine.address}:8000/", "events": ["domain"]}
         webhook = platform.call("POST", "/webhooks", endpoint)
         backend = machine.start(
-            f"SMARTGW_ENDPOINT=https://api.{BASE_DOMAIN} SSL_CERT_FILE={internet.trust}"
-            f" SMARTGW_TOKEN={token} WEBHOOK_SECRET={webhook['secret']} {python} {BACKEND}",
-            stdin="".join(f"shop {customer} {domain}\n" for customer, domain in CUSTOMERS),
+            f"export SMARTGW_ENDPOINT=https://api.{BASE_DOMAIN} SSL_CERT_FILE={internet.trust}"
+            f" SMARTGW_TOKEN={token} WEBHOOK_SECRET={webhook['secret']};"
+            f" {python} {BACKEND} listen & xargs -L 1 -P 4 {python} {BACKEND} add-domain; wait",
+            stdin="".join(f"{customer} shop {domain}\n" for customer, domain in CUSTOMERS),
         )
 
         def wait_for(pattern: str, count: int) -> list[tuple[str, ...]]:
