@@ -127,9 +127,10 @@ class BucketComparison:
             hints = json.loads(data)
             if hints["bucket"] == identity:
                 markers = {key: float(expiry) for key, expiry in hints["markers"].items()}
-                counts = int(hints["revision"]), int(hints["superseded"])
+                revision = int(hints["revision"])
+                self._superseded = int(hints["superseded"])
                 self._markers = markers
-                self._counted_revision, self._superseded = counts
+                self._counted_revision = revision
                 self._saved = data
                 self._identity = identity
                 self._knows_markers = True

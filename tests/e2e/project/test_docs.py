@@ -35,6 +35,7 @@ from smartgw.cli.main import COMMANDS, main, make_parser
 from smartgw.control.api.services import problem_types
 from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.settings import restart_only_settings
+from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.changes.api.document import ChangeWrite, read_document
 from smartgw.features.changes.cli.config import parse_value
 from smartgw.features.changes.cli.files import read_references
@@ -575,6 +576,7 @@ def test_readiness_components_are_documented() -> None:
         host_cache.HostSnapshotWriter.missing,
         cache.StateFileWriter.missing_reason,
         service.SharedState.missing,
+        CertificatesFeature.missing,
         ClustersFeature.missing,
         MemoryRecovery.missing,
     ]
