@@ -16,6 +16,7 @@ from aiohttp.typedefs import Middleware
 
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.base.hostnames import is_localhost
+from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.control.api.anonymous import anonymous_allowance
 from smartgw.control.api.cross_origin import CrossOrigin
 from smartgw.control.api.filters import with_tenant_filter
@@ -293,7 +294,7 @@ def _with_openapi(
     @cache
     def generation() -> asyncio.Future[bytes]:
         # Generating all schemas takes long enough to stall traffic, so use a thread.
-        return asyncio.get_running_loop().run_in_executor(None, generate)
+        return asyncio.ensure_future(BackgroundExecutor().run(generate))
 
     async def describe(call: ApiRequest) -> web.StreamResponse:
         headers = {"Content-Type": "application/json", "Cache-Control": "max-age=60"}
