@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import gc
 import logging
 import os
 import time
@@ -59,6 +60,7 @@ BACKUP_KEY = argument(
     type=Path,
     help="key that authenticates the backup (default: this gateway's encryption key)",
 )
+_GC_THRESHOLD: Final = 200_000
 _PUBLISH_ATTEMPTS: Final = 5
 _PUBLISH_RETRY_SECONDS: Final = 2.0
 
@@ -66,10 +68,17 @@ _PUBLISH_RETRY_SECONDS: Final = 2.0
 T = TypeVar("T")
 
 
-def _create(args: argparse.Namespace) -> int:
+def prepare_for_records() -> None:
+    """Register the kinds of records, in a process that is about to hold all records."""
+    # Modules and records are not garbage, and searching them for it takes a third of the time.
+    gc.set_threshold(_GC_THRESHOLD)
     from smartgw.app import load_kinds  # imports all features, which is slow
 
     load_kinds()
+
+
+def _create(args: argparse.Namespace) -> int:
+    prepare_for_records()
     settings = load_settings(args)
     keys = local_keys(settings)
     encryptor = _encryptor(settings)
@@ -85,9 +94,7 @@ def _create(args: argparse.Namespace) -> int:
 
 
 def _verify(args: argparse.Namespace) -> int:
-    from smartgw.app import load_kinds  # imports all features, which is slow
-
-    load_kinds()
+    prepare_for_records()
     backup = open_backup(args)
     return _describe(args, "Verified", backup, _key_lines(backup, None))
 
@@ -137,6 +144,7 @@ async def _take(client: BucketClient, settings: Settings) -> Backup:
     for _ in range(_PUBLISH_ATTEMPTS):
         if not has_backup_key or recoverable_machines(backup):
             break
+        del backup  # two would take twice the memory
         await asyncio.sleep(_PUBLISH_RETRY_SECONDS)
         backup = await from_nats(client, settings)
     return backup

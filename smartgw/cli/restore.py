@@ -18,6 +18,7 @@ from smartgw.cli.backup import (
     load_settings,
     local_keys,
     open_backup,
+    prepare_for_records,
     with_nats,
 )
 from smartgw.client.client import ApiEndpoint, send_api_request
@@ -94,9 +95,7 @@ examples:
 
 
 def run(args: argparse.Namespace) -> int:
-    from smartgw.app import load_kinds  # imports all features, which is slow
-
-    load_kinds()
+    prepare_for_records()
     if [args.file is not None, args.from_gateway, args.empty].count(True) != 1:
         args.usage_error("give exactly one of FILE, --from-gateway and --empty")
     if args.force and args.empty:

@@ -149,12 +149,17 @@ def bundle_value(stored: Entry | None) -> bytes | None:
     return stored.value if fits else _BASE64_PREFIX + base64.b64encode(stored.value)
 
 
-def parse_bundle_value(key: str, value: bytes, revision: int, time: float) -> Entry:
-    """Parse a value produced by `bundle_value` into an entry."""
+def stored_value(value: bytes) -> bytes:
+    """Return the bucket's form of a value produced by `bundle_value`."""
     if value.startswith(_BASE64_PREFIX):
         with suppress(ValueError):
-            value = base64.b64decode(value[1:], validate=True)
-    return _decode_entry(KeyValueEntry(key, value, revision, time))
+            return base64.b64decode(value[1:], validate=True)
+    return value
+
+
+def parse_bundle_value(key: str, value: bytes, revision: int, time: float) -> Entry:
+    """Parse a value produced by `bundle_value` into an entry."""
+    return _decode_entry(KeyValueEntry(key, stored_value(value), revision, time))
 
 
 class _ChecksumCache:

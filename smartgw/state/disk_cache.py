@@ -7,23 +7,28 @@ the unversioned records. Each later entry holds the records that changed.
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from smartgw.base.persistent_map import PersistentMap
 from smartgw.state.config_state import (
     ConfigState,
     Draft,
+    Entry,
+    KeyValueEntry,
     Skipped,
-    Stored,
     bundle_value,
     parse_bundle_value,
+    stored_value,
 )
 from smartgw.state.disk.bundle import (
     ALL_TENANTS,
     BUNDLE,
     SAFE_INTEGERS,
+    Bundle,
     BundleHead,
     BundleScope,
     Checksums,
@@ -110,6 +115,18 @@ def _entry(
     )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Journal:
+    """A replayed journal: the last line of each record, and the head of the last entry."""
+
+    lines: dict[str, bytes]
+    bucket: str
+    revision: int
+    generation_offset: int
+    restored_at: float
+    time: float
+
+
 def read(
     data: bytes, changes: bytes, seen: HighestSeen, cluster: str, *keys: PublicKey
 ) -> SavedState:
@@ -117,21 +134,16 @@ def read(
 
     Unreadable records are not an error here, and are treated as they are in the bucket.
     """
-    bundle = read_bundle(data, keys)
-    # Don't check the gateway ID, which may be a hostname that changes with each container.
-    bundle.head.check_scope(cluster, None)
-    if bundle.head.scope.tenants != ALL_TENANTS:
-        raise SnapshotRefused(FileRejectReason.FOREIGN_SCOPE, "the bundle covers only some tenants")
-    bundle.head.check_sums(Checksums().with_changes(bundle.values))
+    bundle = _read_bundle(data, cluster, keys)
     draft = Draft(ConfigState())
-    if entries := [*JOURNAL_ENTRY_FORMAT.split(changes)]:
-        bodies = (JOURNAL_ENTRY_FORMAT.body(entry, *keys) for entry in entries)
-        try:
-            saved = _replay(draft, bodies, bundle.values, cluster)
-        except SnapshotRefused:
-            raise
-        except ValueError as error:
-            raise malformed(error) from None
+    if (journal := _replay(changes, cluster, keys)) is not None:
+        draft.generation_offset = journal.generation_offset
+        draft.restored_at = journal.restored_at
+        with _refusing_malformed():
+            # Records of one kind are decoded faster together, because they share code and data.
+            for key in yielding_gil(sorted(journal.lines)):
+                draft.set_entry(key, _record(key, journal.lines[key], bundle.values))
+        saved = SavedState(draft.build(journal.revision, journal.bucket)[0], journal.time)
     else:
         for name, value in yielding_gil(bundle.values.items()):
             draft.set_entry(name, parse_bundle_value(name, value or b"", 0, bundle.head.time))
@@ -140,33 +152,94 @@ def read(
     return saved
 
 
-def _replay(
-    draft: Draft, bodies: Iterable[bytes], values: RecordValues, cluster: str
-) -> SavedState:
-    """Apply a journal, decoding only the last version of each record. Raises ValueError.
+def read_entries(
+    data: bytes, changes: bytes, cluster: str, *keys: PublicKey
+) -> tuple[list[KeyValueEntry], int]:
+    """Return the saved records undecoded, and their revision. Raises SnapshotRefused."""
+    bundle = _read_bundle(data, cluster, keys)
+    if (journal := _replay(changes, cluster, keys)) is None:
+        entries = [
+            KeyValueEntry(key, stored_value(value or b""), 0, bundle.head.time)
+            for key, value in bundle.values.items()
+        ]
+        return entries, bundle.head.generation
+    entries = []
+    with _refusing_malformed():
+        for key, line in journal.lines.items():
+            revision, written, _, value = _fields(key, line, bundle.values)
+            entries.append(KeyValueEntry(key, stored_value(value), revision, written))
+    return entries, journal.revision
 
-    `values` supplies the values that the journal's lines omit.
+
+def read_revisions(changes: bytes, cluster: str, *keys: PublicKey) -> ConfigState:
+    """Return which writes the saved state has, for a `LossCheck`. Raises SnapshotRefused.
+
+    The records have no values, which saves most of the time and memory of `read`.
     """
+    if (journal := _replay(changes, cluster, keys)) is None:
+        return ConfigState()
+    records = PersistentMap[str, Entry]().edit()
+    with _refusing_malformed():
+        for key, line in journal.lines.items():
+            revision, written, *_ = line.split(b" ", 2)
+            entry = Skipped(
+                b"", "not read", False, int(revision), float(written), _digest_part(line)
+            )
+            records.put(key, entry)
+    return ConfigState(
+        records=records.done(),
+        revision=journal.revision,
+        bucket=journal.bucket,
+        restored_at=journal.restored_at,
+    )
+
+
+@contextmanager
+def _refusing_malformed() -> Iterator[None]:
+    try:
+        yield
+    except SnapshotRefused:
+        raise
+    except ValueError as error:
+        raise malformed(error) from None
+
+
+def _read_bundle(data: bytes, cluster: str, keys: Sequence[PublicKey]) -> Bundle:
+    bundle = read_bundle(data, keys)
+    # Don't check the gateway ID, which may be a hostname that changes with each container.
+    bundle.head.check_scope(cluster, None)
+    if bundle.head.scope.tenants != ALL_TENANTS:
+        raise SnapshotRefused(FileRejectReason.FOREIGN_SCOPE, "the bundle covers only some tenants")
+    bundle.head.check_sums(Checksums().with_changes(bundle.values))
+    return bundle
+
+
+def _replay(changes: bytes, cluster: str, keys: Sequence[PublicKey]) -> _Journal | None:
+    """Verify and combine a journal's entries, if it has any. Raises SnapshotRefused."""
+    journal = None
     latest: dict[str, bytes] = {}
     total = 0
-    for body in bodies:
-        head, lines = read_lines(body)
-        stamp, bucket = stamp_of(head), head.get("bucket")
-        revision = _count(head, "revision")
-        draft.generation_offset = _count(head, "generation_offset")
-        draft.restored_at = float(str(head.get("restored_at", 0)))
-        follows = int(str(head.get("after") or 0), 16) == total % _DIGEST_MODULUS
-        if not isinstance(bucket, str) or not follows:
-            raise ValueError("the journal entry does not follow the previous entry")
-        check_stamp(stamp, cluster, 0)
-        for key, line in lines.items():
-            total += _digest_part(line) - _digest_part(latest.pop(key, None))
-            if line is not None:
-                latest[key] = line
-    # Records of one kind are decoded faster together, because they share code and data.
-    for key in yielding_gil(sorted(latest)):
-        draft.set_entry(key, _record(key, latest[key], values))
-    return SavedState(draft.build(revision, str(bucket))[0], stamp.time)
+    with _refusing_malformed():
+        for entry in JOURNAL_ENTRY_FORMAT.split(changes):
+            head, lines = read_lines(JOURNAL_ENTRY_FORMAT.body(entry, *keys))
+            stamp, bucket = stamp_of(head), head.get("bucket")
+            follows = int(str(head.get("after") or 0), 16) == total % _DIGEST_MODULUS
+            if not isinstance(bucket, str) or not follows:
+                raise ValueError("the journal entry does not follow the previous entry")
+            journal = _Journal(
+                lines=latest,
+                bucket=bucket,
+                revision=_count(head, "revision"),
+                generation_offset=_count(head, "generation_offset"),
+                restored_at=float(str(head.get("restored_at", 0))),
+                time=stamp.time,
+            )
+            check_stamp(stamp, cluster, 0)
+            for key, line in lines.items():
+                total += _digest_part(line) - _digest_part(latest.pop(key, None))
+                if line is not None:
+                    latest[key] = line
+    return journal
 
 
 def _digest_part(line: bytes | None) -> int:
@@ -192,18 +265,20 @@ def _count(head: Mapping[str, Any], name: str) -> int:
     return number
 
 
-def _record(key: str, line: bytes, values: RecordValues) -> Stored | Skipped:
+def _fields(key: str, line: bytes, values: RecordValues) -> tuple[int, float, int, bytes]:
+    """Return a line's revision, time, digest part and value. `values` has those that it omits."""
     revision, written, digest_part, *inline_value = line.split(b" ", 3)
     value = inline_value[0] if inline_value else values.get(key)
     if value is None:
         raise ValueError("a record has no value")
-    stored = parse_bundle_value(key, value, int(revision), float(written))
+    return int(revision), float(written), int(digest_part, 16), value
+
+
+def _record(key: str, line: bytes, values: RecordValues) -> Entry:
+    revision, written, digest_part, value = _fields(key, line, values)
+    stored = parse_bundle_value(key, value, revision, written)
     # The bucket may hold a different serialization of the record, so keep the saved digest.
-    return (
-        stored
-        if stored.digest_part == int(digest_part, 16)
-        else replace(stored, digest_part=int(digest_part, 16))
-    )
+    return stored if stored.digest_part == digest_part else replace(stored, digest_part=digest_part)
 
 
 class StateFileWriter(BundleWriter[SavedState]):

@@ -37,6 +37,7 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import REPO
+from tests.support.servers import Nats
 from tests.support.state_stores import NatsCluster, StoreGroup, until
 
 STATE = BucketKind.STATE
@@ -235,3 +236,25 @@ async def test_a_large_backup_is_restored_with_three_replicas(tmp_path: Path) ->
         assert backup.buckets[STATE].records.keys() == expected.records.keys()
     finally:
         cluster.stop()
+
+
+async def test_a_large_restore_keeps_the_order_and_times_of_its_records() -> None:
+    """So many additions are written in batches, around a record that is overwritten."""
+    backed_up = apps("app", 1_200)
+    with Nats(jetstream=True) as server:
+        group = StoreGroup(server)
+        try:
+            store = (await group.add()).store
+            changed = register(app_id="app-700", limit=5)
+            await group.put(key_of(changed), encode(changed))
+            async with connect(settings_for(server.url)) as client:
+                await restore_bucket(client, STATE, backed_up, 1)
+                restored = sources.data_of(STATE, await client.read(STATE)).records
+            in_order = sorted(restored.values(), key=lambda entry: entry.revision)
+            assert [(entry.key, entry.value, entry.time) for entry in in_order] == [
+                (entry.key, entry.value, entry.time) for entry in backed_up.records.values()
+            ]
+            await until(lambda: set(store.state.records) == backed_up.records.keys())
+            assert store.state.record(key_of(changed)) == register(app_id="app-700")
+        finally:
+            await group.stop()

@@ -14,6 +14,8 @@ import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
@@ -34,6 +36,10 @@ _MAX_LINE_BYTES: Final = 2 * jetstream.MAX_MESSAGE_BYTES
 _KEY: Final = re.compile(r"[^\x00-\x20\x7f.*>]+(\.[^\x00-\x20\x7f.*>]+)*")
 """Matches valid keys. Keys become part of NATS subjects, so spaces and wildcards are rejected."""
 _MAX_TIMESTAMP: Final = 1e10
+_COMPRESSION_LEVEL: Final = 4
+"""Most of a large backup is keys and digests, so higher levels gain little."""
+_LINES_PER_WRITE: Final = 64
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _KINDS: Final = {kind.label: kind for kind in DURABLE_BUCKETS}
 
 R = TypeVar("R")
@@ -53,7 +59,7 @@ class BucketSnapshot:
     replicas: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Backup:
     """The contents of all buckets at the Unix time `created`."""
 
@@ -74,6 +80,10 @@ class Backup:
 
     def required_keys(self) -> Counter[str]:
         """Return how many secrets each encryption key protects, by key id."""
+        return self._required_keys.copy()
+
+    @cached_property
+    def _required_keys(self) -> Counter[str]:
         counts = Counter[str]()
 
         def count(name: str, sealed: str) -> str:
@@ -108,14 +118,11 @@ def write_backup(
             f"the shared state is empty, so the backup in {path} was not replaced. If NATS has "
             "lost its data, run `smartgw backup restore`; otherwise choose another file name"
         )
-    content = io.BytesIO()
-    with gzip.GzipFile(mode="wb", compresslevel=6, fileobj=content) as compressed:
-        compressed.writelines(map(_line, _documents(backup)))
     try:
         with open_atomic(path, random_name=True) as file:
-            file.write(envelope.encrypt(content.getvalue(), encryptor, recipient))
+            file.write(envelope.encrypt(_compress(backup), encryptor, recipient))
             file.flush()
-            if read_backup(Path(file.name), encryptor) != backup:
+            if read_backup(Path(file.name), encryptor, expected=backup) != backup:
                 raise BackupError(f"{path} was not written: the data read back differs")
     except OSError as error:
         raise BackupError(f"cannot write {path}: {error.strerror}") from None
@@ -128,8 +135,17 @@ def _may_have_state(path: Path, encryptor: Encryptor) -> bool:
         return isinstance(error.__cause__, envelope.WrongKey)
 
 
+def _compress(backup: Backup) -> bytes:
+    content = io.BytesIO()
+    lines = map(_line, _documents(backup))
+    with gzip.GzipFile(mode="wb", compresslevel=_COMPRESSION_LEVEL, fileobj=content) as compressed:
+        while batch := b"".join(islice(lines, _LINES_PER_WRITE)):
+            compressed.write(batch)
+    return content.getvalue()
+
+
 def _line(document: object) -> bytes:
-    return json.dumps(document, separators=(",", ":")).encode() + b"\n"
+    return _ENCODER.encode(document).encode() + b"\n"
 
 
 def _documents(backup: Backup) -> Iterator[object]:
@@ -159,8 +175,10 @@ def load_backup_key(path: Path) -> BackupKey:
         raise BackupError(f"--backup-key: {error.problem}") from None
 
 
-def read_backup(path: Path, key: envelope.ReadKey) -> Backup:
+def read_backup(path: Path, key: envelope.ReadKey, *, expected: Backup | None = None) -> Backup:
     """Authenticate a whole backup file, and then read it.
+
+    Records that equal those of `expected` share their memory.
 
     Raises:
         BackupError: The file is unreadable, not authentic, or from an incompatible version.
@@ -174,12 +192,14 @@ def read_backup(path: Path, key: envelope.ReadKey) -> Backup:
         raise BackupError(f"cannot authenticate {path}: {error}") from error
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as lines:
-            return _parse(path, lines)
+            return _parse(path, lines, {} if expected is None else expected.buckets)
     except (EOFError, OSError, zlib.error, ValueError, TypeError, KeyError, AttributeError):
         raise BackupError(f"{path} is not a valid backup. Use another backup file") from None
 
 
-def _parse(path: Path, file: gzip.GzipFile) -> Backup:
+def _parse(
+    path: Path, file: gzip.GzipFile, expected: Mapping[BucketKind, BucketSnapshot]
+) -> Backup:
     def next_document() -> Any:
         return json.loads(file.readline(_MAX_LINE_BYTES))
 
@@ -191,6 +211,8 @@ def _parse(path: Path, file: gzip.GzipFile) -> Backup:
     buckets = {}
     for label, summary in header["buckets"].items():
         entries = (_entry(*next_document()) for _ in range(summary["records"]))
+        if (known := expected.get(_KINDS[label])) is not None:
+            entries = (_shared(entry, known.records) for entry in entries)
         buckets[_KINDS[label]] = BucketSnapshot(
             records={entry.key: entry for entry in entries},
             revision=_count(summary["revision"]),
@@ -199,6 +221,10 @@ def _parse(path: Path, file: gzip.GzipFile) -> Backup:
         if not all(map(_KINDS[label].is_data, buckets[_KINDS[label]].records)):
             raise ValueError("marker")  # restoring it would leave the bucket unusable
     return Backup(_time(header["created"]), buckets)
+
+
+def _shared(entry: KeyValueEntry, known: Records) -> KeyValueEntry:
+    return known[entry.key] if known.get(entry.key) == entry else entry
 
 
 def _entry(key: str, revision: object, time: float, encoded: str) -> KeyValueEntry:

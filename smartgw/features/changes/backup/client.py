@@ -2,8 +2,17 @@
 
 import asyncio
 import contextlib
+import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -25,10 +34,15 @@ TIMEOUT: Final = 15.0
 """Seconds to wait for a connection, a response, or the next record of a bucket."""
 _MAX_IN_FLIGHT: Final = 12
 """Concurrent requests. Twelve of the largest records fit into the connection's 1 MiB buffer."""
+_MAX_BATCH_WRITES: Final = 500
+_MAX_BATCH_BYTES: Final = 512 << 10
+"""With their headers, the writes of a batch also fit into that buffer."""
 _POLL_INTERVAL: Final = 0.02
 
 T = TypeVar("T")
 R = TypeVar("R")
+Write = tuple[str, bytes, Mapping[str, str]]
+"""A key, its value and the write's headers."""
 
 
 class DamagedBucket(BackupError):
@@ -90,6 +104,12 @@ class _Collector:
 
     def caught_up(self) -> None:
         self.complete = True
+
+    def release(self) -> None:
+        """Free the memory of a finished read."""
+        self.entries = {}
+        self.copy = self._check = None
+        self._seen = set()
 
 
 class BucketClient:
@@ -167,6 +187,19 @@ class BucketClient:
         """Write a record and return its revision, or 0 if a condition in `headers` failed."""
         return await self._buckets[kind].put(key, value, headers, tolerate=jetstream.WRONG_SEQUENCE)
 
+    async def put_batch(self, kind: BucketKind, writes: Sequence[Write]) -> None:
+        """Write one of `batches` atomically, which costs NATS one fsync instead of one for each."""
+        batch = secrets.token_hex(12)
+        for position, (key, value, own_headers) in enumerate(writes, 1):
+            in_batch = jetstream.batch_headers(batch, position, len(writes))
+            headers = jetstream.put_headers(own_headers, in_batch)
+            if position == len(writes):
+                await self._buckets[kind].put(key, value, headers)  # fails if a write is missing
+            elif not self.nats.publish(
+                jetstream.subject(self.name(kind), key), value, headers=headers
+            ):
+                raise BackupError(f"cannot write to {self.name(kind)}: no connection to NATS")
+
     async def keys(self, kind: BucketKind) -> list[str]:
         """Return all keys of a bucket, including those that are deleted or unreadable."""
         return await self._buckets[kind].keys() or []
@@ -230,6 +263,7 @@ class BucketClient:
             raise BackupError(f"cannot read the bucket {self.name(kind)}: {reason}") from None
         finally:
             await follower.stop()
+            collector.release()
 
     @contextlib.contextmanager
     def _translate_errors(self, subject: str) -> Iterator[None]:
@@ -275,6 +309,21 @@ async def connect(settings: Settings, path: Path | None = None) -> AsyncIterator
 def without_deletions(entries: Records) -> Records:
     """Return the entries that have a value."""
     return {key: entry for key, entry in entries.items() if entry.value is not None}
+
+
+def batches(writes: Iterable[Write]) -> Iterator[list[Write]]:
+    """Divide writes into batches that NATS accepts, in order."""
+    batch: list[Write] = []
+    size = 0
+    for write in writes:
+        key, value, _ = write
+        size += len(key) + len(value)
+        if batch and (len(batch) == _MAX_BATCH_WRITES or size > _MAX_BATCH_BYTES):
+            yield batch
+            batch, size = [], len(key) + len(value)
+        batch.append(write)
+    if batch:
+        yield batch
 
 
 async def for_each(request: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:

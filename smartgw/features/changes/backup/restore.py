@@ -5,9 +5,10 @@ switch to the restored state in one step afterward, so an interrupted restore is
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import groupby
 from typing import Final, TypeVar
 
 from smartgw.control.tenants.records import Tenant
@@ -23,7 +24,13 @@ from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.features.apps.rule_effects import restored_passwords
 from smartgw.features.certificates.records import expiry_of
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
-from smartgw.features.changes.backup.client import BucketClient, for_each, without_deletions
+from smartgw.features.changes.backup.client import (
+    BucketClient,
+    Write,
+    batches,
+    for_each,
+    without_deletions,
+)
 from smartgw.features.changes.backup.sources import data_of
 from smartgw.features.dns.records import head_key, origin_of_key
 from smartgw.features.gateways.records import CLUSTERS, Cluster, is_key_replaced
@@ -49,6 +56,8 @@ R = TypeVar("R")
 
 _FROM_GATEWAY: Final = b'{"from_gateway":true}'
 _ATTEMPTS: Final = 5
+_MAX_SINGLE_ADDITIONS: Final = 1_000
+"""More would take seconds, so they are written in batches."""
 _RETRY_SECONDS: Final = 0.5
 
 
@@ -60,16 +69,33 @@ def state_of(records: Records) -> ConfigState:
     return draft.build(max((entry.revision for entry in records.values()), default=0), "")[0]
 
 
-def review_restore(restored: Records, current: Records) -> Review:
-    """Return the effects of replacing the shared state `current` with `restored`."""
-    before = state_of(current)
-    plan = plan_restore(BucketKind.STATE, restored, current)
-    writes = [*(replace(entry, value=None) for entry in plan.delete), *plan.overwrite, *plan.add]
-    draft = Draft(before)
+def differences(current: Records, wanted: Records) -> Records:
+    """Return the writes and deletions that give `current` the values of `wanted`."""
+    deletions = {
+        key: replace(entry, value=None) for key, entry in current.items() if key not in wanted
+    }
+    return deletions | {
+        key: entry
+        for key, entry in wanted.items()
+        if key not in current or current[key].value != entry.value
+    }
+
+
+def with_writes(state: ConfigState, writes: Iterable[KeyValueEntry]) -> ConfigState:
+    """Return a state after writes of any age, which shares its other records with `state`."""
+    draft = Draft(state)
     for entry in writes:
         # A draft ignores entries that are older than those it has.
-        draft.apply_entry(replace(entry, revision=before.revision + 1 + entry.revision))
-    after, _ = draft.build(before.revision, "")
+        draft.apply_entry(replace(entry, revision=state.revision + 1 + entry.revision))
+    return draft.build(state.revision, "")[0]
+
+
+def review_restore(restored: Records, current: Records) -> Review:
+    """Return the effects of replacing the shared state `current` with `restored`."""
+    plan = plan_restore(BucketKind.STATE, restored, current)
+    writes = [*(replace(entry, value=None) for entry in plan.delete), *plan.overwrite, *plan.add]
+    before = state_of(current if writes else {})
+    after = with_writes(before, writes)
     return Review(by_cause={entry.key: [*_effects(before, after, entry.key)] for entry in writes})
 
 
@@ -444,6 +470,20 @@ async def _apply(
         headers = jetstream.put_headers(jetstream.DELETION, history(entry.key))
         await client.put(kind, entry.key, b"", headers)
 
+    def addition(entry: KeyValueEntry) -> Write:
+        # An absent record has no earlier versions of a secret to remove.
+        headers = {**jetstream.history_headers(0, None), **jetstream.write_time_header(entry.time)}
+        return entry.key, entry.value or b"", headers
+
+    batched: set[str] = set()
+    if len(plan.add) > _MAX_SINGLE_ADDITIONS and (bucket := await client.info(kind)):
+        batched = {entry.key for entry in plan.add if bucket.atomic}
     await for_each(delete, plan.delete)
     # The order of revisions decides which of two apps gets a contested name.
-    await for_each(write, sorted([*plan.add, *plan.overwrite], key=lambda entry: entry.revision))
+    ordered = sorted([*plan.add, *plan.overwrite], key=lambda entry: entry.revision)
+    for is_batched, entries in groupby(ordered, key=lambda entry: entry.key in batched):
+        if is_batched:
+            for batch in batches(map(addition, entries)):
+                await client.put_batch(kind, batch)
+        else:
+            await for_each(write, entries)

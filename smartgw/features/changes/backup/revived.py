@@ -28,7 +28,14 @@ def revived_credentials(restored: Records, current: Records, now: float) -> list
 
     Comparing secrets also finds those that were rotated, or replaced under the same name.
     """
-    regained = set(_all_secrets(restored, now)) - set(_all_secrets(current, now))
+    changed = {
+        key: entry
+        for key, entry in restored.items()
+        if key not in current or current[key].value != entry.value
+    }
+    regained = set(_all_secrets(changed, now))
+    if regained:  # another record may accept the same secret
+        regained.difference_update(_all_secrets(current, now))
     return sorted({credential for credential, _ in regained})
 
 

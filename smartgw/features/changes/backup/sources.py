@@ -17,8 +17,8 @@ from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
 from smartgw.settings.gateway import Settings
 from smartgw.state import disk_cache as cache
 from smartgw.state.buckets import DURABLE_BUCKETS, LOST_KEY, RESTORE_KEY, BucketKind
-from smartgw.state.config_state import ConfigState, KeyValueEntry, Stored
-from smartgw.state.disk.bundle import HighestSeen, SnapshotRefused
+from smartgw.state.config_state import ConfigState
+from smartgw.state.disk.bundle import SnapshotRefused
 from smartgw.state.disk.folder import BundleFolder, check_format
 from smartgw.state.kinds import UnreadableRecord, decode, encode
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
@@ -56,14 +56,14 @@ async def read_checked(
     copy = None
     if kind is BucketKind.STATE and settings.state.dir is not None:
         with contextlib.suppress(OSError, SnapshotRefused, KeyFileError):
-            copy = await asyncio.to_thread(_saved_state, settings.state.dir, settings)
+            copy = await asyncio.to_thread(_saved_revisions, settings.state.dir, settings)
     return await client.read(kind, copy)
 
 
-def _saved_state(directory: Path, settings: Settings) -> ConfigState:
+def _saved_revisions(directory: Path, settings: Settings) -> ConfigState:
     files = BundleFolder(directory, settings.identity.seed_file)
-    bundle, changes = files.read_files()
-    return cache.read(bundle, changes, HighestSeen(), settings.cluster, *files.trusted_keys()).state
+    changes = files.read_files()[1]
+    return cache.read_revisions(changes, settings.cluster, *files.trusted_keys())
 
 
 async def from_nats(client: BucketClient, settings: Settings) -> Backup:
@@ -171,17 +171,10 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
                 entries = reader.entries()
             revision = max((entry.revision for entry in entries), default=0)
         else:
-            state = _saved_state(directory, settings)
-            entries = [
-                KeyValueEntry(
-                    key=name,
-                    value=encode(stored.record) if isinstance(stored, Stored) else stored.value,
-                    revision=stored.revision,
-                    time=stored.time,
-                )
-                for name, stored in state.records.items()
-            ]
-            revision = state.revision
+            files = BundleFolder(directory, settings.identity.seed_file)
+            entries, revision = cache.read_entries(
+                *files.read_files(), settings.cluster, *files.trusted_keys()
+            )
     except (OSError, sqlite3.Error, SnapshotRefused, KeyFileError) as error:
         raise BackupError(
             f"cannot read the copy of the {kind.label} bucket in {directory}: {error}. {advice}"

@@ -136,6 +136,32 @@ def test_changes_are_appended_beside_a_bundle(disk: Disk) -> None:
     assert disk.restarted() == persistent_fields(disk.desired)
 
 
+def test_backups_read_the_same_records_without_decoding_them(disk: Disk) -> None:
+    added = encode(register(app_id="new"))
+    disk.change(app_key("new"), added)
+    disk.change(app_key("shop"), None)
+    changes, key = disk.changes.read_bytes(), CLUSTER_IDENTITY.public_key
+    expected = {name: value for name, value in VALUES.items() if name != app_key("shop")}
+    writes = {
+        name: (entry.revision, entry.time, entry.digest_part)
+        for name, entry in disk.desired.records.items()
+    }
+
+    entries, revision = cache.read_entries(DATA, changes, "c1", key)
+    assert revision == disk.desired.revision
+    assert {entry.key: entry.value for entry in entries} == expected | {app_key("new"): added}
+    assert all((entry.revision, entry.time) == writes[entry.key][:2] for entry in entries)
+
+    copy = cache.read_revisions(changes, "c1", key)
+    assert (copy.revision, copy.bucket) == (revision, disk.desired.bucket)
+    assert writes == {
+        name: (entry.revision, entry.time, entry.digest_part)
+        for name, entry in copy.records.items()
+    }
+    with pytest.raises(SnapshotRefused):
+        cache.read_revisions(changes.replace(b'"new"', b'"NEW"'), "c1", key)
+
+
 def test_the_changes_are_bounded(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Once the changes outgrow their bundle, a new bundle replaces both."""
     monkeypatch.setattr(cache, "_MIN_JOURNAL_BYTES", 0)
