@@ -1,5 +1,6 @@
 """The rule that `create` never overwrites and `set` never creates, and advice for a wrong name."""
 
+import urllib.parse
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
@@ -69,7 +70,9 @@ def check_tenants(api: ApiClient, *tenants: str | None) -> None:
     """Raise CommandError if a new tenant looks like a typo. Naming a tenant would create it."""
     for tenant in filter(None, tenants):
         # The gateway checks the tenants of a token that is limited to some.
-        names = set() if api.is_tenant() else existing_names(api, "tenant")
+        if api.is_tenant() or _has_record(api, tenant):
+            continue
+        names = existing_names(api, "tenant")
         # Numbered tenants, such as team-1 and team-2, are meant to look alike.
         others = (name for name in names if name.rstrip(digits) != tenant.rstrip(digits))
         if tenant not in names and (match := nearest(tenant, others, cutoff=0.75)):
@@ -77,6 +80,13 @@ def check_tenants(api: ApiClient, *tenants: str | None) -> None:
                 f"tenant {tenant} not found; did you mean {match}? "
                 f"To create it, run: smartgw tenants create {quote(tenant)}"
             )
+
+
+def _has_record(api: ApiClient, tenant: str) -> bool:
+    """Ask for one tenant, because listing all of them takes seconds on a large platform."""
+    return (
+        api.request("GET", f"/api/v3/tenants/{urllib.parse.quote(tenant, safe='')}").status == 200
+    )
 
 
 def already_exists(noun: str, name: str, verb: str = "set") -> CommandError:
