@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-import gc
 import logging
 import os
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from smartgw.base.encryption import Encryptor
+from smartgw.base.os import memory
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import CONFIG_NAME, CONFIG_VARIABLE, selected_directory
 from smartgw.client.output import print_result
@@ -60,7 +60,6 @@ BACKUP_KEY = argument(
     type=Path,
     help="key that authenticates the backup (default: this gateway's encryption key)",
 )
-_GC_THRESHOLD: Final = 200_000
 _PUBLISH_ATTEMPTS: Final = 5
 _PUBLISH_RETRY_SECONDS: Final = 2.0
 
@@ -70,8 +69,7 @@ T = TypeVar("T")
 
 def prepare_for_records() -> None:
     """Register the kinds of records, in a process that is about to hold all records."""
-    # Modules and records are not garbage, and searching them for it takes a third of the time.
-    gc.set_threshold(_GC_THRESHOLD)
+    memory.tune_for_bulk_command()
     from smartgw.app import load_kinds  # imports all features, which is slow
 
     load_kinds()

@@ -43,6 +43,15 @@ def use_one_arena() -> None:
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
+def tune_for_bulk_command() -> None:
+    """Keep the peak low in a command that loads many records and frees large buffers."""
+    use_one_arena()
+    with contextlib.suppress(OSError, AttributeError):
+        # By default, this threshold grows with the first large buffer, and later ones stay mapped.
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 1 << 20)
+    gc.set_threshold(_GC_THRESHOLD, 20, 50)
+
+
 def tune_for_traffic() -> None:
     """Tune the allocator, descriptor table and garbage collector for serving requests.
 

@@ -136,7 +136,7 @@ def test_a_backup_that_fails_verification_leaves_the_previous_file(
     injected = KeyValueEntry("apps.61 reply 0\r\nPUB x", b"{}", 1, 0.0)
     with pytest.raises(BackupError):
         write_backup(file, Backup(1.0, {STATE: BucketSnapshot({injected.key: injected})}), KEY)
-    monkeypatch.setattr(archive, "read_backup", lambda *_: Backup(2.0, {}))
+    monkeypatch.setattr(archive, "read_backup", lambda *_, **__: Backup(2.0, {}))
     with pytest.raises(BackupError, match="read back"):
         write_backup(file, Backup(1.0, {}), KEY)
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"previous"]

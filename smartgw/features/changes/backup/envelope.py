@@ -14,6 +14,8 @@ import json
 from dataclasses import dataclass
 from typing import BinaryIO, Final
 
+from nacl.bindings import crypto_aead_xchacha20poly1305_ietf_decrypt as aead_decrypt
+from nacl.bindings import crypto_aead_xchacha20poly1305_ietf_encrypt as aead_encrypt
 from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 from nacl.utils import random
@@ -63,7 +65,11 @@ def encrypt(content: bytes, encryptor: Encryptor, recipient: Recipient | None) -
     signature = bytes(_SIGNATURE_BYTES)
     if recipient is not None:
         signature = recipient.signer.sign(_SIGNATURE_CONTEXT, _signed(line, content))
-    return line + Aead(file_key).encrypt(signature + content, line)
+    # A backup is large, and the methods of `Aead` would make three more copies of it.
+    content = signature + content
+    nonce = random(Aead.NONCE_SIZE)
+    content = aead_encrypt(content, line, nonce, file_key)
+    return b"".join((line, nonce, content))
 
 
 def decrypt(file: BinaryIO, key: ReadKey) -> bytes:
@@ -122,13 +128,18 @@ def _decrypt_for_backup_key(file: BinaryIO, header: _Header, key: BackupKey) -> 
 
 def _read_message(file: BinaryIO, header: _Header, file_key: bytes) -> tuple[bytes, bytes]:
     """Return the signature and the content."""
+    nonce = file.read(Aead.NONCE_SIZE)
+    plaintext = aead_decrypt(_read_rest(file), header.line, nonce, file_key)
+    return plaintext[:_SIGNATURE_BYTES], plaintext[_SIGNATURE_BYTES:]
+
+
+def _read_rest(file: BinaryIO) -> bytes:
     message = bytearray()
     while chunk := file.read(_READ_BYTES):
         message += chunk
         if len(message) > _MAX_MESSAGE_BYTES:
             raise EnvelopeError(f"it exceeds the limit of {_MAX_MESSAGE_BYTES >> 30} GiB")
-    plaintext = Aead(file_key).decrypt(bytes(message), header.line)
-    return plaintext[:_SIGNATURE_BYTES], plaintext[_SIGNATURE_BYTES:]
+    return bytes(message)
 
 
 def _signed(header_line: bytes, content: bytes) -> bytes:
