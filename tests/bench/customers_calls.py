@@ -187,7 +187,7 @@ PAGES = {
     "app's hosts": "apps/{app_id} join-tokens?app={app_id} policies?limit=1000",
     "domain": "apps/{app_id}/domains/{domain} certificates/{domain}",
     "domains": "domains dns/zones",
-    "certificates": "certificates",
+    "certificates": "certificates?limit=50",
     "hosts": "hosts",
     "host": "hosts?match={host_id} hosts/{host_id}",
     "explain": "explain?host={domain}",

@@ -19,10 +19,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from smartgw.features.tenants.ledger import Ledger
 from smartgw_certs.local import key_to_pem
 from tests.bench import customers_stage as stage
 from tests.bench.customers_calls import CALLS, COMMANDS, PAGES, Call, fill
 from tests.bench.customers_report import (
+    CHARGED_MEMORY,
     GATEWAY_MEMORY,
     MACHINE_MEMORY,
     Cost,
@@ -32,11 +34,12 @@ from tests.bench.customers_report import (
     Timed,
 )
 from tests.bench.customers_stage import Platform, peak_mib, process_cpu, wait_for
-from tests.support.customers import Customer
+from tests.support.customers import Customer, customers_state
 
 CUSTOMER = Customer(7)
 """The customer that the calls are about, and whose token makes a tenant's calls."""
 _ROUNDS = 3
+_SAMPLED_CUSTOMERS = 100
 _PROBING_SECONDS = 3.0
 _HOOK_URL = f"http://{stage.ADDRESS}:{stage.APP_PORT}/"
 _WEBHOOK_SECONDS = 8.0
@@ -147,7 +150,11 @@ def _mark_as_probed(platform: Platform) -> None:
 
 
 def memory(platform: Platform) -> Readings:
+    ledger = Ledger()
+    for _ in ledger.catch_up(customers_state(_SAMPLED_CUSTOMERS)):
+        pass
     return {
+        CHARGED_MEMORY: Reading(ledger.total_memory / _SAMPLED_CUSTOMERS / 1_024, "KiB"),
         GATEWAY_MEMORY: Reading(peak_mib(platform.gateway_pid()), "MiB"),
         MACHINE_MEMORY: Reading(platform.machine_mib(), "MiB"),
     }

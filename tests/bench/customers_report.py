@@ -10,12 +10,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from smartgw.transport.memory_limit import MemoryLimit, MemorySource
 from tests.bench import publish, report
 
 DATA = "docs/assets/customers.json"
 PAGE = "docs/concepts/scaling.md"
 GATEWAY_MEMORY = "Gateway's memory at its peak (RSS)"
 MACHINE_MEMORY = "Machine's memory, with NATS and Valkey (PSS)"
+CHARGED_MEMORY = "Memory that the gateway counts for each customer"
 _HEADINGS = {
     "platform": "Customers",
     "calls": "Customers",
@@ -115,13 +117,16 @@ def capacity(columns: Mapping[int, Readings], machine_mib: int) -> int:
         GATEWAY_MEMORY: _SHARE_OF_LIMIT * _MEMORY_LIMITS[machine_mib],
         MACHINE_MEMORY: machine_mib - _SYSTEM_MIB,
     }
-    counts = []
+    limit_bytes = _MEMORY_LIMITS[machine_mib] << 20
+    admitted = MemoryLimit(limit_bytes, limit_bytes, MemorySource.MACHINE).config_bytes(workers=1)
+    counts = [admitted / (columns[max(columns)][CHARGED_MEMORY].value * 1_024)]
     for row, limit in allowed.items():
         points = [(size, columns[size][row].value) for size in sorted(columns)]
         above = next((n for n, (_, mib) in enumerate(points) if n and mib > limit), len(points) - 1)
         (few, low), (many, high) = points[above - 1], points[above]
         counts.append(few + (many - few) * (limit - low) / (high - low))
-    return int(float(f"{min(counts):.2g}"))
+    count = int(min(counts))
+    return count - count % 10 ** (len(str(count)) - 2)  # two significant digits
 
 
 @dataclass(slots=True)

@@ -321,7 +321,7 @@ class Platform:
 
     def settle(self, *, is_probing: bool = False) -> None:
         """Wait until the gateway has been nearly idle for a second, or give up and say so."""
-        pid, deadline = self.gateway_pid(), time.monotonic() + 10 + self.size / 1_000
+        pid, deadline = self.gateway_pid(), time.monotonic() + 20 + self.size / 3_000
         while time.monotonic() < deadline:
             before = process_cpu(pid)
             time.sleep(1)

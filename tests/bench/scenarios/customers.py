@@ -24,7 +24,8 @@ from tests.bench.load import ROOT
 from tests.support.baseline import check_out_baseline
 
 _PARTS = {
-    "starts": "the first start, a restart after a crash, and memory",
+    "start": "the first start, and memory",
+    "restart": "a restart after a crash, and memory",
     "idle": "CPU time and NATS traffic without visitors",
     "calls": "API calls and dashboard pages as the operator and as a tenant, and commands",
     "webhooks": "a new webhook",
@@ -98,9 +99,14 @@ class _Run:
         if size:
             platform.grow_to(size)
             first_start = parts.first_start(platform)
+            if "start" in self._parts:
+                yield first_start
+            if self._parts - _OWN_MACHINE == {"start"}:
+                yield parts.memory(platform)
+                return
             restart = parts.restart(platform)  # which also ends the first probes
-            if "starts" in self._parts:
-                yield {**first_start, **restart}
+            if "restart" in self._parts:
+                yield restart
         else:
             platform.settle()
             yield parts.memory(platform)

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from tests.bench.customers_report import (
+    CHARGED_MEMORY,
     GATEWAY_MEMORY,
     MACHINE_MEMORY,
     PAGE,
@@ -17,8 +18,12 @@ from tests.bench.customers_report import (
 from tests.support.paths import REPO
 
 
-def memory(gateway: float, machine: float) -> dict[str, Reading]:
-    return {GATEWAY_MEMORY: Reading(gateway, "MiB"), MACHINE_MEMORY: Reading(machine, "MiB")}
+def memory(gateway: float, machine: float, charged: float = 1) -> dict[str, Reading]:
+    return {
+        GATEWAY_MEMORY: Reading(gateway, "MiB"),
+        MACHINE_MEMORY: Reading(machine, "MiB"),
+        CHARGED_MEMORY: Reading(charged, "KiB"),
+    }
 
 
 def test_capacity_follows_the_nearest_sizes_and_the_tighter_limit() -> None:
@@ -26,6 +31,8 @@ def test_capacity_follows_the_nearest_sizes_and_the_tighter_limit() -> None:
     assert capacity(columns, 512) == 5_100  # the gateway reaches 264 MiB
     assert capacity(columns, 2_048) == 37_000  # 1,272 MiB, on the steeper part
     assert capacity({100: memory(164, 348), 1_100: memory(165, 448)}, 512) == 1_100
+    refused_early = {100: memory(140, 200), 1_100: memory(141, 201, charged=1_024)}
+    assert 100 <= capacity(refused_early, 512) < 352
 
 
 def test_the_summary_names_the_call_that_grew_most() -> None:
