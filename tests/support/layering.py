@@ -30,7 +30,7 @@ def _patterns(table: str) -> list[str]:
 # files of a new feature need no entry.
 DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
-    smartgw.base: allowance backlog build certificate_keys encryption http_client os slices
+    smartgw.base: allowance backlog build certificate_keys encryption http_client os pacing slices
     smartgw.control: api core credential_use handover limit_table monitor readiness recovery
         settings staleness status workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
@@ -62,7 +62,7 @@ DOES_IO = _patterns("""
     smartgw.features.models: balances_api remote_api spending uploader usage_callers usage_report
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins
-    smartgw.features.status: apps avoided_hosts hostnames
+    smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence store
     smartgw.features.tenants: admission deletion
     smartgw.features.traffic: collector inventory messages models peers

@@ -33,11 +33,11 @@ def test_live_domains_move_without_a_failed_handshake(operator: Operator) -> Non
     for name in (MANAGED, "*.sites.example.org"):
         internet.add_record(name, "CNAME", f"{SHARED_NAME}.")
     for machine in ("gw-1", "laptop"):
-        operator.save(machine, "domains.txt", "".join(f"{name}\n" for name in DOMAINS))
+        operator.save(machine, "customers.txt", "".join(f"{name}\n" for name in DOMAINS))
 
     with follow("guides/migrate-from-caddy.md") as guide:
         start_caddy(operator, guide)
-        visits = operator["laptop"].start(f"exec python -I -u {visitor.__file__} domains.txt")
+        visits = operator["laptop"].start(f"exec python -I -u {visitor.__file__} customers.txt")
         visits.wait_for("caddy")
         operator.run(guide.next("certs upload"))
         operator.run(guide.next("rm -r"))

@@ -80,6 +80,7 @@ RUN_SCRIPT = (REPO / "run").read_text()
 FILE_NAMES = {"oidc.secret", "acme.json", "identity.seed", "nats.conf"}
 # System programs that the docs may use.
 SYSTEM_PROGRAMS = {
+    "awk",
     "curl",
     "docker",
     "helm",
