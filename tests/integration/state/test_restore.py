@@ -258,3 +258,7 @@ async def test_a_large_restore_keeps_the_order_and_times_of_its_records() -> Non
             assert store.state.record(key_of(changed)) == register(app_id="app-700")
         finally:
             await group.stop()
+
+
+def test_the_repr_of_a_backup_leaves_out_its_records() -> None:
+    assert len(repr(Backup(1.0, {STATE: apps("app", 100)}))) < 500

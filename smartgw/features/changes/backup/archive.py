@@ -13,7 +13,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -54,7 +54,8 @@ class BackupError(CommandError):
 class BucketSnapshot:
     """The records of one bucket as of `revision`. `replicas` is 0 if it is unknown."""
 
-    records: Records
+    # Python 3.11's `asyncio.run` builds the repr of its result, which would copy all records.
+    records: Records = field(repr=False)
     revision: int = 0
     replicas: int = 0
 
