@@ -17,7 +17,6 @@ from smartgw.control.api.operations import (
     OperationScope,
     Reply,
 )
-from smartgw.control.api.responses import unknown
 
 
 def with_tenant_filter(route: BoundOperation) -> BoundOperation:
@@ -33,9 +32,9 @@ def with_tenant_filter(route: BoundOperation) -> BoundOperation:
         query = model.model_construct(call.query.model_fields_set - {"tenant"}, **fields)
         caller = call.service
         if tenant is not None:
-            if not call.can_access(tenant):
-                raise unknown("tenant", tenant)
-            permissions = replace(caller.permissions, tenants=frozenset((tenant,)))
+            # Another token's tenant looks like one that has nothing.
+            tenants = frozenset([tenant] if call.can_access(tenant) else [])
+            permissions = replace(caller.permissions, tenants=tenants)
             caller = replace(caller, permissions=permissions)
         return await handler(replace(call, caller=caller, query=query))
 
