@@ -43,6 +43,7 @@ WRITE_INTERVAL: Final = 10.0
 _IDLE_CHECK_INTERVALS: Final = 6
 """Without usage to write, the bucket's identity is checked only once in this many intervals,
 because NATS copies that request to every server."""
+_ROWS_PER_SLICE: Final = 64
 _READS_PER_BATCH: Final = 64
 _WRITES_PER_BATCH: Final = 16
 _TABLES: Final = "tables"
@@ -129,8 +130,9 @@ class UsageLedger(BackgroundService):
 
     def _sum_rows(self) -> Iterator[None]:
         while self._unsummed:
-            day, (labels, numbers) = self._unsummed.popleft()
-            self._book.add(day, labels, numbers)
+            for _ in range(min(len(self._unsummed), _ROWS_PER_SLICE)):
+                day, (labels, numbers) = self._unsummed.popleft()
+                self._book.add(day, labels, numbers)
             yield
 
     def faults(self) -> Iterator[Finding]:

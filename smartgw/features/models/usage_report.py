@@ -19,6 +19,7 @@ DIMENSIONS: Final = {
 }
 """Maps each `group_by` dimension to its column name."""
 _DEFAULT_DIMENSIONS: Final = ("day", "tenant", "app", "caller", "model")
+_ROWS_PER_SLICE: Final = 64
 _FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d\uff20])""")
 """The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
 
@@ -85,10 +86,12 @@ class UsageReport:
 
     async def rows(self) -> AsyncIterator[dict[str, Cell]]:
         """Yield the groups in sorted order."""
-        async for group in slices.sliced(await slices.sort(self._positions, key=tuple)):
-            position = self._positions[group]
-            labels: dict[str, Cell] = dict(zip(self.labels, group, strict=True))
-            yield labels | _amounts([sums[position] for sums in self._sums.values()])
+        groups = await slices.sort(self._positions, key=tuple)
+        async for start in slices.sliced(range(0, len(groups), _ROWS_PER_SLICE)):
+            for group in groups[start : start + _ROWS_PER_SLICE]:
+                position = self._positions[group]
+                labels: dict[str, Cell] = dict(zip(self.labels, group, strict=True))
+                yield labels | _amounts([sums[position] for sums in self._sums.values()])
 
 
 def _amounts(numbers: Iterable[int]) -> dict[str, Cell]:
