@@ -47,7 +47,7 @@ DOES_IO = _patterns("""
     smartgw.features.credentials: join_tokens
     smartgw.features.credentials.keys: budget_groups_api
     smartgw.features.credentials.remote: authentication client
-    smartgw.features.credentials.tokens: expiry kinds oidc records sessions sessions_api
+    smartgw.features.credentials.tokens: delegation expiry kinds oidc records sessions sessions_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
     smartgw.features.dns: catalog failover pool_file shadows store
