@@ -71,7 +71,7 @@ DOES_IO = _patterns("""
         release reporter watch
     smartgw.proxy: access_log api_responses app_rules chooser destination_guards explain filters
         hooks https local_reply proxy readmission response_headers router selection targets
-        trace_exporter tracer upstreams waiting worker write_fence
+        trace_exporter tracer upstreams usage_meter waiting worker write_fence
     smartgw.proxy.auth: filter token_cache
     smartgw.proxy.limits: budget_counters counter deferred filter meter redis_client
         redis_connection redis_counter redis_discovery selector shared_counters shared_table
