@@ -73,6 +73,7 @@ from smartgw.transport.exchange import (
     Sent,
     UpstreamStream,
 )
+from smartgw.transport.headers import is_attachment
 from smartgw_hosts.http.heads import CHUNKED, HTTP_2, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue
 
@@ -539,7 +540,7 @@ class Proxy(ExchangeHandler):
             # The response may stream for a long time, so keep checking the caller's credential.
             self._credential_watch.add(exchange)
             self.usage.watch(exchange)
-            exchange.is_open_ended = head.length < 0
+            exchange.is_open_ended = head.length < 0 and not is_attachment(head.lines)
         self._headers.add(exchange, head)
         lines = head.lines
         if exchange.routed is not None and exchange.routed.encoder is not None:

@@ -766,7 +766,7 @@ class Exchange:
         charged: time of the rate limit charge, on the limiter's clock, or 0 if not charged.
         status: status of the response, 0 until there is one.
         admitted: the request counts toward its app's share.
-        is_open_ended: the response has begun, and has no declared length.
+        is_open_ended: the response has begun, has no declared length and is not a file to save.
         is_probe: the request is one of the gateways' own probes, so it is not an app's traffic.
         tenant: the tenant whose share of queues and pools the request uses (see `FairShare`). It is
             empty if all apps belong to one tenant, and for requests that are not for an app.

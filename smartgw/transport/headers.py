@@ -10,7 +10,12 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from smartgw.base.header_names import HOP_BY_HOP, RATE_LIMIT_PREFIXES, RESERVED_HEADER_PREFIXES
+from smartgw.base.header_names import (
+    HOP_BY_HOP,
+    LINE_NAMES,
+    RATE_LIMIT_PREFIXES,
+    RESERVED_HEADER_PREFIXES,
+)
 from smartgw.routing.credentials import CREDENTIAL_HEADERS, SUBPROTOCOLS
 from smartgw_hosts.http.heads import (
     ANY_SPELLING,
@@ -303,6 +308,14 @@ def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
         if line_name.lower() == name:
             return value.strip(b" \t")
     return None
+
+
+def is_attachment(lines: list[bytes]) -> bool:
+    """Return whether a response is a file to save, which has an end even without a length."""
+    for line in lines:
+        if LINE_NAMES[line] == b"content-disposition":
+            return line.partition(b":")[2].lstrip().lower().startswith(b"attachment")
+    return False
 
 
 def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:

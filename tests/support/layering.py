@@ -64,7 +64,7 @@ DOES_IO = _patterns("""
     smartgw.features.sign_in: failures form logins
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence store
-    smartgw.features.tenants: admission deletion
+    smartgw.features.tenants: admission deletion memory records
     smartgw.features.traffic: collector inventory messages models peers
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
