@@ -95,7 +95,7 @@ def create_features(context: Context) -> Features:
     tunnels: TunnelsFeature = TunnelsFeature(context, hosts)
     distribution = DistributionFeature(context, tunnels)
     credentials = CredentialsFeature(
-        context, tunnels, distribution, end_sessions_of, end_link_session
+        context, hosts, tunnels, distribution, end_sessions_of, end_link_session
     )
     sign_in = SignInFeature(context, credentials)
     # A function, because the tenants feature is built on the zones that it counts.

@@ -24,7 +24,6 @@ from smartgw.client.output import (
 )
 from smartgw.client.parser import Command, argument
 from smartgw.client.tables import (
-    MAX_PROBLEMS,
     MAX_ROWS,
     hosts_table,
     problem_lines,
@@ -77,42 +76,28 @@ def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     listed = ApiClient(endpoint).get("/api/v3/problems")
     apps = _apps_table(endpoint) if args.apps else ()
     is_healthy = not _has_critical(listed["problems"])
-    impaired = _impaired_apps(endpoint, for_tenant=True) if is_healthy and not args.json else []
-    lines = (*_summary(listed["problems"], impaired), *apps)
+    lines = (*_summary(listed["problems"], listed["summary"]), *apps)
     print_result(args, {"healthy": is_healthy, **listed}, lines)
     return 0 if is_healthy else 1
 
 
-def _summary(problems: Sequence[Mapping[str, Any]], impaired: Sequence[str]) -> Iterator[str]:
-    """Yield the problems, followed by the lines of `_impaired_apps`."""
-    lines = list(problem_lines(problems))
-    if lines and impaired:
-        lines.append("")
-    yield from [*lines, *impaired] or ["Nothing is wrong."]
+def _summary(problems: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the problems, and then the apps that are not live unless a problem is critical.
 
-
-def _impaired_apps(endpoint: ApiEndpoint, *, for_tenant: bool = False) -> list[str]:
-    """Return lines about the active apps that are not live.
-
-    Not every such app is a problem: it may be new, or only one of its routes may fail. The apps
-    of a suspended tenant are listed only for that tenant, because the operator turned them off.
+    Not every such app is a problem: it may be new, or only one of its routes may fail.
     """
-    try:
-        # The apps that are not live come first.
-        apps = ApiClient(endpoint).get(f"/api/v3/traffic/apps?limit={MAX_PROBLEMS + 1}")["apps"]
-    except CommandError as error:
-        return [f"The status of the apps is unknown: {error}"]
-    rows = [
-        (f"  {app['app_id']}", status_cell(app["status"]))
-        for app in apps
-        if app["state"] == "active" and app["status"]["state"] != "live"
-        if for_tenant or app["status"]["reason"] != "tenant_suspended"
-    ]
-    if not rows:
-        return []
-    heading = "These apps are not fully served. For the cause and the fix: smartgw apps show APP"
-    more = ["  ... and more (smartgw apps lists all)"] if len(rows) > MAX_PROBLEMS else []
-    return [heading, *table(rows[:MAX_PROBLEMS]), *more]
+    lines = list(problem_lines(problems))
+    yield from lines
+    if summary["apps"] and not _has_critical(problems):
+        yield from [""] if lines else []
+        yield "These apps are not fully served. For the cause and the fix: smartgw apps show APP"
+        yield from table(
+            [(f"  {app['app_id']}", status_cell(app["status"])) for app in summary["apps"]]
+        )
+        if summary["more_apps"]:
+            yield "  ... and more (smartgw apps lists all)"
+    elif not lines or summary["state"] == "unknown":
+        yield summary["message"]
 
 
 def _has_critical(problems: Iterable[Mapping[str, Any]]) -> bool:
@@ -141,8 +126,7 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
         pages = ApiClient(endpoint).pages("/api/v3/hosts", {"gateway": name})
         max_pages = None if args.json else int(args.hosts)
         hosts = [host for page in islice(pages, max_pages) for host in page["hosts"]]
-        problems = ApiClient(endpoint).get("/api/v3/problems")["problems"]
-        return {"status": status, "hosts": hosts, "problems": problems}
+        return {"status": status, "hosts": hosts, **ApiClient(endpoint).get("/api/v3/problems")}
 
     def details_and_overview(endpoint: ApiEndpoint) -> dict[str, Any]:
         try:
@@ -169,13 +153,7 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
     else:
         reports = [gateway for gateway in results if "error" not in gateway]
         failed_count = len(results) - len(reports)
-        problems = reports[0]["problems"] if reports else ()
-        has_problems = any(problem["resolved_at"] is None for problem in problems)
-        # During an outage, the problems matter more, and the query would wait for lost gateways.
-        has_lost_gateways = bool(failed_count) or installation.lacks_gateways(overview)
-        shows_outage = has_lost_gateways or (has_problems and not is_healthy)
-        impaired = [] if shows_outage else _impaired_apps(selected)
-        lines = list(_lines(reports, overview, failed_count, args, impaired))
+        lines = list(_lines(reports, overview, failed_count, args))
         if args.apps and reports:
             lines += _apps_table(selected)
         if args.watch and sys.stdout.isatty():
@@ -193,13 +171,11 @@ def _lines(
     overview: installation.Overview,
     failed_count: int,
     args: argparse.Namespace,
-    impaired: Sequence[str] = (),
 ) -> Iterator[str]:
     """Yield the status report.
 
     Args:
         failed_count: The number of unresponsive gateways.
-        impaired: The result of `_impaired_apps`.
     """
     if reports:
         # Each gateway knows the problems of all, so this is the list that the API and the
@@ -212,7 +188,7 @@ def _lines(
         if (failed_count or lacks_gateways) and not active:
             yield "Some gateways are not ready. The others report no problems."
         else:
-            yield from _summary(active, impaired)
+            yield from _summary(active, reports[0]["summary"])
         clusters = installation.cluster_rows(overview, active)
         yield from ("", *table([installation.CLUSTER_COLUMNS, *clusters]))
         if args.gateways or lacks_gateways or subjects & {"gateway", "redis"}:

@@ -10,7 +10,6 @@ AVOIDED = "avoided"
 MAX_ROWS = 60
 MAX_PROBLEMS = 10
 """The number of problems that are shown in full. Further ones show only what is wrong."""
-_REVOKED = "revoked"
 _INDENT = " " * 10
 
 
@@ -97,21 +96,16 @@ def hosts_table(
 
 
 def shown_state(host: Mapping[str, Any]) -> str:
-    """Return a host's state, or the more specific `avoided` or `revoked`."""
-    if (host["state"], host.get("reason")) == ("unhealthy", "not_enrolled"):
-        return _REVOKED
-    return AVOIDED if host.get("avoided") else str(host["state"])
-
-
-def _is_container(host: Mapping[str, Any]) -> bool:
-    return "." in host["host_id"]  # AGENT.NAME; the ID of an enrolled host has no dot
+    """Return a host's condition. A host that an older gateway describes has only a state."""
+    return str(host.get("condition") or host["state"])
 
 
 def _attention_order(host: Mapping[str, Any]) -> tuple[bool, bool, str]:
     """Sort unhealthy hosts first, and stopped containers and revoked hosts last."""
-    is_stopped = _is_container(host) and host["reason"] == "left"
     state = shown_state(host)
-    return is_stopped or state == _REVOKED, state == "healthy", host["host_id"]
+    is_container = "." in host["host_id"]  # AGENT.NAME; the ID of an enrolled host has no dot
+    is_over = state == "revoked" or (state == "stopped" and is_container)
+    return is_over, state == "healthy", host["host_id"]
 
 
 def _reason(host: Mapping[str, Any]) -> str:

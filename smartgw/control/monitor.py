@@ -7,7 +7,7 @@ report as problems, and the heartbeat shares those with the other gateways.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ from smartgw.control.health.events import EventKind
 from smartgw.control.health.heartbeat import ReportedProblem, gateway_subject
 from smartgw.control.health.history import ProblemHistory, root_causes
 from smartgw.control.health.problems import LOGS_DROPPED
+from smartgw.control.health.summary import ImpairedApps
 from smartgw.control.services import Services
 from smartgw.control.status import GatewayHealth
 from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES, MEMORY_HOLDERS
@@ -45,6 +46,7 @@ class HealthMonitor(BackgroundService):
         requests: The most recent requests.
         on_traffic: Callbacks that get each second's traffic counts, before `Feature.check`.
         tenant_findings: Callbacks that restate findings which span tenants for only some apps.
+        app_checks: The status feature's callback for the impaired apps of some tenants, or of all.
     """
 
     def __init__(
@@ -58,6 +60,7 @@ class HealthMonitor(BackgroundService):
         self.requests = RecentRequestLog()
         self.on_traffic: list[Callable[[TrafficCounts], None]] = []
         self.tenant_findings: list[Callable[[Callable[[str], bool]], Iterable[Finding]]] = []
+        self.app_checks: list[Callable[[Collection[str] | None], ImpairedApps]] = []
         self._runtime = runtime
         self._is_expected = is_expected
         self._context = context

@@ -274,7 +274,11 @@ class Explanation:
             self._recorder.depend("callers", "whether the key or token is accepted")
             self._has_unverified_token = exchange.consumer is None
         elif result is not None:
-            self._recorder.refuse("callers", result.reason, result.detail)
+            detail = result.detail
+            asked_by = None if exchange.routed is None else exchange.routed.identified_for
+            if asked_by is not None and asked_by[0] != exchange.vhost.app_id:
+                detail = _at_destination(asked_by[0], result.reason, detail)
+            self._recorder.refuse("callers", result.reason, detail)
             return False
         elif exchange.vhost.config.access is not None:
             self._recorder.step("callers", f"{exchange.caller} is allowed to call the app")
@@ -677,6 +681,14 @@ class Explanation:
             "hosts": [],
             "hosts_total": None,
         }
+
+
+def _at_destination(app_id: str, reason: Reason, detail: str) -> str:
+    """Attribute a refusal to the app to which a route leads, because the called app is public."""
+    if reason is Reason.UNAUTHORIZED and not detail:
+        return f"the route leads to app {app_id}, which requires a valid API key or token"
+    why = detail or ERROR_SPECS[reason].text
+    return f"the route leads to app {app_id}, which refuses the caller: {why}"
 
 
 def _is_avoided(pool: HostPool, vhost: VirtualHost) -> bool:

@@ -26,6 +26,12 @@ FRESH_SECONDS: Final = 10.0
 """Requests that ended this recently share a list that is too short for all of them."""
 RETENTION_SECONDS: Final = 7 * 86_400
 MAX_PATH: Final = 200
+NOT_KEPT: Final = (
+    f"A gateway keeps the last {MAX_REQUESTS_PER_KIND:,} requests of each app and reason for up to "
+    f"{RETENTION_SECONDS // 86_400} days, and only a sample under load. A restart keeps only "
+    "recent failures. For other requests, search the access log for the ID, or look for the time "
+    "in the app's outages."
+)
 OK: Final = "ok"
 DISCONNECTED: Final = "disconnected"
 APP_REFUSED: Final = "app_refused"
@@ -101,6 +107,11 @@ class FinishedRequest(NamedTuple):
             f"{request} {self.status} {self.kind} {self.client} {self.request_id} {self.caller}"
         )
         return text.lower() in f"{summary} {MESSAGES[self.kind]}".lower()
+
+
+def is_same_id(pasted: str, request_id: str) -> bool:
+    """Compare request IDs regardless of case, and of the period that ends a sentence."""
+    return pasted.lower().rstrip(".") == request_id.lower().rstrip(".")
 
 
 def list_priority(kind: str, age: float, newer: int) -> tuple[bool, int, bool, float]:
@@ -266,7 +277,7 @@ class RecentRequestLog:
 
         def is_match(request: FinishedRequest) -> bool:
             return (
-                request_id in ("", request.request_id)
+                (not request_id or is_same_id(request_id, request.request_id))
                 and host_id in ("", request.host_id)
                 and request.has_status(status)
                 and (not text or request.contains(text))

@@ -1,7 +1,6 @@
 """Commands that authorize and revoke hosts."""
 
 import argparse
-import os
 from collections.abc import Iterable
 
 from smartgw.cli.host.placement import InstallationClusters
@@ -13,7 +12,7 @@ from smartgw.client.parser import Command, argument, argument_type, check_cluste
 from smartgw.client.resource import Columns, Item, item_table
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw_hosts.keyfile import KeyFileError, load
-from smartgw_hosts.protocol.identity import SEED_BYTES, Identity, PublicKey
+from smartgw_hosts.protocol.identity import PublicKey
 
 _ENROLL_HELP = """\
 An enrollment allows the host with a given public key to serve certain apps. Most hosts enroll
@@ -111,32 +110,12 @@ def _only_cluster(host: str, items: Iterable[Item]) -> str:
 
 def _revoke(args: argparse.Namespace) -> int:
     api = connect(args, exact=not args.cluster)
-    items = [item for item in _trusted_hosts(api, args.cluster) if item["host_id"] == args.host]
-    settings = [] if api.is_tenant() else api.get("/api/v3/settings")["settings"]
-    has_verifier = any(item["key"] == "tunnels.verifier_url" and item["value"] for item in settings)
-    if has_verifier and not items:
-        items = [
-            {"cluster": host["cluster"]}
-            for page in api.pages("/api/v3/hosts")
-            for host in page["hosts"]
-            if host["host_id"] == args.host and args.cluster in (None, host["cluster"])
-        ]
-    if not items:
+    response = api.request("POST", f"/api/v3/hosts/{args.host}/revoke", {"cluster": args.cluster})
+    if response.status == 404:
         # No similar name is suggested: when the command is repeated, that would be a healthy host.
         raise CommandError(f"host {args.host} not found; see: smartgw hosts enrollments")
-    cluster = _only_cluster(args.host, items)
-    enrollment = f"{_PATH}/{cluster}/{args.host}"
-    for item in items:
-        if "token_id" in item:
-            api.delete(f"{JOIN_TOKENS_PATH}/{item['token_id']}/hosts/{args.host}")
-        else:
-            # A deleted enrollment would return with the next `apply`, and the verifier may approve
-            # any host that has none. So store one that has expired.
-            key = item.get("key") or Identity.from_seed(os.urandom(SEED_BYTES)).public_key.text
-            apps = ["revoked"] if has_verifier else []
-            api.put(enrollment, {"key": key, "apps": apps, "expires": f"{_BLOCKED}Z"})
-    text = f"host {args.host} of {cluster} is revoked"
-    return print_result(args, {"revoked": args.host, "cluster": cluster}, [text])
+    result = api.result(response)
+    return print_result(args, result, [f"host {args.host} of {result['cluster']} is revoked"])
 
 
 def _revocable_host(text: str) -> str:

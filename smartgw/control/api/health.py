@@ -29,9 +29,12 @@ from smartgw.control.health.heartbeat import (
     SharedProblem,
     merge_duplicates,
 )
+from smartgw.control.health.history import RESOLVED_SECONDS
+from smartgw.control.health.summary import ImpairedApps, summarize
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.telemetry import exposition, metrics
 from smartgw.telemetry.metrics import Family
+from smartgw.telemetry.problem import Severity
 
 
 class Alive(Model):
@@ -123,9 +126,35 @@ class ListedProblem(Model):
     )
 
 
+class ImpairedApp(Model):
+    """An app that should be live, but is not."""
+
+    app_id: str = Field(examples=["shop"])
+    status: dict[str, Any] = Field(description="The same as the `status` of an app.")
+
+
+class HealthSummary(Model):
+    """Whether all is well, as far as the caller may know."""
+
+    state: Literal["ok", "problems", "impaired", "unknown"] = Field(
+        description="`impaired` if no problem needs attention yet, but an app is not live."
+    )
+    message: str = Field(examples=["Nothing is wrong."])
+    apps: list[ImpairedApp] = Field(
+        description="Up to ten apps that are not live, the worst first. Apps that were turned off "
+        "are omitted."
+    )
+    more_apps: bool = Field(description="Whether further apps are not live.")
+    restarted_at: Time | None = Field(
+        description="When this gateway started, if that was in the last 10 minutes. It does not "
+        "know when its problems began before that, or which ones were resolved."
+    )
+
+
 class ProblemList(Model):
     """The problems of all gateways that share the state, most urgent first."""
 
+    summary: HealthSummary
     problems: list[ListedProblem]
 
 
@@ -354,7 +383,31 @@ class ProblemsApi(Endpoints, tag="gateway"):
                 gateway.monitor.tenant_findings,
             )
         now = time.time()
-        return Reply({"problems": [problem_json(item, now) for item in problems]})
+        is_new = now - gateway.started_at < RESOLVED_SECONDS
+        summary = summarize(
+            has_problems=any(
+                item.problem.ended is None and item.problem.severity is not Severity.INFO
+                for item in problems
+            ),
+            apps=next(
+                (check(call.tenants) for check in gateway.monitor.app_checks), ImpairedApps()
+            ),
+            silent=self._silent(call),
+            restarted_at=rfc3339(gateway.started_at) if is_new else None,
+        )
+        rows = [problem_json(item, now) for item in problems]
+        return Reply({"summary": summary, "problems": rows})
+
+    def _silent(self, call: ApiRequest) -> set[str]:
+        """Return the gateways whose problems are unknown. Tenants don't learn their names."""
+        silent = {
+            item.report.name
+            for item in self._gateway.heartbeat.presence()
+            if item.silent
+            and not item.report.leaving
+            and item.report.receives_tenants(call.tenants or ())
+        }
+        return silent if call.tenants is None or not silent else {"a gateway"}
 
     @endpoint(
         "GET",

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
 from datetime import datetime
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from types import GenericAlias
 from typing import Annotated, Any, ClassVar, Final
@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar, Final
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, create_model
 
 from smartgw.base.codec import UnixSeconds
+from smartgw.base.pasted import MAX_PASTED, Search
 from smartgw.state.effects import EffectCode
 from smartgw_hosts.protocol.enrollment import check_patterns
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id
@@ -154,6 +155,23 @@ class Page(Model):
     cursor: Cursor = ""
 
 
+class SearchedPage(Page):
+    """Pagination parameters, and a search."""
+
+    match: str = Field(
+        default="",
+        max_length=MAX_PASTED,
+        description="Only items whose name, app or label has this text, or this URL's hostname.",
+    )
+    count: Flag = Field(
+        default=False, description="Whether to return `found`, which takes longer in a long list."
+    )
+
+    @cached_property
+    def search(self) -> Search:
+        return Search.of(self.match)
+
+
 class LabeledPage(Page):
     """Pagination parameters, and a filter by label."""
 
@@ -174,6 +192,9 @@ class StoredPage(Model):
     """The fields common to all pages of stored objects."""
 
     next_cursor: NextCursor
+    found: int | None = Field(
+        default=None, description="The number of items on all pages. Present only with `count`."
+    )
     age_seconds: float = Field(
         examples=[0.0],
         description="How stale the data may be, in seconds; 0 while the gateway is in sync.",

@@ -18,7 +18,7 @@ from smartgw.base import slices
 from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import split_hostname_key
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.control.api.models import Page, page_of
+from smartgw.control.api.models import Page, SearchedPage, page_of
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -160,19 +160,30 @@ class Records:
         cursor, limit, store = call.query.cursor, call.query.limit, loaded_store(self._context)
         state = store.state
         accepts = predicate or _filter(call.query)
+
+        def is_listed(key: str) -> bool:
+            stored = state.stored(key)
+            return (
+                stored is not None
+                and accepts(stored.record)
+                and can_access_record(call, state, stored.record)
+            )
+
         if among is None:
             among = self._candidates(call, state)
         is_few = among is not None and len(among) <= _MAX_UNSLICED_KEYS
         keys = sorted(among or ()) if is_few else await self._keys_in(state)
+        counted = {}
+        if isinstance(call.query, SearchedPage) and call.query.count:
+            keys = await slices.select(keys, is_listed)
+            counted["found"] = len(keys)
         first = bisect_right(keys, f"{self._kind}.{cursor}")
         rows: list[tuple[str, Stored]] = []
         async for start in slices.sliced(range(first, len(keys), _RECORDS_PER_BATCH)):
             rows += (
                 (key, stored)
                 for key in keys[start : start + _RECORDS_PER_BATCH]
-                if isinstance(stored := state.records.get(key), Stored)
-                and accepts(stored.record)
-                and can_access_record(call, state, stored.record)
+                if is_listed(key) and (stored := state.stored(key))
             )
             if len(rows) > limit:
                 break
@@ -186,6 +197,7 @@ class Records:
             members: items,
             "next_cursor": rows[-1][0].removeprefix(f"{self._kind}.") if has_more else None,
             "age_seconds": round(store.age or 0.0, 3),
+            **counted,
         }
         return Reply(body, 200, etag=None, headers=self._age(store))
 

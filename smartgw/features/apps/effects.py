@@ -27,12 +27,17 @@ from smartgw.features.apps.rule_effects import (
     spending_effects,
 )
 from smartgw.routing.access_config import BUDGET_SCOPES, OPEN_ACCESS, UnitBudgets
+from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import warn
 
 _TYPED_ID: Final = re.compile("[a-z-]{3,24}")
 """Longer IDs and those with digits are usually generated, and are similar on purpose."""
+STOPPED_TRAFFIC: Final = (
+    "get 503 within two seconds, and open downloads, streams and WebSockets are cut off"
+)
+"""What suspending or retiring does to requests."""
 
 
 def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -69,6 +74,8 @@ def app_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[E
             message = f"app {new.app_id} was deleted earlier, and this change opens it to anyone"
             yield Effect(key, "exposed", message)
         return
+    if old.state is AppState.ACTIVE and new.state is not AppState.ACTIVE:
+        yield Effect(key, "notice", f"requests to app {new.app_id} {STOPPED_TRAFFIC}")
     for text in _exposures(before, after, old, new):
         yield Effect(key, "exposed", f"app {new.app_id} {text}")
     for text in (*_lost_names(before, after, old, new), *_lost_settings(old, new)):

@@ -1,6 +1,6 @@
 """Looks up apps, their names and their rules in the shared state."""
 
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final, NamedTuple, Protocol, TypeVar, runtime_checkable
@@ -204,6 +204,14 @@ def serving_app(desired: ConfigState, hostname: str) -> str | None:
     if not keys or ((app := desired.get(keys[0], App)) and _is_overridden(desired, app, hostname)):
         return name_holder(desired, wildcard_of(hostname))
     return app_of_claim(keys[0])
+
+
+def app_at(desired: ConfigState, hostname: str, base_domains: Collection[str]) -> str | None:
+    """Like `serving_app`, but also for the names under the base domains."""
+    label, _, parent = hostname.partition(".")
+    if parent in base_domains:
+        return name_holder(desired, label)
+    return serving_app(desired, hostname) if parent else None
 
 
 def wildcard_holder(desired: ConfigState, pattern: str, listener: str | None) -> App | None:

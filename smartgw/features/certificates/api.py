@@ -21,6 +21,7 @@ from smartgw.base.hostnames import (
     canonical_pattern,
     wildcard_of,
 )
+from smartgw.base.pasted import MAX_PASTED, Search
 from smartgw.base.permissions import Permission
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.slices import top_rows
@@ -241,7 +242,9 @@ class CertificatesQuery(Model):
         description="Return only the names that the gateways order for, or only the others.",
     )
     match: str = Field(
-        default="", max_length=300, description="Text that a name or the app ID must contain."
+        default="",
+        max_length=MAX_PASTED,
+        description="Text that a name or the app ID must contain, or a URL with such a hostname.",
     )
     limit: PageSize | None = Field(
         default=None, description="The page size. By default, all certificates are returned."
@@ -907,14 +910,14 @@ def _supplied_id(call: ApiRequest) -> str:
 
 async def _page(entries: Iterable[_Entry | None], query: CertificatesQuery) -> dict[str, Any]:
     """Return the fields of `CertificateList` that depend on the filters and the cursor."""
-    text = query.match.casefold()
+    search = Search.of(query.match)
     after = bytes.fromhex(query.cursor).decode(errors="replace")
 
     def matches(entry: _Entry | None) -> bool:
         if entry is None or query.app not in (None, entry.app_id):
             return False
         names = (entry.position.partition(" ")[0], entry.app_id or "", *entry.hostnames)
-        return any(text in name.casefold() for name in names)
+        return search.matches(*names)
 
     def position(entry: _Entry | None) -> str | None:
         # Earlier pages are counted, and sort last.

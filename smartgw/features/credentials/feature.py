@@ -10,6 +10,7 @@ from smartgw.base.jwks import MAX_NAME
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
+from smartgw.features.credentials.host_revocation import HostRevocationApi
 from smartgw.features.credentials.join_tokens import JoinTokensApi
 from smartgw.features.credentials.keys.api import KeysApi
 from smartgw.features.credentials.keys.budget_groups import GROUPS, check_budget_groups
@@ -34,6 +35,7 @@ from smartgw.features.credentials.tokens.records import (
 from smartgw.features.credentials.tokens.sessions import grant_ids
 from smartgw.features.credentials.tokens.sessions_api import EndLinkSession, SessionsApi
 from smartgw.features.distribution.feature import DistributionFeature
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
@@ -76,12 +78,14 @@ class CredentialsFeature(Feature):
     def __init__(
         self,
         context: Context,
+        hosts: HostsFeature,
         tunnels: TunnelsFeature,
         distribution: DistributionFeature,
         end_app_sessions: EndAppSessions,
         end_link_session: EndLinkSession,
     ) -> None:
         super().__init__(context)
+        self._host_revocation = HostRevocationApi(context, hosts.known)
         self._join_tokens = JoinTokensApi(context, tunnels.service, distribution.api)
         self.provider: OidcProvider | None = None
         self._grant_ids: frozenset[str] = frozenset()
@@ -101,6 +105,7 @@ class CredentialsFeature(Feature):
             *KeysApi(self.context).routes(),
             *BudgetGroupsApi(self.context).routes(),
             *self._join_tokens.routes(),
+            *self._host_revocation.routes(),
             *TokensApi(self.context, self._plan_sign_outs).routes(),
             *sessions.routes(),
         )

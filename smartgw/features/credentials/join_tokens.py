@@ -285,7 +285,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             return (
                 token.token_id > query.cursor
                 and query.cluster in (None, token.cluster)
-                and _is_visible(call, state, token)
+                and is_visible(call, state, token)
             )
 
         tokens: Iterable[EnrollmentToken] = state.listed_records(TOKENS, EnrollmentToken)
@@ -562,7 +562,8 @@ def _check_limits(
         raise QuotaExceeded(limits, Quota.HOSTS, usage=usage, needed=usage + token.uses)
 
 
-def _is_visible(call: ApiRequest, state: ConfigState, token: EnrollmentToken) -> bool:
+def is_visible(call: ApiRequest, state: ConfigState, token: EnrollmentToken) -> bool:
+    """Return whether the caller may know of a token."""
     permissions = call.service.permissions
     return permissions.can_access(token_tenant(state, token)) and permissions.covers_app(
         token.app_id
@@ -571,12 +572,17 @@ def _is_visible(call: ApiRequest, state: ConfigState, token: EnrollmentToken) ->
 
 def _find(call: ApiRequest, state: ConfigState) -> EnrollmentToken:
     """Return the token in the path, if the caller may change it."""
-    key = token_key(call.path["token_id"])
+    return writable_token(call, state, call.path["token_id"])
+
+
+def writable_token(call: ApiRequest, state: ConfigState, token_id: str) -> EnrollmentToken:
+    """Return a token, if the caller may change it. Raises ApiError."""
+    key = token_key(token_id)
     if is_newer(state.records.get(key)) and call.can_access(None):
         raise newer_version("the join token")
     token = state.get(key, EnrollmentToken)
-    if token is None or not _is_visible(call, state, token):
-        raise unknown("join_token", call.path["token_id"][:64])
+    if token is None or not is_visible(call, state, token):
+        raise unknown("join_token", token_id[:64])
     _require_role(call, token.role)
     if token.app_id is not None and not token.suspended_for and not call.can_access(None):
         _writable_tenant(call, state, token.app_id)

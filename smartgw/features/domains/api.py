@@ -21,6 +21,7 @@ from smartgw.control.api.models import (
     Flag,
     LabeledPage,
     Model,
+    SearchedPage,
     Time,
     page_of,
 )
@@ -72,7 +73,7 @@ from smartgw.state.service import reserved_names
 _MAX_CURSOR_LENGTH = 2_000
 
 
-class DomainListQuery(LabeledPage):
+class DomainListQuery(LabeledPage, SearchedPage):
     """Selects a page of domains."""
 
     cursor: Annotated[
@@ -93,9 +94,6 @@ class DomainListQuery(LabeledPage):
     )
     ready_to_switch: Flag | None = Field(
         default=None, description="Return only domains that are, or are not, ready to switch."
-    )
-    match: str = Field(
-        default="", max_length=300, description="Text that the domain or the app ID must contain."
     )
 
 
@@ -324,7 +322,9 @@ class Domains(Endpoints, tag="domains"):
                 and call.service.permissions.covers_app(record.app_id)
                 and {query.app, query.app_id} <= {None, record.app_id}
                 and query.state in (None, record.state)
-                and query.match.casefold() in f"{record.domain} {record.app_id}".casefold()
+                and query.search.matches(
+                    record.domain, record.app_id, *map("=".join, record.labels)
+                )
                 and query.matches_labels(record.labels)
                 and (query.status is None or self._status(record).state is query.status)
                 and (

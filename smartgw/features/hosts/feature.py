@@ -190,9 +190,9 @@ class HostsFeature(Feature):
             cluster = self.context.settings.cluster
             self.known.apply_drains(
                 {
-                    drain.host_id
+                    drain.host_id: stored.time
                     for drain in state.listed_records(DRAINS, HostDrain)
-                    if drain.cluster == cluster
+                    if drain.cluster == cluster and (stored := state.stored(drain.key))
                 }
             )
         if placed := changed.of(PLACED):

@@ -4,6 +4,7 @@ Requests that enter at another cluster reach the host through these gateways too
 """
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 from pydantic import Field
@@ -14,10 +15,11 @@ from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.context import Context
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import HostDrain
-from smartgw.proxy.worker.topics import HOST_COUNT, HOST_REQUESTS
+from smartgw.proxy.worker.topics import HOST_REQUESTS
 
 _QUERY: Final = gateway_query("count_host_requests", "host_id")
 _MAX_CHECKED_APPS: Final = 20
+_SILENT: Final = "did not respond"
 
 
 class GatewayRequests(Model):
@@ -33,7 +35,20 @@ class GatewayRequests(Model):
     )
     unserved_apps: list[str] = Field(
         default=[],
-        description="Those of the host's first 20 apps for which the gateway has no host left.",
+        description="Those of the host's first 20 apps for which the gateway has no other host.",
+    )
+
+
+def last_host_warning(gateways: Sequence[GatewayRequests]) -> str | None:
+    """Return what happens to the apps that have no other host in the cluster, if there are any."""
+    by_gateway = [set(entry.unserved_apps) for entry in gateways if entry.unconfirmed != _SILENT]
+    if not by_gateway:
+        return "no gateway of its cluster responds, so it may be the last host of an app"
+    if not (apps := sorted(set.intersection(*by_gateway))):
+        return None
+    return (
+        f"no other host in its cluster serves {', '.join(apps)}; without this host, requests that "
+        "cannot fail over to another cluster get 503"
     )
 
 
@@ -58,7 +73,7 @@ class InFlightCounter:
         }
         counts[relay.own_name] = local
         return [
-            counts.get(name) or GatewayRequests(gateway=name, unconfirmed="did not respond")
+            counts.get(name) or GatewayRequests(gateway=name, unconfirmed=_SILENT)
             for name in sorted(names)
         ]
 
@@ -100,12 +115,5 @@ class InFlightCounter:
             requests=sum(requests for requests, _ in counts),
             websockets=sum(websockets for _, websockets in counts),
             unconfirmed=unconfirmed,
-            unserved_apps=await self._unserved_apps(host_id),
+            unserved_apps=self._hosts.apps_only_at(host_id, _MAX_CHECKED_APPS),
         )
-
-    async def _unserved_apps(self, host_id: str) -> list[str]:
-        host = self._hosts.find(host_id)
-        apps = [] if host is None else sorted(host.apps)[:_MAX_CHECKED_APPS]
-        plane = self._context.data_plane
-        answers = await asyncio.gather(*(plane.call_all(HOST_COUNT, app) for app in apps))
-        return [app for app, counts in zip(apps, answers, strict=True) if set(counts) == {0}]

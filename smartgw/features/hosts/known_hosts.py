@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Final
 
@@ -44,6 +44,8 @@ class KnownHosts:
     ) -> None:
         self.drained: set[str] = set()
         self._shared_drains: set[str] = set()
+        self._drain_changed: dict[str, float] = {}
+        """The monotonic time at which each host was last drained or undrained."""
         self.discovery: Discovery | None = None
         self.with_served_apps: Callable[[HostRecord], HostRecord] = lambda host: host
         self.unsettled: Set[str] = frozenset()
@@ -122,6 +124,9 @@ class KnownHosts:
         self.drained.difference_update(
             entry for entry in removed if entry not in self._shared_drains
         )
+        for host_id in removed:
+            if host_id not in self.drained:
+                self._drain_changed.pop(host_id, None)
 
     def _index(self, host_id: str, apps: tuple[str, ...]) -> None:
         """Record the apps for which a host is healthy and not drained."""
@@ -129,9 +134,18 @@ class KnownHosts:
 
     def has_other_hosts(self, app_id: str, host_id: str) -> bool:
         """Return whether a healthy, undrained host other than `host_id` serves an app."""
-        others = (other for other in self._routed_by_app.get(app_id, ()) if other != host_id)
+        return self._is_served_outside(app_id, (host_id,))
+
+    def _is_served_outside(self, app_id: str, host_ids: Collection[str]) -> bool:
+        others = (other for other in self._routed_by_app.get(app_id, ()) if other not in host_ids)
         records = filter(None, map(self._record, others))
         return any(app_id in self.with_served_apps(record).apps for record in records)
+
+    def apps_only_at(self, host_id: str, limit: int) -> list[str]:
+        """Return those of the first apps of a host or its containers that no other host serves."""
+        own = set(self._dialed.with_containers((host_id,)))
+        apps = {app for host in filter(None, map(self.find, own)) for app in host.apps}
+        return [app for app in sorted(apps)[:limit] if not self._is_served_outside(app, own)]
 
     def find(self, host_id: str) -> HostRecord | None:
         """Return a host, or None if it is unknown."""
@@ -154,6 +168,8 @@ class KnownHosts:
         """Drain or undrain a host on this gateway only. Return False if the host is unknown."""
         if self._record(host_id) is None:
             return False
+        if undo == (host_id in self.drained):
+            self._drain_changed[host_id] = time.monotonic()
         if undo:
             self.drained.discard(host_id)
         else:
@@ -165,14 +181,26 @@ class KnownHosts:
         """Return whether a host or its agent is drained on this gateway."""
         return _drained_id(host_id, self.drained) is not None
 
-    def apply_drains(self, host_ids: set[str]) -> None:
-        """Apply the drains in the shared state, which also cover hosts that join later."""
+    def apply_drains(self, drains: Mapping[str, float]) -> None:
+        """Apply the drains in the shared state, which also cover hosts that join later.
+
+        Args:
+            drains: The Unix time at which each host was drained.
+        """
+        host_ids = set(drains)
         ended = self._shared_drains - host_ids
         started = host_ids - self._shared_drains
         self._shared_drains = host_ids
         self.drained -= ended
         self.drained |= started
+        now = time.monotonic()
         for host_id in ended | started:
+            if host_id in started:
+                self._drain_changed[host_id] = now - max(0.0, time.time() - drains[host_id])
+            elif self._record(host_id) is None:
+                self._drain_changed.pop(host_id, None)
+            else:
+                self._drain_changed[host_id] = now
             self._reroute(host_id)
 
     def _reroute(self, host_id: str) -> None:
@@ -214,9 +242,21 @@ class KnownHosts:
         records = [self.with_served_apps(record) for record in records]
         if self.discovery is not None:
             records = self.discovery.clock_skew.status_records(records, time.monotonic())
-        if self.drained:
-            records = [with_drain_state(record, self.drained) for record in records]
+        if self.drained or self._drain_changed:
+            records = [self._dated(with_drain_state(record, self.drained)) for record in records]
         return records
+
+    def _dated(self, record: HostRecord) -> HostRecord:
+        """Count a host's time in its state from when it was drained or undrained."""
+        changed_id = _drained_id(record.host_id, self.drained) or _drained_id(
+            record.host_id, self._drain_changed
+        )
+        if (changed := self._drain_changed.get(changed_id or "")) is None:
+            return record
+        is_undrained = record.state is HostState.HEALTHY and changed > record.since
+        if is_undrained or record.state is HostState.DRAINED:
+            return replace(record, since=changed)
+        return record
 
 
 def _reindex(

@@ -18,6 +18,7 @@ from smartgw.control.tenants.records import (
     Tenant,
     tenant_key,
 )
+from smartgw.features.apps.effects import STOPPED_TRAFFIC
 from smartgw.features.apps.queries import (
     BY_ENCRYPTION_KEY,
     ROUTING,
@@ -110,6 +111,10 @@ def _implied_by_tenants(state: ConfigState, change: StateChange) -> StateChange:
 
 def _tenant_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
     old, new = before.get(key, Tenant), after.get(key, Tenant)
+    if new is not None and new.suspended and not (old and old.suspended):
+        yield Effect(
+            key, "notice", f"requests to the apps of tenant {new.tenant} {STOPPED_TRAFFIC}"
+        )
     if old is None or new is None:
         return
     subject = f"tenant {new.tenant}"

@@ -1,6 +1,7 @@
 """Gathers what all gateways know, only while somebody asks for it."""
 
 import asyncio
+import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -13,6 +14,7 @@ from smartgw.features.apps.records import App
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.traffic import messages
 from smartgw.features.traffic.inventory import AppEntry, HostIndex
+from smartgw.features.traffic.lost_hosts import LostHosts
 from smartgw.features.traffic.peers import Peers, SharedResults
 from smartgw.state.config_state import ConfigState, record_of
 from smartgw.state.lookups import BY_TENANT
@@ -20,6 +22,7 @@ from smartgw.state.lookups import BY_TENANT
 _HOSTS_PER_PAGE: Final = 100
 _VERSION: Final = messages.HostsQuery(offset=0, limit=0)
 _HOST_LIST_ATTEMPTS: Final = 3
+_RECONNECT_SECONDS: Final = 30.0
 _IDLE_SECONDS: Final = 120.0
 """The indexes are freed when nobody has asked for this long."""
 
@@ -49,6 +52,7 @@ class Collector:
         self._indexed: list[Sequence[HostRow]] = []
         self._hosts = HostIndex()
         self._catalog: TrafficCatalog | None = None
+        self._lost_hosts = LostHosts()
         self._index_lock = asyncio.Lock()
         self._catalog_lock = asyncio.Lock()
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -79,7 +83,9 @@ class Collector:
             name = self._context.heartbeat.name
             if (own := lists.get(name)) and len(own.hosts) <= _HOSTS_PER_PAGE:
                 lists = {**lists, name: await self._host_list(name, own.version) or own}
-            rows = [item.hosts for item in lists.values()]
+            listed = {name: item.hosts for name, item in lists.items()}
+            lost = await self._lost_hosts.update(listed, self._clusters(), self._context.state)
+            rows = [*listed.values(), *lost]
             if rows != self._indexed:
                 self._hosts = await _build_host_index(rows)
             self._indexed = rows
@@ -125,7 +131,23 @@ class Collector:
         missing += [f"{cluster.id}/*" for cluster in listed if cluster.id not in known_clusters]
         return {"complete": not missing, "missing": sorted(missing) if tenants is None else []}
 
+    def has_just_started(self) -> bool:
+        """Return whether hosts may still be reconnecting to a gateway."""
+        reports = (item.report for item in self._context.heartbeat.presence() if not item.silent)
+        is_new = time.time() - self._context.started_at < _RECONNECT_SECONDS
+        return is_new or any(report.mode == "starting" for report in reports)
+
+    def _clusters(self) -> set[str]:
+        """Return the clusters that should respond. Remote gateways answer no queries."""
+        reports = [item.report for item in self._context.heartbeat.presence()]
+        directory = self._context.view.clusters
+        listed = {cluster.id for cluster in (() if directory is None else directory.clusters)}
+        remote = {report.cluster for report in reports if report.tenants}
+        running = {report.cluster for report in reports if not (report.tenants or report.leaving)}
+        return (listed - remote) | running
+
     def _forget(self) -> None:
+        self._lost_hosts = LostHosts()
         self._host_lists = {}
         self._indexed = []
         self._hosts = HostIndex()
@@ -179,10 +201,11 @@ async def _build_catalog(state: ConfigState, hosts: HostIndex) -> TrafficCatalog
             by_id[record.app_id] = _entry_of(record)
     async for app_id in slices.sliced(hosts.by_app):
         if app_id not in by_id:
-            by_id[app_id] = AppEntry(app_id, tenant=None, text=app_id.lower())
+            by_id[app_id] = AppEntry(app_id, tenant=None, text=app_id)
     ordered = await slices.sort(by_id.values(), key=attrgetter("app_id"))
     return TrafficCatalog(state=state, hosts=hosts, ordered=ordered)
 
 
 def _entry_of(app: App) -> AppEntry:
-    return AppEntry(app.app_id, app.effective_tenant, "\n".join((app.app_id.lower(), *app.claims)))
+    names = (app.app_id, app.tenant or "", *app.claims, *map("=".join, app.labels))
+    return AppEntry(app.app_id, app.effective_tenant, "\n".join(names))

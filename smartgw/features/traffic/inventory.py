@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from smartgw.features.hosts.api.hosts import HostRow
+from smartgw.features.hosts.api.hosts import UNKNOWN, HostRow
 from smartgw.features.hosts.registry.records import HostState
 
 STATE_RANKS: Final[Mapping[str, int]] = {
@@ -26,11 +26,32 @@ class HostCount:
 
     total: int = 0
     healthy: int = 0
+    unknown: int = 0
 
     def add(self, host: HostRow) -> None:
-        """Count a host."""
+        """Count a host, unless it was revoked."""
+        if host.is_revoked:
+            return
+        self.unknown += host.state == UNKNOWN
         self.total += 1
         self.healthy += host.state == HostState.HEALTHY
+
+    def as_json(self) -> dict[str, int]:
+        """Return a `HostTotals`."""
+        unknown = {"unknown": self.unknown} if self.unknown else {}
+        return {"total": self.total, "healthy": self.healthy, **unknown}
+
+    def describe(self, *, is_complete: bool) -> str:
+        """Say how the hosts are doing. `is_complete` is False if there may be further hosts."""
+        not_serving = self.total - self.healthy - self.unknown
+        parts = [f"{not_serving:,} not serving"] if not_serving else []
+        if self.unknown:
+            parts.append(f"{self.unknown:,} in an unknown state")
+        if parts:
+            return ", ".join(parts)
+        if not is_complete:
+            return "Some hosts may not be listed"
+        return "All are serving" if self.total else "None is connected"
 
 
 @dataclass(slots=True, eq=False)
@@ -82,7 +103,7 @@ class AppEntry(NamedTuple):
 
     Attributes:
         tenant: None if the app is not registered.
-        text: The lowercase names by which a search finds the app.
+        text: The names and labels by which a search finds the app.
     """
 
     app_id: str

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from smartgw.base.pasted import MAX_PASTED
 from smartgw.control.api.models import DEFAULT_PAGE, Model, NextCursor, PageSize, Time
 from smartgw.control.api.period import Period
 from smartgw.control.live_status import AvoidedHost, StatusView
@@ -22,13 +23,20 @@ GatewayFilter = Annotated[
     ),
 ]
 TrafficOrder = Literal["", "rate", "-rate", "failed", "-failed", "p95_ms", "-p95_ms"]
+HostsMessage = Annotated[
+    str, Field(examples=["1 not serving"], description="What `hosts` means, in words.")
+]
 _SORT = "The field to sort by, with `-` for descending order. By default, problems come first."
 
 
 class TableQuery(Model):
     """Selects a page of a list."""
 
-    match: str = Field(default="", max_length=300, description="Only rows that contain this text.")
+    match: str = Field(
+        default="",
+        max_length=MAX_PASTED,
+        description="Only rows that contain this text, or the hostname of this URL.",
+    )
     limit: PageSize = DEFAULT_PAGE
     cursor: str = Field(
         default="",
@@ -52,6 +60,7 @@ class HostQuery(TableQuery):
     """Selects a page of hosts."""
 
     app: AppFilter = ""
+    id: str = Field(default="", max_length=200, description="Only hosts with this ID.")
     cluster: str = Field(default="", max_length=64, description="Only hosts of this cluster.")
     gateway: GatewayFilter = ""
     sort: Literal[TrafficOrder, "host_id", "-host_id", "state", "-state"] = Field(
@@ -76,7 +85,9 @@ class RecentRequestQuery(Period):
 
     app: AppFilter = ""
     id: str = Field(
-        default="", max_length=64, description="The X-Request-Id, as shown on error pages."
+        default="",
+        max_length=MAX_PASTED,
+        description="The X-Request-Id, as shown on error pages. Case and a label are ignored.",
     )
     host: str = Field(default="", max_length=200, description="Only requests sent to this host.")
     status: str = Field(
@@ -93,9 +104,9 @@ class RecentRequestQuery(Period):
     )
     match: str = Field(
         default="",
-        max_length=300,
+        max_length=MAX_PASTED,
         description="Only requests with this text in their method, URL, status, reason, client "
-        "address, caller or ID.",
+        "address, caller or ID. A request with exactly this ID comes first.",
     )
     gateway: GatewayFilter = ""
     limit: PageSize = 50
@@ -131,10 +142,14 @@ class TrafficStats(Model):
 
 
 class HostTotals(Model):
-    """Host counts."""
+    """Host counts, without revoked hosts."""
 
     total: int = Field(examples=[4])
     healthy: int = Field(examples=[3])
+    unknown: int = Field(
+        default=0,
+        description="The hosts whose cluster does not respond. Omitted if 0.",
+    )
 
 
 class ClusterTraffic(Model):
@@ -160,6 +175,7 @@ class TrafficSummary(Model):
     coverage: Coverage
     stats: TrafficStats
     hosts: HostTotals
+    hosts_message: HostsMessage
     clusters: list[ClusterTraffic]
     gateways: dict[str, TrafficStats] = Field(
         examples=[{}], description="The traffic that each gateway handled, by `cluster/id`."
@@ -205,6 +221,7 @@ class AppTrafficDetail(AppTraffic):
     """An app with its errors."""
 
     coverage: Coverage
+    hosts_message: HostsMessage
     errors: dict[str, int] = Field(
         examples=[{"no_upstream": 3}],
         description="The errors that gateways generated in the last minute, by reason.",
@@ -270,6 +287,7 @@ class HostList(TablePage):
     """A page of hosts."""
 
     hosts: list[ListedHost]
+    note: str | None = Field(examples=[None], description="Why hosts may be missing from the list.")
 
 
 class RecentRequest(Model):
@@ -326,3 +344,6 @@ class RecentRequestList(Model):
         description="Whether requests of the last ten seconds were left out because of load."
     )
     requests: list[RecentRequest]
+    note: str | None = Field(
+        examples=[None], description="If no request has the ID, why it may still have existed."
+    )

@@ -21,6 +21,7 @@ from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts
 
 STEP_SECONDS: Final = TIERS[0].seconds
 MINUTE_STEPS: Final = 6
+MINUTE_SECONDS: Final = MINUTE_STEPS * STEP_SECONDS
 MAX_ROWS_PER_STEP: Final = 10_000
 """Limits a tenant's rows in each table. Further traffic still counts toward the totals."""
 OWN_API: Final[SeriesKey] = ("", "")
@@ -137,11 +138,6 @@ class Minute:
         return Tally.sum(self.rows(table, key).values())
 
 
-def minute_seconds(now: float) -> float:
-    """Return the length of the "last minute", whose newest step is still in progress."""
-    return (MINUTE_STEPS - 1) * STEP_SECONDS + now % STEP_SECONDS
-
-
 class Recorder:
     """The recent traffic and the history of the gateway `name`.
 
@@ -157,6 +153,8 @@ class Recorder:
     def clear(self) -> None:
         """Forget all traffic."""
         self.minute = Minute()
+        self._expired = Minute()
+        self._expired_step = 0
         self.history = History()
         self.parts = History(_PARTS_BYTES, TIERS[:1])
         self._baselines = History(_BASELINE_BYTES, (_BASELINE_TIER,))
@@ -245,8 +243,11 @@ class Recorder:
 
     def _expire_step(self, number: int) -> Iterator[None]:
         """Move a step out of the last minute and into the baselines."""
+        self._expired = Minute()
+        self._expired_step = number
         for row, tally in self._steps.pop(number).rows.items():
             self.minute.add(row, tally, sign=-1)
+            self._expired.add(row, tally)
             if row.table is TallyTable.HEALTH:
                 self._baselines.add(row.key, number * STEP_SECONDS, tally)
             elif row.table is TallyTable.DEPLOYMENTS:
@@ -255,6 +256,16 @@ class Recorder:
             yield
 
     # ---- reading ----
+
+    def full_minute(self, now: float) -> Sequence[tuple[Minute, float]]:
+        """Return the sums that make up the last 60 seconds, each with the share that counts.
+
+        The newest step of `minute` is still in progress, so a part of the step before it fills in.
+        """
+        overlap = (self._expired_step + 1) * STEP_SECONDS - (now - MINUTE_SECONDS)
+        if not 0 < overlap <= STEP_SECONDS:
+            return ((self.minute, 1.0),)
+        return (self.minute, 1.0), (self._expired, overlap / STEP_SECONDS)
 
     def baseline(self, key: SeriesKey, since: float = 0.0) -> Tally:
         """Return the sum of `TallyTable.HEALTH` over up to an hour before the last minute."""

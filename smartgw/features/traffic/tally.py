@@ -62,6 +62,12 @@ class Tally:
             else:
                 times.pop(bucket, None)
 
+    def scaled(self, share: float) -> "Tally":
+        """Return a share of this tally, in whole requests."""
+        times = {bucket: round(share * count) for bucket, count in self.times.items()}
+        times = {bucket: count for bucket, count in times.items() if count}
+        return Tally(round(share * self.requests), round(share * self.failed), times)
+
     def latency_ms(self, quantile: float) -> float | None:
         """Return a latency quantile in milliseconds, or None if no request was timed."""
         return round(quantile_ms(self.times, quantile), 1) if self.times else None

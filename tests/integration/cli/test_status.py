@@ -38,6 +38,7 @@ STATUS_SECTIONS: Mapping[str, Any] = {
     "traffic": {"requests": 12, "in_flight": 1, "by_status": {"2xx": 11, "5xx": 0}},
     "discovery": {"refused": {"stale": 3}},
 }
+ALL_IS_WELL = {"state": "ok", "message": "Nothing is wrong.", "apps": [], "more_apps": False}
 
 
 def gateway() -> FakeGateway:
@@ -166,7 +167,10 @@ def test_the_overall_verdict(change: dict[str, Any], is_healthy: bool) -> None:
 def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins: str) -> None:
     """An unresponsive gateway is not shown as healthy, even before its peers notice."""
     lines = status._lines(
-        [{"problems": []}], {"connected": False, "clusters": [], "gateways": []}, silent, parse()
+        [{"problems": [], "summary": ALL_IS_WELL}],
+        {"connected": False, "clusters": [], "gateways": []},
+        silent,
+        parse(),
     )
     assert next(lines).startswith(begins)
 
@@ -183,7 +187,11 @@ def test_internals_are_shown_on_request_or_when_they_are_the_problem(
         problem_json(SharedProblem(ReportedProblem.of(TrackedProblem(problem, 1.0)), ()), 2.0)
         for problem in root_causes(findings, GATEWAY)
     ]
-    report = {"problems": problems, "status": {"nats": {"servers": [server]}}}
+    report = {
+        "problems": problems,
+        "summary": ALL_IS_WELL,
+        "status": {"nats": {"servers": [server]}},
+    }
     overview = {"connected": True, "clusters": [], "gateways": []}
     lines = list(status._lines([report], overview, 0, parse(*flags)))
     assert ("NATS      n0 (a:1) up" in lines) == shown

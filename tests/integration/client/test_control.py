@@ -395,7 +395,7 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
     assert lines[-7:-4] == [
         "HOST CLUSTER STATE REQUESTS FAILED MEDIAN",
         "h1 east healthy 2 1 10 ms",
-        "h2 east unhealthy 0 0 -",
+        "h2 east stopped 0 0 -",
     ]
     assert lines[-3:-1] == ["Recent failed or slow requests:", "TIME STATUS REASON HOST REQUEST ID"]
     assert lines[-1].endswith("500 app_error h1 4be1-2a")
@@ -515,7 +515,6 @@ async def test_explain_handles_an_unknown_hostname(run: Run, gateway: Gateway) -
     gateway.questions.clear()
     await run("explain", "shop")
     assert [request_details.host for request_details in gateway.questions] == [
-        "shop",
         "store.smart-app.test",
     ]
 

@@ -310,12 +310,15 @@ class FakeKnownHosts:
     announced = all
 
     def of_apps(self, app_ids: Sequence[str]) -> Sequence[FakeHost]:
-        return [host for host in self.all() if {*app_ids} & {*host.apps}]
+        return [host for host in self.all() if {*app_ids} & {*host.apps, *dict(host.refused_apps)}]
 
     announcing = of_apps
 
     def find(self, host_id: str) -> FakeHost | None:
         return next((host for host in self.all() if host.host_id == host_id), None)
+
+    def apps_only_at(self, host_id: str, limit: int) -> list[str]:
+        return []
 
     def is_drained(self, host_id: str) -> bool:
         return False

@@ -18,7 +18,7 @@ from smartgw.base.slices import top_rows
 from smartgw.control.api.models import (
     CredentialFields,
     Model,
-    Page,
+    SearchedPage,
     StoredObject,
     Time,
     page_of,
@@ -108,7 +108,7 @@ class CreatedKey(KeyResource):
     )
 
 
-class KeysQuery(Page):
+class KeysQuery(SearchedPage):
     """Selects a page of API keys."""
 
     app: str | None = Field(
@@ -119,9 +119,6 @@ class KeysQuery(Page):
     tenant: str | None = Field(
         default=None, max_length=64, description="Return only the keys of this tenant."
     )
-    match: str = Field(
-        default="", max_length=300, description="Text that the ID, an app or a label must contain."
-    )
 
     def matches(self, key: ApiKey) -> bool:
         """Return whether a key passes all filters."""
@@ -129,8 +126,7 @@ class KeysQuery(Page):
             return False
         if self.tenant not in (None, key.tenant):
             return False
-        texts = (key.key_id, *key.apps, *map("=".join, key.labels))
-        return any(self.match.casefold() in text.casefold() for text in texts)
+        return self.search.matches(key.key_id, *key.apps, *map("=".join, key.labels))
 
 
 class KeyRotationRequest(Model):

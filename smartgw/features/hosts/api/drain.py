@@ -20,7 +20,7 @@ from smartgw.control.api.resources import conflict_error, require_encryptor
 from smartgw.control.api.responses import ApiError, not_stored, state_conflict
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
-from smartgw.features.hosts.in_flight import GatewayRequests, InFlightCounter
+from smartgw.features.hosts.in_flight import GatewayRequests, InFlightCounter, last_host_warning
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain, HostId
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
@@ -94,6 +94,10 @@ class DrainProgress(models.Model):
     websockets: int = Field(examples=[1])
     confirmed: bool = Field(
         description="False if a gateway may have requests that are not counted."
+    )
+    warning: str | None = Field(
+        examples=[None],
+        description="Names the apps that have no other host. It is also set before the drain.",
     )
     gateways: list[GatewayRequests] = Field(
         description="The gateways of the host's cluster, except remote gateways."
@@ -183,6 +187,7 @@ class DrainApi(Endpoints, tag="gateway"):
             requests=requests,
             websockets=sum(entry.websockets for entry in gateways),
             confirmed=confirmed,
+            warning=last_host_warning(gateways),
             gateways=gateways,
         )
         return Reply(progress)

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from smartgw.control.api.operations import Endpoints, Reply, endpoint
 from smartgw.control.api.relay import ReadCall
@@ -13,9 +13,13 @@ from smartgw.features.hosts.api.models import HostDetail
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.registry.records import HostRecord, HostState
+from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.release import is_outdated
 from smartgw_hosts.tunnel.inventory import MAX_PROBLEMS, split_host_id
 from smartgw_hosts.version import own_release
+
+UNKNOWN: Final = "unknown"
+"""The state of a host whose cluster does not respond."""
 
 
 class HostRow(NamedTuple):
@@ -75,17 +79,34 @@ class HostRow(NamedTuple):
         """
         return self.verified or self.address is None
 
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the host has lost its enrollment."""
+        return (self.state, self.reason) == (HostState.UNHEALTHY, RejectionReason.NOT_ENROLLED)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the host was revoked or has left on purpose, and so needs no attention."""
+        return self.is_revoked or self.reason == "left"
+
+    def condition(self, *, is_avoided: bool) -> str:
+        """Return the one word that describes the host to people."""
+        if self.has_ended:
+            return "revoked" if self.is_revoked else "stopped"
+        return "avoided" if is_avoided else self.state
+
     def as_json(self, statuses: Statuses) -> dict[str, Any]:
         """Return a `HostSummary`, which says nothing about apps other than `apps`."""
         is_healthy = self.state == HostState.HEALTHY
         avoided = statuses.avoided_at_host(self.cluster, self.host_id) if is_healthy else ()
+        avoided = [item for item in avoided if item.app_id in self.apps]
         fields = self._asdict()
         del fields["verified"]
         return fields | {
             "cluster": self.cluster,
-            "avoided": [
-                item.model_dump(mode="json") for item in avoided if item.app_id in self.apps
-            ],
+            "gateway": None if self.state == UNKNOWN else self.gateway,
+            "condition": self.condition(is_avoided=bool(avoided)),
+            "avoided": [item.model_dump(mode="json") for item in avoided],
             "outdated": is_outdated(self.release, own_release()),
             "tunnel": self.address is None,
             "since": rfc3339(self.since),

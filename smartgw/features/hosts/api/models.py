@@ -57,9 +57,16 @@ class HostSummary(Model):
     host_id: str = Field(examples=["shop-1"])
     cluster: str = Field(examples=["eu-1"])
     gateway: str | None = Field(
-        examples=["eu-1/gw-1"], description="The gateway that reports this state. Null for tenants."
+        examples=["eu-1/gw-1"],
+        description="The gateway that reports this state. Null for tenants, and if none does.",
     )
-    state: str = Field(examples=["healthy"])
+    state: str = Field(
+        examples=["healthy"], description="`unknown` if no gateway of the host's cluster responds."
+    )
+    condition: str = Field(
+        examples=["healthy"],
+        description="The state, or the more specific `avoided`, `stopped` or `revoked`.",
+    )
     reason: str = Field(examples=["verified"])
     detail: str = Field(examples=[""])
     since: Time

@@ -127,10 +127,10 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
                 raise
             text = "Waiting for the gateway to respond ..."
         else:
-            if not has_warned and (apps := _unserved_apps(status)):
+            if not has_warned and status.get("warning"):
                 has_warned = True
                 progress.clear()
-                report([f"Warning: no other host in its cluster serves {apps}."], sys.stderr)
+                report([f"Warning: {status['warning']}."], sys.stderr)
             if status["idle"] or not status["drained"] or time.monotonic() >= deadline:
                 return status
             text = f"Waiting for {_remaining(status)} ..."
@@ -141,12 +141,6 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
             else:
                 report([text], sys.stderr)
         time.sleep(_POLL_SECONDS)
-
-
-def _unserved_apps(status: Mapping[str, Any]) -> str:
-    """List the apps for which no gateway of the host's cluster has another host."""
-    by_gateway = [set(entry["unserved_apps"]) for entry in status["gateways"]]
-    return ", ".join(sorted(set.intersection(*by_gateway))) if by_gateway else ""
 
 
 def _requests(counts: Mapping[str, Any]) -> str:

@@ -14,7 +14,7 @@ from smartgw.client.traffic import failed_requests, failed_requests_table, warn_
 from smartgw.features.hosts.cli.drain import HOST_ACTIONS
 from smartgw.features.hosts.registry.records import HostState
 
-_STATES = (*map(str, HostState), AVOIDED)
+_STATES = (*map(str, HostState), AVOIDED, "stopped", "revoked", "unknown")
 EXAMPLES = """\
 Shows the hosts of all clusters, each in the best state that a gateway reports.
 
@@ -33,13 +33,20 @@ def run(args: argparse.Namespace) -> int:
     warn_about_coverage("hosts", pages[-1])
     hosts = [host for page in pages for host in page["hosts"]]
     if args.host is None:
-        hosts = [host for host in hosts if args.state in (None, shown_state(host))]
+        hosts = [host for host in hosts if _has_state(host, args.state)]
         return print_result(args, {"hosts": hosts}, _list_lines(hosts, args.state))
     hosts = [_with_details(api, host) for host in hosts if host["host_id"] == args.host]
     if not hosts:
         hint = api.name_advice("unknown_host", args.host)
+        if note := pages[-1].get("note"):
+            hint += f". {note}"
         raise CommandError(f"host {args.host} was not found{hint}")
     return print_result(args, {"hosts": hosts}, _detail_lines(hosts))
+
+
+def _has_state(host: Mapping[str, Any], state: str | None) -> bool:
+    is_stopped = shown_state(host) == "stopped"  # it is one kind of unhealthy host
+    return state in (None, shown_state(host)) or (is_stopped and state == host["state"])
 
 
 def _with_details(api: ApiClient, host: dict[str, Any]) -> dict[str, Any]:
@@ -71,6 +78,8 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         for name, value in host.items():
             if name == "failed_requests":
                 yield from failed_requests_table(value)
+                continue
+            if name == "condition":
                 continue
             if name == "label_problems":
                 for problem in value:

@@ -119,7 +119,7 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     ),
     "hosts_drained": (
         'The hosts of "{app}"{where} are drained.',
-        "Run: smartgw hosts undrain HOST",
+        "Undrain one of them. To list them: smartgw hosts list --state drained",
     ),
     "hosts_unreachable": (
         'The hosts of "{app}"{where} are unavailable.',

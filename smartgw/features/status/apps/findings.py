@@ -11,6 +11,7 @@ from smartgw.control.health.events import summarize_names
 from smartgw.control.health.problems import outage_key
 from smartgw.control.live_status import HOST_FAULTS, LiveState, Status
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.registry.records import HostState
 from smartgw.features.status.apps.decide import REQUESTS_FAILING, SUSTAINED_SECONDS, URL_FAILING
 from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.problem import (
@@ -22,6 +23,7 @@ from smartgw.telemetry.problem import (
     SubjectKind,
     TenantText,
 )
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 _SOME_REQUESTS_FAIL: Final = "Those clients get an error or no response."
 APP_DOWN: Final = ProblemType(
@@ -260,6 +262,8 @@ def _shared_finding(
 
 def _host_advice(hosts: HostsFeature, app_id: str, status: Status) -> tuple[str, str] | None:
     """Return why an app has no hosts, and the next step. Starting a refused host would not help."""
+    if status.reason == "hosts_drained":
+        return _drain_advice(hosts, app_id)
     if status.reason not in ("no_hosts", "no_hosts_in_owner", *HOST_FAULTS):
         return None
     for host_id, refusals in hosts.registrar.all_refusals().items():
@@ -267,3 +271,14 @@ def _host_advice(hosts: HostsFeature, app_id: str, status: Status) -> tuple[str,
             why = f"Host {host_id} is refused: {refusals[app_id].message(app_id)}"
             return why, f"Remove the cause, and then check the host: smartgw hosts show {host_id}"
     return hosts.monitor.restart_advice([app_id])
+
+
+def _drain_advice(hosts: HostsFeature, app_id: str) -> tuple[str, str] | None:
+    for host in hosts.known.of_apps((app_id,)):
+        if host.state is HostState.DRAINED and app_id in host.apps:
+            # A container may be drained along with its agent.
+            is_own_drain = host.host_id in hosts.known.drained
+            name = host.host_id if is_own_drain else split_host_id(host.host_id)[0]
+            command = f"smartgw hosts undrain {name} --cluster {hosts.context.settings.cluster}"
+            return f"An operator has drained {name}.", f"Run: {command}"
+    return None

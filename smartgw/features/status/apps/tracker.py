@@ -5,12 +5,14 @@ import logging
 import shlex
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain, islice
 from typing import Final
 
 from smartgw.base import pacing, slices
 from smartgw.control.context import Context
+from smartgw.control.health.summary import ImpairedApps
 from smartgw.control.live_status import LiveState, LostApps, Status, Transition
 from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.apps.queries import (
@@ -34,6 +36,7 @@ from smartgw.features.status.apps.routes import (
 from smartgw.features.status.apps.upstreams import Upstreams
 from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.lookups import BY_TENANT
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.tasks import BackgroundService
@@ -42,6 +45,10 @@ from smartgw_hosts.ticks import repeat
 _REFRESH_SECONDS: Final = 1.0
 _MAX_INLINE_RULES_BYTES: Final = 8_192
 """Larger rules are parsed in a thread, and the app keeps its status until then."""
+_MAX_IMPAIRED: Final = 10
+_MAX_INLINE_UPDATES: Final = 20
+_WORST_FIRST: Final = (LiveState.DOWN, LiveState.READ_ONLY, LiveState.DEGRADED, LiveState.PENDING)
+_TURNED_OFF: Final = ("app_suspended", "app_retired")
 
 _log = logging.getLogger(__name__)
 
@@ -107,6 +114,10 @@ class AppStatuses(BackgroundService):
         self._has_quorum = True
         self._have_problems_changed = True
         self._counts: Counter[LiveState] = Counter()
+        self._impaired: dict[LiveState, dict[str, Status]] = {state: {} for state in _WORST_FIRST}
+        """The apps that are not live, except those that were turned off."""
+        self._has_checked_all = False
+        context.monitor.app_checks.append(self.impaired)
 
     def start(self) -> None:
         """Start following hosts and clusters."""
@@ -149,6 +160,30 @@ class AppStatuses(BackgroundService):
             return self._statuses[app_id]
         status = decide.fault("not_registered", app_id, LiveState.PENDING)
         return replace(status, since=self._context.started_at)
+
+    def impaired(self, tenants: Collection[str] | None) -> ImpairedApps:
+        """Return the apps that are not live. Only its own tenant sees a suspended tenant's apps."""
+        # Callers see the effect of their own writes, but a larger backlog is left to `_refresh`.
+        is_current = len(self._stale) <= _MAX_INLINE_UPDATES
+        for app_id in list(self._stale) if is_current else ():
+            self._update(app_id)
+        if tenants is None:
+            by_state = (self._impaired[state].items() for state in _WORST_FIRST)
+            found = list(islice(chain.from_iterable(by_state), _MAX_IMPAIRED + 1))
+        else:
+            state = self._context.state
+            found = [
+                (app.app_id, status)
+                for tenant in tenants
+                for app in state.find(App, BY_TENANT, tenant)
+                if (status := self._statuses.get(app.app_id)) and _is_impaired(status)
+            ]
+        found.sort(key=lambda item: (_WORST_FIRST.index(item[1].state), item[0]))
+        return ImpairedApps(
+            worst=[(app_id, status.view()) for app_id, status in found[:_MAX_IMPAIRED]],
+            has_more=len(found) > _MAX_IMPAIRED,
+            is_complete=self._has_checked_all,
+        )
 
     def has_standby(self, app_id: str, cluster: str) -> bool:
         """Return whether a cluster has a healthy host for an app, or the app needs no hosts."""
@@ -210,6 +245,7 @@ class AppStatuses(BackgroundService):
             self._update(app_id)
         await self._find_lost_apps()
         if has_started:
+            self._has_checked_all = True
             is_unchanged = not self._have_problems_changed
             self._have_problems_changed = False
             self.findings = await self._problems.findings(
@@ -249,6 +285,8 @@ class AppStatuses(BackgroundService):
         served_before = self._serving.get(app_id)
         before = self._statuses.get(app_id)
         after = None
+        if before is not None and before.state in self._impaired:
+            self._impaired[before.state].pop(app_id, None)
         had_problem = (
             app_id in self._down or app_id in self._failing or self._problems.covers(app_id)
         )
@@ -274,6 +312,8 @@ class AppStatuses(BackgroundService):
             if failing is not None:
                 self._failing[app_id] = replace(failing, since=self._serving[app_id].since)
             self._counts[after.state] += 1
+            if _is_impaired(after) and after.reason != "tenant_suspended":
+                self._impaired[after.state][app_id] = after
         self._have_problems_changed |= (
             had_problem or app_id in self._down or app_id in self._failing
         )
@@ -358,6 +398,10 @@ def _for_hostnames(app_id: str, status: Status) -> Status:
     if status.reason == decide.REQUESTS_FAILING:
         return decide.fault(status.reason, app_id, detail="", example=shlex.quote(app_id))
     return status
+
+
+def _is_impaired(status: Status) -> bool:
+    return status.state is not LiveState.LIVE and status.reason not in _TURNED_OFF
 
 
 def _dated(status: Status, before: Status | None) -> Status:

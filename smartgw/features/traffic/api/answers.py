@@ -6,7 +6,7 @@ import hashlib
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from itertools import chain
+from itertools import chain, product
 
 from smartgw.base import slices
 from smartgw.base.errors import Reason
@@ -71,10 +71,10 @@ class LocalAnswers:
 
     async def _minute(self, query: messages.MinuteQuery) -> messages.Traffic:
         cluster = self._context.settings.cluster
-        minute = self._recorder.minute
         names = None if query.names is None else frozenset(query.names)
         tallies: defaultdict[tuple[str, str], Tally] = defaultdict(Tally)
-        for table in query.tables:
+        parts = self._recorder.full_minute(time.time())
+        for table, (minute, share) in product(query.tables, parts):
             keys: Sequence[SeriesKey] | None = query.keys
             if keys is None:
                 keys = await slices.select(
@@ -84,7 +84,7 @@ class LocalAnswers:
             rows = ((key, row) for key in keys for row in list(minute.rows(table, key).items()))
             async for key, (name, tally) in slices.sliced(rows):
                 if names is None or name in names:
-                    tallies[(cluster, name) if name else key].add(tally)
+                    tallies[(cluster, name) if name else key].add(tally.scaled(share))
         return messages.Traffic.model_construct(rows=await _busiest(tallies))
 
     async def _deployments(self, query: messages.DeploymentsQuery) -> messages.Deployments:

@@ -59,7 +59,8 @@ class TrafficApi(Endpoints, tag="gateway"):
         """List apps with their traffic.
 
         Returns registered and announced apps, with their hosts in all clusters and their traffic
-        in the last minute. `match` accepts part of an ID or hostname, or a complete custom domain.
+        in the last minute. `match` accepts a URL, a complete custom domain, or part of an ID,
+        hostname, tenant or label.
         """
         return Reply(await self._view(call).apps(query))
 

@@ -6,17 +6,19 @@ registration status, and the reasons why some of its hosts receive no requests.
 
 import asyncio
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final, Literal
 
 from aiohttp import web
-from pydantic import Field
+from pydantic import Field, ValidationError
 
 from smartgw.base.errors import Reason
 from smartgw.base.hostnames import hostname_of
+from smartgw.base.pasted import MAX_PASTED, split_url, unwrapped
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -28,15 +30,16 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.relay import ReadCall
+from smartgw.control.api.relay import QUERY_ALL_SECONDS, ReadCall
 from smartgw.control.api.responses import ApiError, bad_parameter
 from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import RoutingSettings
 from smartgw.features.apps.deleted import get_marker
-from smartgw.features.apps.queries import ORPHANS, get_app, name_holder, serving_app
+from smartgw.features.apps.queries import ORPHANS, app_at, app_names, get_app
 from smartgw.features.domains.api import Domains
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
+from smartgw.features.traffic.verdict import Peer, Verdict, is_local, peer_of, verdict_of
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw_hosts.protocol.ids import ID_PATTERN
@@ -45,8 +48,15 @@ from smartgw_hosts.protocol.ids import ID_PATTERN
 class ExplainQuery(Model):
     """A hypothetical request."""
 
+    url: str = Field(
+        default="",
+        max_length=MAX_PASTED + 300,
+        exclude=True,  # it is resolved before a query is relayed
+        description="A URL, a hostname or an app's ID, instead of `scheme`, `host` and `path`.",
+        examples=[""],
+    )
     host: str = Field(
-        min_length=1,
+        default="",
         max_length=300,
         pattern="^[^\\x00-\\x1f\\x7f]*$",
         description="The hostname, as a client would send it in the Host header.",
@@ -216,6 +226,7 @@ class UnroutedHost(Model):
 class RouteExplanation(Model):
     """What this gateway would do with a request, and why."""
 
+    verdict: Verdict
     gateway: str | None = Field(examples=["gw-1"], description="Null for tenants.")
     cluster: str = Field(examples=["eu-1"])
     outcome: Literal[
@@ -268,6 +279,7 @@ class RouteExplanation(Model):
 
 
 MAX_UNROUTED: Final = 20
+_MAX_ASKED_GATEWAYS: Final = 2
 
 
 class ExplainApi(Endpoints, tag="gateway"):
@@ -280,6 +292,7 @@ class ExplainApi(Endpoints, tag="gateway"):
 
     def routes(self) -> tuple[BoundOperation, ...]:
         operation, relayed = self._gateway.api.relay.bind(*super().routes()[0])
+        self._relayed = operation
         # Only `_authorized` is open to tenants, and it never relays their calls.
         operation = replace(operation, scope=OperationScope.TENANTS)
         return ((operation, partial(self._authorized, relayed)),)
@@ -288,11 +301,79 @@ class ExplainApi(Endpoints, tag="gateway"):
         self, relayed: OperationHandler, call: ApiRequest
     ) -> Reply | web.StreamResponse:
         call.require_permission()
-        if not call.can_access(None):
-            return Reply(await self._explain_for_tenant(call))
+        call = replace(call, query=self._resolved(call))
         # Only this gateway knows the caller's address, even if another gateway answers.
-        query = call.query.model_copy(update={"client": _client(call.query.client, call)})
-        return await relayed(replace(call, query=query))
+        client = call.query.client if call.can_access(None) else ""
+        query = call.query.model_copy(update={"client": _client(client, call)})
+        if call.can_access(None):
+            reply = await relayed(replace(call, query=query))
+            assert isinstance(reply, Reply)
+            result = dict(reply.body)
+        else:
+            result = await self._explain_for_tenant(call)
+        return Reply({"verdict": (await self._verdict(result, query)).model_dump(), **result})
+
+    def _resolved(self, call: ApiRequest) -> Any:
+        """Return the query with `host` in the place of `url`. Raises ApiError."""
+        query = call.query
+        if bool(query.url) == bool(query.host):
+            raise bad_parameter("host", "host: pass either host or url")
+        if not query.url:
+            return query
+        try:
+            url = split_url(query.url)
+        except ValueError as error:
+            raise bad_parameter("url", str(error)) from None
+        values = {"scheme": url.scheme, "host": url.host or "-", "path": url.path}
+        values |= self._request_for_app(unwrapped(url.host), call)
+        given = query.model_dump(exclude_defaults=True)
+        try:
+            return type(query).model_validate(values | given)
+        except ValidationError:
+            raise bad_parameter("url", "url: is too long, or has control characters") from None
+
+    def _request_for_app(self, app_id: str, call: ApiRequest) -> dict[str, str]:
+        """Return the host and listener at which an app is served, if the text is an app's ID."""
+        state = self._gateway.state
+        app = get_app(state, app_id)
+        if app is None or not call.can_access(app.effective_tenant) or self._app_named(app_id):
+            return {}
+        label, hostnames = app_names(state, app)
+        domains = self._gateway.settings.base_domains if label else ()
+        names = [*(f"{label}.{domain}" for domain in domains), *hostnames]
+        if not names:
+            return {}
+        pattern = min(names, key=lambda name: "*" in name)
+        host = "any.invalid" if pattern == "*" else pattern.replace("*", "any")
+        return {"host": host, "listener": app.listener or ""}
+
+    async def _verdict(self, result: Mapping[str, Any], query: ExplainQuery) -> Verdict:
+        peers: dict[str, Peer] = {}
+        for attempt in result["attempts"]:
+            if is_local(attempt):
+                break
+            cluster = attempt["cluster"]
+            if cluster not in peers:
+                peers[cluster] = await self._peer(cluster, query)
+            if peers[cluster] in (Peer.HAS_HOST, Peer.UNKNOWN):
+                break
+        app_id = result["app_id"]
+        status = None if app_id is None else self._gateway.extensions.statuses.app(app_id)
+        return verdict_of(result, peers, status)
+
+    async def _peer(self, cluster: str, query: ExplainQuery) -> Peer:
+        """Ask a cluster whether it has a host for a request."""
+        if cluster == self._gateway.settings.cluster:
+            return peer_of(await self._explain(query))
+        if cluster in self._gateway.heartbeat.outages:
+            return Peer.UNREACHABLE
+        relay = self._gateway.api.relay
+        values = query.model_dump(exclude={"gateway"})
+        for name in relay.running_gateways(cluster)[:_MAX_ASKED_GATEWAYS]:
+            with suppress(ApiError, TimeoutError):
+                async with asyncio.timeout(QUERY_ALL_SECONDS):
+                    return peer_of((await relay.forward(name, self._relayed, {}, values)).body)
+        return Peer.UNKNOWN
 
     @endpoint(
         "GET",
@@ -357,11 +438,7 @@ class ExplainApi(Endpoints, tag="gateway"):
 
     def _app_named(self, hostname: str) -> str | None:
         """Return the registered app that has a hostname, whether or not it is served."""
-        state = self._gateway.state
-        label, _, parent = hostname.partition(".")
-        if parent in self._gateway.settings.base_domains:
-            return name_holder(state, label)
-        return serving_app(state, hostname) if parent else None
+        return app_at(self._gateway.state, hostname, self._gateway.settings.base_domains)
 
     def _default_scheme(self, listener: str) -> str:
         """Return `https` if the gateway or a proxy in front of it may terminate TLS."""

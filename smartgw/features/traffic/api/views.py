@@ -3,7 +3,6 @@
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict
 from datetime import datetime
 from itertools import chain
 from operator import itemgetter
@@ -11,12 +10,13 @@ from typing import Any, Final, TypeVar
 
 from smartgw.base import slices
 from smartgw.base.errors import Reason
+from smartgw.base.pasted import Search, request_id_in, request_text, unwrapped
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.api.access import AccessReader
-from smartgw.features.apps.queries import get_app, serving_app
+from smartgw.features.apps.queries import app_at, get_app
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.tunnels.joining import app_url
@@ -27,16 +27,23 @@ from smartgw.features.traffic.inventory import AppEntry, HostCount, HostIndex, H
 from smartgw.features.traffic.messages import A, Q, QueryType
 from smartgw.features.traffic.peers import MAX_CACHE_SECONDS, Peers
 from smartgw.features.traffic.recorder import (
+    MINUTE_SECONDS,
     STEP_SECONDS,
     Part,
     TallyTable,
     deployment_name,
-    minute_seconds,
 )
 from smartgw.features.traffic.tally import Tally
 from smartgw.routing.model_catalog import Deployment, ModelCatalog
 from smartgw.state.lookups import BY_TENANT
-from smartgw.telemetry.recent_requests import FRESH_SECONDS, MESSAGES, list_priority
+from smartgw.telemetry.recent_requests import (
+    FRESH_SECONDS,
+    MAX_PATH,
+    MESSAGES,
+    NOT_KEPT,
+    is_same_id,
+    list_priority,
+)
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -122,7 +129,8 @@ class View:
         return {
             "coverage": self._coverage(),
             "stats": self._stats(Tally.sum(entered.values())),
-            "hosts": asdict(hosts),
+            "hosts": hosts.as_json(),
+            "hosts_message": hosts.describe(is_complete=self._hosts_note() is None),
             "clusters": self._clusters(handled) if self._tenants is None else [],
             "gateways": {name: self._stats(tally) for name, tally in handled.items()},
             "flows": [
@@ -143,7 +151,7 @@ class View:
             {
                 "id": cluster_id,
                 "state": states.get(cluster_id, "unlisted"),
-                "hosts": asdict(self._hosts.by_cluster.get(cluster_id, _NO_HOSTS)),
+                "hosts": self._hosts.by_cluster.get(cluster_id, _NO_HOSTS).as_json(),
                 "stats": self._stats(traffic[cluster_id]),
             }
             for cluster_id in sorted(states.keys() | traffic.keys())
@@ -216,11 +224,17 @@ class View:
         self._state = catalog.state
         visible = catalog.ordered
         found = visible
-        if text := query.match.lower():
-            served = serving_app(catalog.state, text)
-            found = await slices.select(found, lambda app: text in app.text or app.app_id == served)
+        search = Search.of(query.match)
+        named = {search.text, unwrapped(query.match)} if search.text else set()
+        if search.text:
+            named.add(app_at(catalog.state, search.name, self._context.settings.base_domains) or "")
+            found = await slices.select(
+                found, lambda app: app.app_id in named or search.matches(app.text)
+            )
         if not query.sort:
-            found = await slices.rank(found, self._urgency)
+            found = await slices.rank(
+                found, lambda app: -1 if app.app_id in named else self._urgency(app)
+            )
         busiest = messages.MinuteQuery(tables=(TallyTable.TOTAL,), tenants=self._tenants)
         page = await self._page(found, query, busiest, _series_key)
         rows = [self._app_row(app.app_id, tally) async for app, tally in slices.sliced(page)]
@@ -242,6 +256,8 @@ class View:
         await self._access.add_to([row], self._state, self._permissions.tenants)
         avoided = self._context.extensions.statuses.avoided_by_app(app_id)
         row["avoided"] = [item.model_dump(mode="json") for item in avoided]
+        hosts = self._hosts.by_app.get(app_id, _NO_HOSTS)
+        row["hosts_message"] = hosts.describe(is_complete=self._hosts_note() is None)
         return row | {"coverage": self._coverage(), "errors": dict(errors.most_common())}
 
     def _app_row(self, app_id: str, traffic: Tally) -> Json:
@@ -253,7 +269,7 @@ class View:
             "url": app_url(app_id, self._state, self._context.settings) or None,
             "owner": self._context.apps.owner(app_id),
             "status": self._context.extensions.statuses.app(app_id).view(),
-            "hosts": asdict(self._hosts.by_app.get(app_id, _NO_HOSTS)),
+            "hosts": self._hosts.by_app.get(app_id, _NO_HOSTS).as_json(),
             "stats": self._stats(traffic),
         }
 
@@ -289,7 +305,7 @@ class View:
         if app is None:
             raise unknown("app", app_id)
         catalog = (app.access and app.access.catalog) or ModelCatalog({})
-        found = [model for model in catalog.models if query.match.lower() in model.lower()]
+        found = list(filter(Search.of(query.match).matches, catalog.models))
         page = found[query.offset : query.offset + query.limit]
         deployments = {
             deployment_name(model, deployment.deployment_id): (model, deployment)
@@ -362,17 +378,33 @@ class View:
         if query.cluster:
             visible = await slices.select(visible, lambda key: key[0] == query.cluster)
         found = visible
-        if text := query.match.lower():
-            found = [key async for key in slices.sliced(found) if text in self._host_text(key)]
+        if query.id:
+            found = await slices.select(found, lambda key: key[1] == query.id)
+        search = Search.of(query.match)
+        if search.text:
+            found = [
+                key async for key in slices.sliced(found) if search.matches(self._host_text(key))
+            ]
         if query.sort in ("", "state", "-state"):
             found = await slices.rank(
                 found,
                 lambda key: (state_rank(hosts[key]), not self._is_avoided(key)),
                 descending=query.sort == "-state",
             )
+        if search.text and not query.sort:
+            found = await slices.rank(found, lambda key: key[1].casefold() != search.text)
         page = await self._page(found, query, busiest, lambda key: key)
         rows = [self._host_row(key, tally, query.app) async for key, tally in slices.sliced(page)]
-        return {"hosts": rows, **self._page_fields(query, len(found), len(visible))}
+        fields = self._page_fields(query, len(found), len(visible))
+        return {"hosts": rows, "note": self._hosts_note(), **fields}
+
+    def _hosts_note(self) -> str | None:
+        """Return why there may be more hosts than the gateways have listed."""
+        if not self._coverage()["complete"]:
+            return "Some gateways did not respond, so their hosts may be missing."
+        if self._collector.has_just_started():
+            return "A gateway has just started, so some hosts may still be reconnecting."
+        return None
 
     async def _load_hosts(self) -> None:
         self._hosts, answered = await self._collector.hosts(self._gateway)
@@ -422,9 +454,8 @@ class View:
 
     def _host_text(self, key: HostKey) -> str:
         host = self._shown_host(key)
-        state = "avoided" if self._is_avoided(key) else host.state
-        cells = (*key, state, host.reason, host.address or "", host.version, *host.apps)
-        return "\n".join(cells).lower()
+        state = host.condition(is_avoided=self._is_avoided(key))
+        return "\n".join((*key, state, host.reason, host.address or "", host.version, *host.apps))
 
     def _host_row(self, key: HostKey, traffic: Tally, app_id: str | None = None) -> Json:
         """Describe a host. In the list for one of its apps, only that app's avoidance counts."""
@@ -432,6 +463,7 @@ class View:
         row = host.as_json(self._context.extensions.statuses) | {"stats": self._stats(traffic)}
         if app_id in host.apps:
             row["avoided"] = [item for item in row["avoided"] if item["app_id"] == app_id]
+            row["condition"] = host.condition(is_avoided=bool(row["avoided"]))
         return row if self._tenants is None else row | {"gateway": None, "address": None}
 
     # ---- recent requests ----
@@ -448,14 +480,17 @@ class View:
             self._find_app(query.app)
         if self._tenants is not None:
             await self._load_hosts()
+        pasted_id = request_id_in(query.id or query.match)
+        request_id = pasted_id or unwrapped(query.id)
+        text = "" if pasted_id and not query.id else _searched_text(query.match)
         peer_query = messages.RequestsQuery(
             tenants=self._tenants,
             app_id=query.app,
             host_id=query.host,
-            request_id=query.id,
+            request_id=request_id,
             status=query.status,
             reason=query.reason,
-            match=query.match,
+            match=text,
             failed=query.failed,
             limit=query.limit if self._gateway else min(query.limit, _ROWS_PER_QUERY),
         )
@@ -476,7 +511,14 @@ class View:
         # The filter must not reveal the name of a host that the rows hide.
         rows = [row for row in rows if query.host in ("", row["host_id"])]
         sampled = bool(rows) and _is_sampling(found, self._now)
-        return {"coverage": self._coverage(), "sampled": sampled, "requests": rows}
+        if text:
+            rows.sort(key=lambda row: not is_same_id(text, row["request_id"]))
+        coverage = self._coverage(past=bool(request_id))
+        note = None
+        if request_id and not rows:
+            silent = "" if coverage["complete"] else "A gateway that may have it did not respond. "
+            note = silent + NOT_KEPT
+        return {"coverage": coverage, "sampled": sampled, "requests": rows, "note": note}
 
     def _request_row(self, request: models.RecentRequest) -> Json:
         row = request.model_dump()
@@ -557,7 +599,7 @@ class View:
         return {
             "requests": tally.requests,
             "failed": tally.failed,
-            "rate": round(tally.requests / minute_seconds(self._now), 3),
+            "rate": round(tally.requests / MINUTE_SECONDS, 3),
             "error_ratio": round(tally.failed / tally.requests, 6) if tally.requests else None,
             "p50_ms": tally.latency_ms(0.5),
             "p95_ms": tally.latency_ms(0.95),
@@ -577,6 +619,12 @@ def _deployment_health(
     if calls.failed and (ratio := calls.failed / calls.requests) >= _DEGRADED_RATIO:
         return "degraded", f"{ratio:.0%} of calls failed in the last {period}."
     return status.state.value, status.message
+
+
+def _searched_text(pasted: str) -> str:
+    """Return the text to look for in requests, whose paths are stored only up to `MAX_PATH`."""
+    before, slash, path = request_text(pasted).partition("/")
+    return before + (slash + path)[:MAX_PATH]
 
 
 def _is_declined_forward(request: models.RecentRequest) -> bool:

@@ -8,8 +8,9 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import chain
 from typing import Any
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
+from smartgw.base.pasted import MAX_PASTED, request_id_in, split_url, unwrapped
 from smartgw.client import installation, traffic
 from smartgw.client.api_keys import KEYS, key_id
 from smartgw.client.client import (
@@ -43,25 +44,22 @@ examples:
   smartgw explain shop.smart-app.example --header 'Cookie: sid=31d4d96e; smartgw_host=kX2b'
   smartgw explain shop.smart-app.example --path /.well-known/smartgw/challenge --json
 """
-_MAX_ID_LENGTH = 64
 _LOOKUP_FIELDS = ("host", "requests", "listed", "itself", "problems")
 _SUBJECTS = ("cluster", "gateway", "host")
 _OPTIONAL_PARAMS = ("client", "origin", "header", "listener")
 _UNKNOWN_HOST_REASONS = ("unknown_host", "bad_hostname")
-_SCHEMES = {"": "", "http": "http", "https": "https", "ws": "http", "wss": "https"}
 _ID = re.compile(r"[\w:-]+")
 """Matches IDs. Hostnames other than local ones contain a dot, so they don't match."""
-_URL = re.compile(
-    r"(?:(?:(?P<scheme>[A-Za-z][\w+.-]*):)?//)?(?P<authority>[^/\\?#]*)(?P<path>[^#]*)(?:#.*)?",
-    re.DOTALL,
-)
 
 
 def run(args: argparse.Namespace) -> int:
-    scheme, host, path = split_url(args.host)
-    params = {"host": host, "method": args.method, "path": args.path or path}
-    if scheme:
-        params["scheme"] = scheme
+    try:
+        host = split_url(args.host).host
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+    params = {"url": args.host or "-", "method": args.method}
+    if args.path:
+        params["path"] = args.path
     params |= {name: getattr(args, name) for name in _OPTIONAL_PARAMS if getattr(args, name)}
     direct = select_gateway(args)
     if args.key:
@@ -74,25 +72,22 @@ def run(args: argparse.Namespace) -> int:
     is_unknown = all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses)
     # A default app accepts every hostname, including one that is meant as an ID, and a gateway
     # that has just started does not call any hostname unknown.
-    may_be_id = _ID.fullmatch(host) and any(
-        response["app_id"] or response["reason"] == "not_ready" for response in responses
+    may_be_id = _is_id(args.host) and any(
+        response["app_id"] not in (None, host) or response["reason"] == "not_ready"
+        for response in responses
     )
     if responses and not args.listener and (is_unknown or may_be_id):
-        first_gateway = gateways[results.index(responses[0])]
-        api = ApiClient(first_gateway)
-        apps = dict(api.app_hostnames())
-        if served := apps.get(host):
-            results = _query_gateways(gateways, params | _sample_request(api, host, served))
-        else:
-            is_deleted = any(step["step"] == "deleted" for step in responses[0]["steps"])
-            is_claimed = any(step["step"] == "domain" for step in responses[0]["steps"])
-            if is_unknown and not is_deleted and not is_claimed:
-                known = [name for names in apps.values() for name in names if "*" not in name]
-                suggested_host = nearest_hostname(host, known)
-            code = _explain_id(direct, args, suggested_host, required=is_unknown and not is_deleted)
-            if code is not None:
-                return code
-    responses = [gateway for gateway in results if "error" not in gateway]
+        steps = {step["step"] for step in responses[0]["steps"]}
+        found = _look_up_everywhere(direct, args.host)
+        if any(gateway.get(kind) for gateway in found for kind in _LOOKUP_FIELDS):
+            print_result(args, {"gateways": found}, _describe_id(found, unwrapped(args.host)))
+            return report_failed_gateways("explain", found)
+        if is_unknown and not steps & {"deleted", "domain"} and not request_id_in(args.host):
+            apps = ApiClient(gateways[results.index(responses[0])]).app_hostnames()
+            known = [name for _, names in apps for name in names if "*" not in name]
+            suggested_host = nearest_hostname(host, known)
+        if is_unknown and "deleted" not in steps and _is_id(args.host):
+            raise _not_found(args.host, found, suggested_host)
     problems = _problems([gateways[results.index(item)] for item in responses], responses)
     sections: list[Iterable[str]] = [
         chain([""] if number else [], _text(item))
@@ -107,7 +102,7 @@ def run(args: argparse.Namespace) -> int:
     elif suggested_host is not None:
         sections.append([f"did you mean {suggested_host}?"])
     is_failing = any(problem["id"] in ("app_down", "app_failing") for problem in problems)
-    if is_failing and all(response["outcome"] != "refused" for response in responses):
+    if is_failing and all(response["verdict"]["state"] != "fails" for response in responses):
         # The route alone would suggest that all is well.
         sections.insert(0, chain(problem_lines(problems), [""]))
     elif problems:
@@ -137,15 +132,6 @@ def _listeners_serving(api: ApiClient, host: str) -> list[str]:
     return sorted(listeners)
 
 
-def _sample_request(api: ApiClient, app_id: str, hostnames: Sequence[str]) -> dict[str, str]:
-    """Return the host and listener of a request that reaches an app with these hostnames."""
-    pattern = min(hostnames, key=lambda name: "*" in name)
-    app = api.request("GET", f"/api/v3/apps/{segment(app_id)}")
-    listener = app.body.get("listener") if app.status == 200 else None
-    host = "any.invalid" if pattern == "*" else pattern.replace("*", "any")
-    return {"host": host, "listener": listener} if listener else {"host": host}
-
-
 def _problems(
     gateways: Sequence[ApiEndpoint], responses: Sequence[Mapping[str, Any]]
 ) -> list[Mapping[str, Any]]:
@@ -169,68 +155,31 @@ def _problems(
     ]
 
 
-def _explain_id(
-    direct: ApiEndpoint,
-    args: argparse.Namespace,
-    suggested_host: str | None,
-    *,
-    required: bool,
-) -> int | None:
-    """Describe the object with this ID. Return the exit code, or None for a hostname.
+def _is_id(text: str) -> bool:
+    return bool(_ID.fullmatch(text.strip()) or request_id_in(text))
 
-    Raises:
-        CommandError: The ID is unknown and `required`. The message suggests a similar hostname.
-    """
-    text = args.host.strip()
-    results = []
-    if len(text) <= _MAX_ID_LENGTH:
-        # Only the gateway that served a request knows its id.
-        all_gateways, _ = installation.all_endpoints(direct, every_gateway=True)
-        results = query_gateways(all_gateways, lambda gateway: _look_up(gateway, text))
-    if any(gateway.get(kind) for gateway in results for kind in _LOOKUP_FIELDS):
-        print_result(args, {"gateways": results}, _describe_id(results, text))
-        return report_failed_gateways("explain", results)
-    if not required or not _ID.fullmatch(text):
-        return None
+
+def _look_up_everywhere(direct: ApiEndpoint, text: str) -> list[dict[str, Any]]:
+    """Ask every gateway about an ID, because only the one that served a request knows it."""
+    if len(text) > MAX_PASTED:
+        return []
+    gateways, _ = installation.all_endpoints(direct, every_gateway=True)
+    return query_gateways(gateways, lambda gateway: _look_up(gateway, unwrapped(text)))
+
+
+def _not_found(
+    text: str, results: Sequence[Mapping[str, Any]], suggested_host: str | None
+) -> CommandError:
     has_unreachable = any("error" in gateway for gateway in results)
-    raise CommandError(
-        f"{text} was not found{' on the gateways that responded' if has_unreachable else ''}: it "
-        "is not an "
-        "app, host, cluster, gateway or recent "
-        f"request{'' if suggested_host is None else f'; did you mean {suggested_host}?'}"
+    where = " on the gateways that responded" if has_unreachable else ""
+    message = (
+        f"{text.strip()} was not found{where}: it is not an app, host, cluster, gateway or recent "
+        "request"
     )
-
-
-def split_url(text: str) -> tuple[str, str, str]:
-    """Split a URL into the scheme, the host (with port) and the path (with query).
-
-    The scheme is "http", "https" or "". Any username and password are removed. Raises CommandError.
-    """
-    match = _URL.fullmatch(text.strip())
-    assert match is not None
-    scheme = _SCHEMES.get((match["scheme"] or "").lower())
-    if scheme is None:
-        raise CommandError(
-            f"unsupported scheme {match['scheme']}://; use https:// or a plain hostname"
-        )
-    host = match["authority"].rpartition("@")[2]
-    path = match["path"] if match["path"].startswith("/") else f"/{match['path']}"
-    # Browsers display non-ASCII characters in the address bar but send them encoded.
-    path = re.sub("[^!-~]+", lambda unescaped: quote(unescaped[0]), path)
-    return scheme, _ascii_host(host), path
-
-
-def _ascii_host(host: str) -> str:
-    host.encode()  # raises a clearer error for invalid Unicode
-    if host.isascii():
-        return host
-    import idna
-
-    name, colon, port = host.partition(":")
-    try:
-        return idna.encode(name, uts46=True).decode() + colon + port
-    except idna.IDNAError as error:
-        raise CommandError(f"{name}: is not a valid hostname: {error}") from None
+    if suggested_host is not None:
+        return CommandError(f"{message}; did you mean {suggested_host}?")
+    note = next(filter(None, (gateway.get("note") for gateway in results)), None)
+    return CommandError(f"{message}. {note}" if note and request_id_in(text) else message)
 
 
 def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
@@ -256,29 +205,9 @@ def _query_gateways(
 
 
 def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Sort the explanations so that the first one describes what the client would get.
-
-    That explanation comes from the cluster that serves the request, because each gateway knows only
-    its own hosts.
-    """
-    if not results or not _is_forwarded(results[0]):
-        return list(results)
-    empty_clusters = {gateway["cluster"] for gateway in results if _has_no_host(gateway)}
-    clusters = [attempt["cluster"] for attempt in results[0]["attempts"]]
-    serving_cluster = next((cluster for cluster in clusters if cluster not in empty_clusters), None)
-    if serving_cluster is None:
-        refused = {"outcome": "refused", "status": 503, "reason": "no_upstream"}
-        return [{**results[0], **refused}, *results[1:]]
-    return sorted(results, key=lambda gateway: gateway["cluster"] != serving_cluster)
-
-
-def _is_forwarded(explanation: Mapping[str, Any]) -> bool:
-    return any(attempt["role"] != "local" for attempt in explanation["attempts"][:1])
-
-
-def _has_no_host(explanation: Mapping[str, Any]) -> bool:
-    local = any(attempt["role"] in ("local", "sibling") for attempt in explanation["attempts"])
-    return not local and (_is_forwarded(explanation) or explanation["reason"] == "no_upstream")
+    """Sort the explanations so that the one of the cluster whose host gets the request is first."""
+    cluster = results[0]["verdict"]["cluster"] if results else None
+    return sorted(results, key=lambda gateway: gateway["cluster"] != cluster)
 
 
 def _gateway_name(result: Mapping[str, Any]) -> str:
@@ -289,6 +218,10 @@ def _gateway_name(result: Mapping[str, Any]) -> str:
 
 def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
     yield f"{_gateway_name(explanation)}: {_outcome_text(explanation)}"
+    verdict = explanation["verdict"]
+    # A refusal and a condition are in the heading, and in their steps.
+    if explanation["attempts"] and verdict["state"] not in ("ok", "depends"):
+        yield from with_label("  result     ", verdict["message"])
     for step in explanation["steps"]:
         yield from with_label(f"  {step['step']:<10} ", step["result"])
     if explanation["app_id"] is not None:
@@ -327,6 +260,8 @@ def _host_warning(host: Mapping[str, Any]) -> str:
 
 
 def _outcome_text(explanation: Mapping[str, Any]) -> str:
+    if (verdict := explanation["verdict"])["reason"]:
+        return f"{verdict['status']} {verdict['reason']}"
     match explanation["outcome"]:
         case "served":
             return "served by a local host"
@@ -340,9 +275,7 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
             return "204 response to a CORS preflight"
         case "api":
             return "answered by the gateway's own API"
-        case "answered":
-            return f"{explanation['status']} response from the app's rules"
-    return f"{explanation['status']} {explanation['reason']}"
+    return f"{explanation['status']} response from the app's rules"
 
 
 def _app_details(explanation: Mapping[str, Any]) -> str:
@@ -358,9 +291,9 @@ def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
     """Return what a gateway knows about an ID."""
     api = ApiClient(gateway)
     if api.is_tenant():
-        found = api.get(f"/api/v3/requests?{urlencode({'id': text})}")["requests"]
+        found = api.get(f"/api/v3/requests?{urlencode({'id': text})}")
         unknown = dict.fromkeys(("gateway", "cluster", "host", "listed", "itself"))
-        return {**unknown, "requests": found, "problems": []}
+        return {**unknown, "requests": found["requests"], "note": found["note"], "problems": []}
     status = api.get("/api/v3/status")
     identity = status["gateway"]
     host = api.request("GET", f"/api/v3/hosts/{segment(text)}")
@@ -373,6 +306,7 @@ def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
         "cluster": identity["cluster"],
         "host": host.body if host.status == 200 else None,
         "requests": requests["requests"],
+        "note": requests["note"],
         "listed": next((cluster for cluster in clusters if cluster["id"] == text), None),
         "itself": status["readiness"] if text in (identity["id"], identity["cluster"]) else None,
         "problems": [item for item in problems if _is_about(item, text)],

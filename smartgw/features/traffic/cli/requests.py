@@ -124,6 +124,8 @@ def run(args: argparse.Namespace) -> int:
     if not args.json:
         has_rows = response["requests"] or args.follow
         print(_ROW.format(*_HEADINGS) if has_rows else "No requests found.")
+    if response.get("note"):
+        print_error("smartgw requests", response["note"])
     _print(shown, as_json=args.json)
     if args.follow:
         with suppress(KeyboardInterrupt):
@@ -185,7 +187,7 @@ COMMAND = Command(
         argument("--status", type=_status, help="only this status or class, such as 503 or 5xx"),
         argument("--reason", help="only this reason, such as no_upstream, app_error or slow"),
         argument(
-            "--match", metavar="TEXT", help="search the URL, client address, caller and request ID"
+            "--match", metavar="TEXT", help="a URL, request ID, client address or caller, or a part"
         ),
         *PERIOD_OPTIONS,
         argument("--follow", action="store_true", help="keep printing new requests until Ctrl-C"),

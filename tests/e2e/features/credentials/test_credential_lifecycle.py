@@ -53,6 +53,7 @@ APP_OPERATIONS = {
     "list_join_tokens",
     "delete_join_token",
     "revoke_host",
+    "revoke_host_by_id",
 }
 """Further operations of that kind, for which the domains permission is not enough."""
 

@@ -185,6 +185,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
         if operation.scope not in ("platform", "controller") and operation.name not in (
             "check_domain",
             "revoke_host",
+            "revoke_host_by_id",
         ):
             response = operation.call(
                 platform, own_resources, token(tenants=["mine"], permissions=operation.permissions)

@@ -130,6 +130,7 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
     ]
     _, _, body = await api.call("/api/v3/hosts/h1")
     assert body == {
+        "condition": "unhealthy",
         "cluster": "east",
         "gateway": "east/g1",
         "tunnel": False,

@@ -81,6 +81,15 @@ def test_a_step_is_complete_while_it_moves_to_the_history() -> None:
         assert requests(recorder, SHOP) == requests(recorder, ENTERED) == {0: 3}
 
 
+def test_the_last_minute_is_always_sixty_seconds() -> None:
+    recorder = Recorder("east/g1", lambda _: "acme")
+    for second in range(100):
+        record(recorder, traffic(10), START + second)
+        parts = recorder.full_minute(START + second + 1)
+        total = Tally.sum(part.total(TallyTable.TOTAL, SHOP).scaled(share) for part, share in parts)
+        assert total.requests == 10 * min(second + 1, 60)
+
+
 def test_quantiles_come_from_the_merged_histogram() -> None:
     recorder = Recorder("east/g1", lambda _: "acme")
     record(recorder, traffic(90, seconds=0.01), START)
