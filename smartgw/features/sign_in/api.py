@@ -224,9 +224,9 @@ class SignInPages:
         user = await self._find_user(request, ticket, name, logins.of_realm(ticket))
         if user is None:
             link = browser.link("Sign in again", ticket.origin + ticket.target)
-            cause = "the list of users has changed since the form was opened"
+            cause = "the sign_in plugin was removed or replaced after the form was opened"
             self._form_failures.record(request, ticket, Reason.NOT_ALLOWED, cause)
-            return _page(403, "Sign-in failed", "The app's list of users has changed.", link)
+            return _page(403, "Sign-in failed", "The app's sign-in settings have changed.", link)
         if not user.is_allowed:
             cause = "an ip_filter denied the address"
             self._form_failures.record(request, ticket, Reason.IP_DENIED, cause, user)
@@ -246,8 +246,8 @@ class SignInPages:
             return response
         ticket = replace(
             ticket,
-            user=username,
-            account=account_id(name, user.check.hashed),
+            user=user.check.name.decode(),
+            account=account_id(user.check.name, user.check.hashed),
             signed_in=int(time.time() * 1000),
             lifetime=user.session_seconds,
             key_id="",

@@ -76,6 +76,7 @@ class SignInPlugin(Plugin):
         self.users = {} if settings.value("users") is None else read_users(settings)
         self.accounts = {account_id(name, hashed): name for name, hashed in self.users.items()}
         self.passwords = Users(self.users)
+        self._spellings = {name.decode().casefold(): name for name in self.users}
         self.prompts = bool(self.users)
         self.allows_custom_domains = bool(self.users) and not self._hostnames
         self.needs_provider = bool(emails or domains or self.groups)
@@ -113,6 +114,16 @@ class SignInPlugin(Plugin):
             or email.partition("@")[2] in self.domains
             or not self.groups.isdisjoint(groups)
         )
+
+    def listed_name(self, typed: bytes) -> bytes:
+        """Return a name as `users` spells it.
+
+        An unknown name is case-folded too, so that guessing limits do not reveal which names exist.
+        """
+        if typed in self.users:
+            return typed
+        folded = typed.decode(errors="replace").casefold()
+        return self._spellings.get(folded, folded.encode())
 
     def lists_hostname(self, hostname: bytes) -> bool:
         """Return whether `hostnames` has a name. As in custom domains, `*.` matches one label."""

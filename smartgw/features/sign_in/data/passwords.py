@@ -1,5 +1,7 @@
 """Looks up the visitors of the API hostname's pages in the rules of an app."""
 
+from collections.abc import Iterable
+
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data.tickets import digest
 from smartgw.features.sign_in.data.topics import PersonQuery, UserHash, UserQuery
@@ -23,15 +25,34 @@ def find_user(plane: LocalDataPlane, query: UserQuery) -> UserHash | None:
                 applied += route.plugins
     ip_filters = [plugin for plugin in applied if isinstance(plugin, IpFilterPlugin)]
     is_allowed = all(ip_filter.allows(query.client) for ip_filter in ip_filters)
+    rule = _unchanged_entry(plane, query) or _edited_entry(applied, query)
+    if rule is None:
+        return None
+    check = rule.passwords.check(rule.listed_name(query.name), b"")
+    listed = (account for account in query.accounts if account in rule.accounts)
+    names = {account: rule.accounts[account].decode() for account in listed}
+    return UserHash(check, vhost.tenant, is_allowed, rule.is_platform, rule.session_seconds, names)
+
+
+def _unchanged_entry(plane: LocalDataPlane, query: UserQuery) -> SignInPlugin | None:
     for rule in _sign_ins(plane, query.app_id):
         if rule.realm == query.realm and digest(rule.text) == query.rule:
-            check = rule.passwords.check(query.name, b"")
-            listed = (account for account in query.accounts if account in rule.accounts)
-            names = {account: rule.accounts[account].decode() for account in listed}
-            return UserHash(
-                check, vhost.tenant, is_allowed, rule.is_platform, rule.session_seconds, names
-            )
+            return rule
     return None
+
+
+def _edited_entry(applied: Iterable[object], query: UserQuery) -> SignInPlugin | None:
+    """Return the entry that guards the route now, if its people changed while the form was open.
+
+    Choosing the wrong one of several admits nobody, because each entry checks a session's account.
+    """
+    entries = [
+        rule
+        for rule in applied
+        if isinstance(rule, SignInPlugin) and rule.users and rule.realm == query.realm
+    ]
+    with_user = [rule for rule in entries if rule.listed_name(query.name) in rule.users]
+    return next(iter(with_user or entries), None)
 
 
 def admits_person(plane: LocalDataPlane, query: PersonQuery) -> bool:

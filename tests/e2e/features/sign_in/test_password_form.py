@@ -59,9 +59,14 @@ async def test_signing_in_on_a_phone(platform: Platform, https_port: int, scheme
             await tab.click("Sign in")
             await tab.wait_text("is incorrect")
             await tab.assert_accessible()
+            users = {**USERS, f"{scheme}-colleague": hash_password(b"other", b"b" * 16)}
+            rules = {"plugins": [{"sign_in": {"users": users}}]}
+            platform.call_ok("PUT", "apps/wiki/rules?wait=30", rules)
+            await tab.fill("Username", "Anna")  # as a phone's keyboard writes it
             await tab.fill("Password", "correct horse")
             await tab.click("Sign in")
             await tab.wait_text("Remote-User")
+            assert "Anna" not in await tab.text()
             assert await tab.page.evaluate("location.href") == url
             assert await tab.page.evaluate("document.cookie") == ""
             assert await tab.page.evaluate(FETCH_STATUS) == 200

@@ -155,6 +155,18 @@ def test_signing_in_and_out_across_gateways(platform: Platform, app: App, client
     assert client.send(app.url).status == 401
 
 
+def test_an_open_form_follows_changes_to_the_users(platform: Platform, client: Client) -> None:
+    app = App(platform)
+    form = client.follow(f"{app.url}/")
+    app.set_rules({"users": {"bo": ANNA_ELSEWHERE}})
+    assert b"is incorrect" in client.submit(form, "anna").body
+    assert b"is incorrect" in client.submit(form, "Bo", "wrong").body
+    client.follow(client.submit(form, "Bo").header("location"))
+    assert seen(client.send(app.url)) == ["Remote-User: bo"]
+    app.set_rules()
+    assert client.submit(form, "bo").status == 403
+
+
 def test_passwords_work_on_verified_custom_domains(platform: Platform, client: Client) -> None:
     app, zone = App(platform), "dns/zones/example.com"
     platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": ["*"]})
