@@ -13,7 +13,18 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 from pydantic import Field, GetCoreSchemaHandler, GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic_core import CoreSchema, ErrorDetails, PydanticSerializationError, core_schema, to_json
 
+from smartgw_hosts.protocol.ids import ID_PATTERN, ID_RULE
+
 T = TypeVar("T")
+
+_PATTERN_RULES: Final = {
+    f"^{ID_PATTERN}$": ID_RULE,
+    f"^({ID_PATTERN})?$": ID_RULE,
+    "^(https?)?$": "must be http or https",
+    "^([1-5](xx|[0-9]{2}))?$": "must be a status such as 404, or a class such as 5xx",
+    "^/[!-~]{0,2000}$": "must start with /, and have spaces and non-ASCII text percent-encoded",
+}
+"""The patterns of values that people type. Programs copy the others from a response."""
 
 OPTIONAL: Final = object()
 """Marks a field that is omitted while it has its default value.
@@ -97,7 +108,15 @@ def validate(validate_json: Callable[..., T], value: object) -> T:
         path = (ascii(str(part)[:40])[1:-1] for part in first["loc"])
         if unknown:
             raise NewerVersion(": ".join((*path, "unknown field"))) from None
-        raise ValueError(": ".join((*path, first["msg"].removeprefix("Value error, ")))) from None
+        raise ValueError(": ".join((*path, error_text(first)))) from None
+
+
+def error_text(error: ErrorDetails) -> str:
+    """Return the message of a validation error, in words instead of a regular expression."""
+    if error["type"] != "string_pattern_mismatch":
+        return error["msg"].removeprefix("Value error, ")
+    pattern = error["msg"].partition("'")[2].removesuffix("'")
+    return _PATTERN_RULES.get(pattern, "has an invalid length or contains invalid characters")
 
 
 def _is_unknown_field(error: ErrorDetails) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.addresses import format_authority, split_url
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
-from smartgw_hosts.protocol.ids import ANY_CLUSTER, ID_PATTERN, safe_repr
+from smartgw_hosts.protocol.ids import ANY_CLUSTER, ID_PATTERN, ID_RULE, safe_repr
 from smartgw_hosts.protocol.strict_json import parse_object
 
 HASH_DIGITS = 16
@@ -262,7 +262,7 @@ def _cluster(location: str, entry: object, strict: bool) -> DirectoryCluster:
         _reject_unknown_fields(f"{location}.", entry, _CLUSTER_FIELDS)
     cluster_id = entry.get("id")
     if not isinstance(cluster_id, str) or not _ID.fullmatch(cluster_id):
-        raise _malformed(f"{location}.id: must match {ID_PATTERN}")
+        raise _malformed(f"{location}.id: {ID_RULE}")
     if cluster_id == ANY_CLUSTER:
         raise _malformed(f'{location}.id: "{ANY_CLUSTER}" is reserved; choose another id')
     location = f"{location} ({cluster_id})"

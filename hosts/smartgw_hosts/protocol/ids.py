@@ -10,6 +10,9 @@ from collections.abc import Iterable
 ID_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
 """The pattern for cluster, host and gateway ids."""
 
+ID_RULE = "must be 1 to 64 letters, digits, hyphens or underscores, starting with a letter or digit"
+"""`ID_PATTERN` in words, for error messages."""
+
 ANY_CLUSTER = "any"
 """The `owner` of an app that every cluster may serve. No cluster can have this id."""
 
@@ -32,7 +35,7 @@ def check_id(label: str, value: object) -> str:
     # fullmatch, because `$` would let a newline through.
     if isinstance(value, str) and _ID.fullmatch(value):
         return value
-    raise ValueError(f"{label} {safe_repr(value)}: must match {ID_PATTERN}")
+    raise ValueError(f"{label} {safe_repr(value)}: {ID_RULE}")
 
 
 def check_cluster_id(value: object) -> str:

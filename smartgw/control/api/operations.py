@@ -20,6 +20,7 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from smartgw.base.codec import error_text
 from smartgw.base.documents import validation_memory
 from smartgw.base.permissions import TENANT_HEADER, Permission, Permissions
 from smartgw.client.operator_proof import NONCE_HEADER
@@ -847,5 +848,5 @@ def json_pointer(location: Sequence[int | str]) -> str:
 
 
 def _error_message(error: ErrorDetails) -> str:
-    text = error["msg"].removeprefix("Value error, ")
+    text = error_text(error)
     return f"{text[:1].lower()}{text[1:]}"

@@ -34,8 +34,10 @@ def read_users(settings: PluginSettings) -> dict[bytes, str]:
                 "must be a hash from `smartgw secrets hash-password`, or a bcrypt hash "
                 f"(`htpasswd -nB`) with a cost of 4 to {MAX_BCRYPT_COST}",
             )
-        if ":" in name or not name:
-            users.refuse(name, "must be a name without colons")
+        if not name:
+            users.refuse(name, "a username must not be empty")
+        elif ":" in name:
+            users.refuse(name, "a username must not contain a colon")
         elif not name.isprintable() or name != name.strip() or len(name) > _MAX_TEXT:
             # The name is passed on in a header.
             users.refuse(

@@ -39,7 +39,7 @@ def test_valid_ids_are_accepted(value: str) -> None:
 )
 def test_bad_ids_are_refused(value: object) -> None:
     """IDs are validated before use, because `*`, `>`, `.` and very long values are unsafe."""
-    with pytest.raises(ValueError, match=r"^cluster id .*must match ") as caught:
+    with pytest.raises(ValueError, match=r"^cluster id .*must be 1 to 64 letters") as caught:
         check_id("cluster id", value)
     assert len(str(caught.value)) < 200
     assert str(caught.value).isprintable()

@@ -112,7 +112,7 @@ def test_any_text_becomes_a_distinct_valid_name() -> None:
 def test_a_container_cannot_have_the_id_of_an_enrolled_host() -> None:
     host_id = container_host_id("node", "shop-1")
     assert split_host_id(host_id) == ("node", "shop-1")
-    with pytest.raises(ValueError, match="must match"):
+    with pytest.raises(ValueError, match="must be 1 to 64 letters"):
         check_id("host id", host_id)
 
 
