@@ -27,6 +27,7 @@ from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenan
 from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ledger import Ledger, PendingChanges
 from smartgw.features.tenants.memory import Capacity, MemoryBudget, size_finding
+from smartgw.features.tenants.names_api import NamesApi
 from smartgw.features.tenants.problems import CONFIG_LARGE
 from smartgw.features.tenants.records import KINDS, is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
@@ -119,7 +120,8 @@ class TenantsFeature(Feature):
             self._pending_changes,
             self._count_rollouts,
         )
-        return (*tenants.routes(), *SecretsApi(self.context).routes())
+        secrets, names = SecretsApi(self.context), NamesApi(self.context)
+        return (*tenants.routes(), *secrets.routes(), *names.routes())
 
     async def load(self) -> None:
         context = self.context

@@ -42,6 +42,7 @@ READS = f"""
     traffic/apps/{OLD.app}/models traffic/history?app={OLD.app} requests?app={OLD.app}
     usage?tenant={OLD.tenant} budgets?app={OLD.app} budgets?tenant={OLD.tenant}
     changes?app={OLD.app} whoami installer discovery/owner?app={OLD.app} outages?app={OLD.app}
+    names?kind=app&prefix={OLD.app}
 """.split()
 OPERATOR_READS = [f"explain?host={OLD.domain}", f"apps/{OLD.app}/host-presence"]
 TENANT_READS = """
