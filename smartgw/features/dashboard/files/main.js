@@ -12,7 +12,7 @@ import { activeProblems, updateProblems } from "./shell/problems.js";
 import { handleShortcut } from "./shell/shortcuts.js";
 import { closeDialog } from "./ui/dialog.js";
 import { toast } from "./ui/toast.js";
-import { NOT_FOUND, ROUTES, SIGN_IN } from "./views/index.js";
+import { NOT_FOUND, routes, SIGN_IN } from "./views/index.js";
 
 const POLL_INTERVAL_MS = 5000;
 const RETRY_INTERVAL_MS = 2000;
@@ -98,7 +98,7 @@ function nextDelay({ error, view }) {
 /** @param {string[]} segments */
 function findRoute(segments) {
   if (!session.signedIn) return { entry: SIGN_IN, params: {} };
-  for (const entry of ROUTES) {
+  for (const entry of routes()) {
     const params = matchPattern(entry.pattern, segments);
     if (params) return { entry, params };
   }

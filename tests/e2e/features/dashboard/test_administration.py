@@ -92,8 +92,8 @@ async def test_editing_an_app_keeps_other_fields_and_concurrent_edits(
         assert await dashboard.value("Requests per caller per minute") == "77"
         command = await shown_command(dashboard, platform)
         await dashboard.click("Save")
-        await dashboard.fill("Accept these effects", True)  # the app loses an origin
-        await submit(dashboard)
+        await dashboard.wait_text("old.example", "dialog + dialog")  # the app loses an origin
+        await submit(dashboard, "Accept these effects")
         await dashboard.wait_text("cookie:sid", "main")
     assert settings_of(platform, path) == expected
 
@@ -110,12 +110,12 @@ async def test_opening_an_app_needs_confirmation(platform: Platform, chromium: C
         await dashboard.click("Edit settings")
         await dashboard.fill("Allowed callers", "anyone")
         await dashboard.click("Save")
-        await dashboard.wait_text("Warning:", "dialog")
-        await dashboard.click("Save")
+        await dashboard.wait_text("Warning:", "dialog + dialog")
+        await dashboard.click("Cancel")
         await dashboard.settle()
         assert settings_of(platform, "apps/private")["callers"] == ["keys"]
-        await dashboard.fill("Accept these effects", True)
-        await submit(dashboard)
+        await dashboard.click("Save")
+        await submit(dashboard, "Accept these effects")
         await dashboard.wait_text("Anyone can reach it", "main")
 
 

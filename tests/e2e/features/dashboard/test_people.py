@@ -57,7 +57,7 @@ async def test_a_tenant_adds_a_private_app_and_manages_its_people(
         await enter(dashboard, "bo", "short", "Save password")
         await dashboard.wait_text("easy to guess")
         # Each edit needs the policy as the previous one has left it.
-        await dashboard.wait_text("Remove", "table")
+        await dashboard.wait_text("\nbo\n", "table")
         await dashboard.click("Session length")
         await dashboard.fill("Ask for the password again after", "7 days")
         await dashboard.click("Save length")

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
+from tests.support.browser import Chromium
+from tests.support.dashboard import open_url
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
 from tests.support.installer_bundle import WHEEL_MIB, bundle_environment
@@ -80,6 +82,21 @@ def test_the_line_is_short_and_runs(site: Site, invitation: str, arguments: str)
     result = site.paste(f"env {line} --install 3000")  # like sudo, env takes a single command
     assert result.stdout.startswith(f"{WHEEL_MIB} {arguments}"), result.stderr
     assert result.stdout.endswith(" --install 3000\n")
+
+
+@pytest.mark.needs("chromium")
+async def test_the_lines_of_the_connect_page_run(site: Site, chromium: Chromium) -> None:
+    site.machine.api.put("/api/v3/apps/blog", {})
+    link = next(word for word in site.machine.run("dashboard", "--write")[1].split() if "#" in word)
+    async with open_url(chromium, link) as dashboard:
+        await dashboard.go("apps/blog/connect")
+        await dashboard.click("Create join command")
+        await dashboard.fill("Address of your app", " 3000 ")
+        for system, trusts in (("Linux or macOS", True), ("Without DNS", False)):
+            await dashboard.click(system)
+            result = site.paste(await dashboard.text(".join-command code"), trusts=trusts)
+            assert result.stdout.startswith(f"{WHEEL_MIB} host --join smartgw-join:"), result.stderr
+            assert result.stdout.endswith(" http://localhost:3000\n")
 
 
 def test_the_short_token_pins_the_cluster(site: Site) -> None:

@@ -4,6 +4,7 @@ import { syncClock } from "./format.js";
 const BASE = "api/v3/";
 const TOKEN_KEY = "smartgw-token";
 const MAX_PAGE = 1000;
+const FORCE_IN_BODY = ["changes", "rollbacks"];
 const READ_TIMEOUT_MS = 15_000;
 const WRITE_TIMEOUT_MS = 60_000;
 
@@ -29,6 +30,11 @@ export class ApiError extends Error {
   }
 }
 
+/** Ends an action whose effects the user has declined. */
+export class Declined extends Error {
+  message = "Nothing was changed.";
+}
+
 /** The bearer token, which is stored for this tab only. */
 export const storedToken = {
   get: () => sessionStorage.getItem(TOKEN_KEY),
@@ -40,6 +46,17 @@ export const storedToken = {
 /** Emits `unauthorized` when the gateway rejects the stored token, and `warning` after writes. */
 export const apiEvents = new EventTarget();
 
+/** @type {(warnings: Warning[]) => Promise<void>} */
+let confirmForce;
+
+/**
+ * Sets how `send` asks the user about a write that needs `force`.
+ * @param {typeof confirmForce} confirm Throws if the user declines.
+ */
+export function onNeedsForce(confirm) {
+  confirmForce = confirm;
+}
+
 /** @type {Map<string, Promise<any>>} Reads in progress, which the shell and the view share. */
 const pendingReads = new Map();
 
@@ -49,6 +66,9 @@ const pendingReads = new Map();
  * @param {...(string | number)} values
  */
 export function path(strings, ...values) {
+  // The browser would resolve a dot segment to a different resource.
+  const dots = values.find((value) => value === "." || value === "..");
+  if (dots) throw new Error(`“${dots}” is not a valid name.`);
   return String.raw({ raw: strings }, ...values.map(encodeURIComponent));
 }
 
@@ -156,13 +176,14 @@ export async function getOrNull(resource, query) {
 /**
  * Reads all pages of a list. Throws ApiError.
  * @param {string} resource Also the name of the response's list field.
+ * @param {Query} [query]
  * @returns {Promise<any[]>}
  */
-export async function getAll(resource) {
+export async function getAll(resource, query = {}) {
   const items = [];
   let cursor = "";
   do {
-    const page = await get(resource, { cursor, limit: MAX_PAGE });
+    const page = await get(resource, { ...query, cursor, limit: MAX_PAGE });
     items.push(...page[resource]);
     cursor = page.next_cursor;
   } while (cursor);
@@ -190,15 +211,42 @@ export function forgetPendingReads() {
 }
 
 /**
- * Changes a resource. Throws ApiError, with status 412 if `etag` is outdated, or if `create` is
- * set and the resource exists.
+ * @typedef {object} WriteOptions
+ * @property {any} [body] A string is sent as TOML.
+ * @property {string | null} [etag]
+ * @property {boolean} [create]
+ * @property {Query} [query]
+ * @property {boolean} [quiet] The caller shows the warnings itself.
+ */
+
+/**
+ * Changes a resource, and asks the user first if the gateway requires `force`. Throws ApiError,
+ * with status 412 if `etag` is outdated, or if `create` is set and the resource exists.
  * @param {string} method
  * @param {string} resource Relative to /api/v3/.
- * @param {{body?: unknown, etag?: string | null, create?: boolean, query?: Query, quiet?: boolean}} [options]
- *   A string `body` is sent as TOML. `quiet` means that the caller shows the warnings itself.
+ * @param {WriteOptions} [options]
  * @returns {Promise<any>}
  */
-export async function send(method, resource, { body, etag, create, query = {}, quiet } = {}) {
+export async function send(method, resource, options = {}) {
+  try {
+    return await write(method, resource, options);
+  } catch (error) {
+    if (!(error instanceof ApiError) || error.reason !== "needs_force") throw error;
+    await confirmForce(error.details.warnings ?? [{ message: error.message, needs_force: true }]);
+  }
+  const { body, query } = options;
+  const forced = FORCE_IN_BODY.includes(resource)
+    ? { body: { ...body, force: true } }
+    : { query: { ...query, force: true } };
+  return write(method, resource, { ...options, ...forced, quiet: true });
+}
+
+/**
+ * @param {string} method
+ * @param {string} resource
+ * @param {WriteOptions} options
+ */
+async function write(method, resource, { body, etag, create, query = {}, quiet }) {
   const isToml = typeof body === "string";
   /** @type {Record<string, string>} */
   const headers = { "Content-Type": isToml ? "application/toml" : "application/json" };
@@ -233,11 +281,21 @@ export async function previewDeletion(resource) {
 }
 
 /**
+ * Replaces the JSON pointer at the start of a message with the name of the field.
+ * @param {Error & {pointer?: string}} error
+ */
+function withoutPointer({ message, pointer }) {
+  if (!pointer || !message.startsWith(`${pointer}: `)) return message;
+  const names = pointer.split("/").filter((name) => !/^\d*$/.test(name));
+  return `The setting ${names.join(".")} is invalid${message.slice(pointer.length)}`;
+}
+
+/**
  * Returns the message of anything that was thrown, as a sentence.
  * @param {unknown} error
  */
 export function errorMessage(error) {
-  const text = error instanceof Error ? error.message : String(error);
+  const text = error instanceof Error ? withoutPointer(error) : String(error);
   // A message that starts with a name, such as "shop.example: ...", must keep its spelling.
   return /^(a|an|the|this|that|there|no|only|you|your) /.test(text)
     ? text[0].toUpperCase() + text.slice(1)

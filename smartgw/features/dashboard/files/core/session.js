@@ -20,6 +20,8 @@ export const session = {
   permissions: [],
   /** @type {string[] | null} Null for operators, who see all tenants. */
   tenants: null,
+  /** @type {string[] | null} Null unless the token is limited to some apps. */
+  apps: null,
   /** @type {string | null} */
   expires: null,
   /** Why the user has to sign in, if there is a particular reason. */
@@ -34,8 +36,13 @@ export function can(permission) {
   return session.permissions.includes(permission);
 }
 
+/** A token for some apps cannot use what a tenant's apps share, such as keys and policies. */
+export function hasAllApps() {
+  return session.apps === null;
+}
+
 export function isOperator() {
-  return session.signedIn && session.tenants === null;
+  return session.signedIn && session.tenants === null && hasAllApps();
 }
 
 /**
@@ -52,8 +59,9 @@ async function identify(token) {
 }
 
 /** @param {any} caller The response of `whoami`. */
-function begin({ subject, permissions, tenants, expires }) {
-  Object.assign(session, { signedIn: true, subject, permissions, tenants, expires, notice: "" });
+function begin({ subject, permissions, tenants, apps, expires }) {
+  const caller = { subject, permissions, tenants, apps, expires };
+  Object.assign(session, caller, { signedIn: true, notice: "" });
   forgetPendingReads();
 }
 

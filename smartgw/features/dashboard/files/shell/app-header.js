@@ -1,16 +1,17 @@
 // The heading and tabs above each of an app's views.
 import { getOrNull, path } from "../core/api.js";
 import { href, readLocation } from "../core/router.js";
+import { hasAllApps } from "../core/session.js";
 import { accessBadge, html, icon, nothing, statusBadge } from "../ui/index.js";
 
 const TABS = [
-  { label: "Overview", segments: [] },
+  { label: "Overview", segments: [], isShown: hasAllApps },
   { label: "Rules", segments: ["rules"] },
   { label: "Domains", segments: ["domains"] },
-  { label: "Keys", segments: ["keys"] },
-  { label: "Requests", segments: ["requests"] },
-  { label: "Usage", segments: ["usage"] },
-  { label: "Changes", segments: ["changes"] },
+  { label: "Keys", segments: ["keys"], isShown: hasAllApps },
+  { label: "Requests", segments: ["requests"], isShown: hasAllApps },
+  { label: "Usage", segments: ["usage"], isShown: hasAllApps },
+  { label: "Changes", segments: ["changes"], isShown: hasAllApps },
   { label: "Settings", segments: ["settings"] },
 ];
 
@@ -31,8 +32,8 @@ function appLink(url) {
  * @param {any} app Null while loading, or if the app does not exist.
  */
 export function appHeader(appId, app) {
-  const currentTab = readLocation().segments[2];
-  const tabs = TABS.map(
+  const currentTab = readLocation().segments[2] ?? (hasAllApps() ? undefined : "settings");
+  const tabs = TABS.filter((tab) => tab.isShown?.() ?? true).map(
     ({ label, segments }) => html`<a
       href=${href("apps", appId, ...segments)}
       aria-current=${segments[0] === currentTab ? "page" : nothing}

@@ -2,7 +2,7 @@
 import { ApiError, errorMessage } from "../core/api.js";
 import { ago, sentence } from "../core/format.js";
 import { href, navigate, redraw, refresh, route } from "../core/router.js";
-import { session } from "../core/session.js";
+import { hasAllApps, session } from "../core/session.js";
 import { button, emptyState, formValues, html, icon, keyed, nothing, notice } from "../ui/index.js";
 import { appHeader } from "./app-header.js";
 import { showShortcuts } from "./shortcuts.js";
@@ -121,7 +121,7 @@ export function layout(screen) {
           ${icon(isMenuOpen ? "x-lg" : "list")}
         </button>
       </div>
-      <div class="sidebar-body" @click=${closeMenuAfterLink}>${searchForm()} ${sidebar(showShortcuts)}</div>
+      <div class="sidebar-body" @click=${closeMenuAfterLink}>${hasAllApps() ? searchForm() : nothing} ${sidebar(showShortcuts)}</div>
     </header>
     <main id="content" class="content" tabindex="-1">
       <div class="content-width">

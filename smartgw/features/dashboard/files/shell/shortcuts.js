@@ -48,7 +48,8 @@ export function handleShortcut(event) {
   const hasModifier = event.ctrlKey || event.metaKey || event.altKey;
   if (isTyping || hasModifier || !session.signedIn || !areEnabled()) return;
   if (VIEW_KEYS.includes(key)) {
-    navigate(href(NAVIGATION[VIEW_KEYS.indexOf(key)].section));
+    const item = NAVIGATION[VIEW_KEYS.indexOf(key)];
+    if (item.isShown?.() ?? true) navigate(href(item.section));
   } else if (key === "?") {
     showShortcuts();
   } else if (key in FOCUS_KEYS) {

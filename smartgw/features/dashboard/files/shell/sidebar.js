@@ -1,6 +1,6 @@
 // The main navigation, the theme switch and the signed-in user.
 import { href, readLocation } from "../core/router.js";
-import { can, isOperator, session, signOut } from "../core/session.js";
+import { can, hasAllApps, isOperator, session, signOut } from "../core/session.js";
 import { chooseTheme, chosenTheme } from "../core/theme.js";
 import { html, icon, iconButton, nothing } from "../ui/index.js";
 import { activeProblems } from "./problems.js";
@@ -13,10 +13,10 @@ const GROUPS = [
   {
     heading: "",
     items: [
-      { label: "Overview", section: "", icon: "speedometer2" },
+      { label: "Overview", section: "", icon: "speedometer2", isShown: hasAllApps },
       { label: "Apps", section: "apps", icon: "box" },
       { label: "Hosts", section: "hosts", icon: "hdd-stack" },
-      { label: "Requests", section: "requests", icon: "activity" },
+      { label: "Requests", section: "requests", icon: "activity", isShown: hasAllApps },
     ],
   },
   {
@@ -24,22 +24,27 @@ const GROUPS = [
     items: [
       { label: "Domains", section: "domains", icon: "globe2" },
       { label: "Certificates", section: "certificates", icon: "shield-check" },
-      { label: "API keys", section: "keys", icon: "key" },
+      { label: "API keys", section: "keys", icon: "key", isShown: hasAllApps },
     ],
   },
   {
     heading: "Activity",
     items: [
-      { label: "Usage", section: "usage", icon: "bar-chart" },
-      { label: "Rollouts", section: "rollouts", icon: "rocket-takeoff" },
-      { label: "Changes", section: "changes", icon: "clock-history" },
+      { label: "Usage", section: "usage", icon: "bar-chart", isShown: hasAllApps },
+      { label: "Rollouts", section: "rollouts", icon: "rocket-takeoff", isShown: hasAllApps },
+      { label: "Changes", section: "changes", icon: "clock-history", isShown: hasAllApps },
     ],
   },
   {
     heading: "Administration",
     items: [
-      { label: "Tenants", section: "tenants", icon: "diagram-3" },
-      { label: "API tokens", section: "tokens", icon: "lock", isShown: isOperator },
+      { label: "Tenants", section: "tenants", icon: "diagram-3", isShown: hasAllApps },
+      {
+        label: "API tokens",
+        section: "tokens",
+        icon: "lock",
+        isShown: isOperator,
+      },
     ],
   },
 ];
@@ -99,7 +104,8 @@ function themeSwitch() {
 }
 
 function account() {
-  const scope = isOperator() ? "Operator" : `Tenant ${session.tenants?.join(", ")}`;
+  const owner = isOperator() ? "Operator" : `Tenant ${session.tenants?.join(", ")}`;
+  const scope = session.apps ? `Only ${session.apps.join(", ")}` : owner;
   const isReadOnly = session.permissions.length === 1 && can("read");
   return html`<div class="account">
     ${icon("person-circle")}
@@ -113,12 +119,13 @@ function account() {
 
 /** @param {() => void} showShortcuts */
 export function sidebar(showShortcuts) {
-  const groups = GROUPS.map(
-    ({ heading, items }) => html`
-      ${heading ? html`<div class="nav-heading">${heading}</div>` : nothing}
-      ${items.filter((item) => item.isShown?.() ?? true).map(navigationLink)}
-    `,
-  );
+  const groups = GROUPS.map(({ heading, items }) => {
+    const shown = items.filter((item) => item.isShown?.() ?? true);
+    return html`
+      ${heading && shown.length ? html`<div class="nav-heading">${heading}</div>` : nothing}
+      ${shown.map(navigationLink)}
+    `;
+  });
   return html`
     <nav class="main-nav" aria-label="Main">${groups}</nav>
     <div class="sidebar-tools">

@@ -1,4 +1,4 @@
-import { errorMessage } from "../core/api.js";
+import { Declined, errorMessage } from "../core/api.js";
 import { html, nothing } from "../core/lit.js";
 import { can } from "../core/session.js";
 import { icon } from "./icon.js";
@@ -16,7 +16,8 @@ const KINDS = { primary: "btn-primary", danger: "btn-default btn-destructive", p
  * @property {string} [right] The permission without which the button is not shown.
  * @property {string} [kind] "primary", "danger" or "plain".
  * @property {boolean} [small]
- * @property {boolean} [disabled]
+ * @property {boolean} [disabled] Only where the reason is visible next to the button.
+ * @property {string | false} [unavailable] Why the action is impossible now. A click shows it.
  * @property {string} [ariaLabel] Distinguishes buttons with the same label. Must contain the label.
  */
 
@@ -32,7 +33,7 @@ async function runAction(event, onClick) {
   try {
     await onClick?.(event);
   } catch (error) {
-    toast(errorMessage(error), "critical");
+    if (!(error instanceof Declined)) toast(errorMessage(error), "critical");
   } finally {
     element.removeAttribute("aria-busy");
   }
@@ -40,7 +41,9 @@ async function runAction(event, onClick) {
 
 /** @param {ButtonOptions} options */
 export function button(options) {
-  const { label, onClick, href, right, kind = "", small, disabled, ariaLabel } = options;
+  const { label, href, right, kind = "", small, disabled, unavailable, ariaLabel } = options;
+  // A disabled button gets neither focus nor taps, so only a mouse could reveal the reason.
+  const onClick = unavailable ? () => toast(unavailable, "info") : options.onClick;
   if (right && !can(right)) return nothing;
   const classes = `btn ${KINDS[kind] ?? "btn-default"} ${small ? "btn-sm" : ""}`;
   const content = html`${options.icon ? icon(options.icon) : nothing}${label}`;
@@ -52,6 +55,8 @@ export function button(options) {
     class=${classes}
     aria-label=${ariaLabel ?? nothing}
     ?disabled=${disabled}
+    aria-disabled=${unavailable ? "true" : nothing}
+    title=${unavailable || nothing}
     @click=${(/** @type {Event} */ event) => runAction(event, onClick)}
   >${content}</button>`;
 }

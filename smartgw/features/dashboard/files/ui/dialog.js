@@ -1,10 +1,10 @@
-// A modal form or confirmation, with the equivalent CLI command. One dialog is open at a time.
-import { ApiError, errorMessage } from "../core/api.js";
+// A modal form or confirmation, with the equivalent CLI command.
+import { ApiError, Declined, errorMessage } from "../core/api.js";
 import { html, nothing, render } from "../core/lit.js";
 import { refresh, routerEvents } from "../core/router.js";
 import { button, iconButton } from "./button.js";
 import { cli } from "./copy.js";
-import { formValues, showFieldError } from "./field.js";
+import { checkFields, formValues, showFieldError } from "./field.js";
 import { notice } from "./status.js";
 import { toast } from "./toast.js";
 
@@ -20,15 +20,16 @@ import { toast } from "./toast.js";
  * @property {boolean} [wide]
  * @property {string | ((values: Values) => string)} [command]
  * @property {(values: Values) => unknown} [onSubmit] Throws to show an error, returns a template
- *   to show it as the result, or returns false to stay open. Otherwise the dialog closes.
+ *   to show it as the result, or returns false to stay open. Otherwise the dialog closes. A result
+ *   can be a secret, so it appears even if the dialog was closed, and only its buttons dismiss it.
  * @property {string} [success] A toast to show after submitting.
  * @property {() => unknown} [onReload] Fetches the latest version after a concurrent edit, so that
  *   the user can submit again. By default, reloading closes the dialog.
  * @property {() => void} [onClose]
  */
 
-/** @type {Dialog | null} */
-let current = null;
+/** @type {Set<Dialog>} From the bottom to the top. */
+const openDialogs = new Set();
 
 class Dialog {
   #options;
@@ -45,13 +46,31 @@ class Dialog {
   constructor(options) {
     this.#options = options;
     this.#element.className = options.wide ? "dialog dialog-wide" : "dialog";
-    this.#element.setAttribute("aria-labelledby", "dialog-title");
-    this.#element.addEventListener("close", () => this.close());
-    document.body.append(this.#element);
+    this.#element.setAttribute("aria-label", options.title);
+    // The event is delayed, so a result may have reopened the dialog since.
+    this.#element.addEventListener("close", () => this.#element.open || this.close());
+    this.#element.addEventListener("keydown", (event) => {
+      if (event.key === "Escape" && this.hasResult) event.preventDefault();
+    });
     // The command depends on the values, which can be read only after the fields exist.
     render(this.#template(undefined), this.#element);
     this.#readValues();
-    this.#element.showModal();
+    this.#show();
+  }
+
+  get hasResult() {
+    return this.#result !== null;
+  }
+
+  get command() {
+    const { command } = this.#options;
+    return typeof command === "function" ? command(this.#values) : command;
+  }
+
+  #show() {
+    if (!this.#element.isConnected) document.body.append(this.#element);
+    if (!this.#element.open) this.#element.showModal();
+    openDialogs.add(this);
     this.#focusFirstControl();
   }
 
@@ -63,14 +82,12 @@ class Dialog {
     if (!this.#element.isConnected) return;
     this.#element.close();
     this.#element.remove();
-    if (current === this) current = null;
+    openDialogs.delete(this);
     this.#options.onClose?.();
   }
 
   draw() {
-    const { command } = this.#options;
-    const text = typeof command === "function" ? command(this.#values) : command;
-    render(this.#template(text), this.#element);
+    render(this.#template(this.command), this.#element);
   }
 
   /** Focuses the first field, or else Cancel, so that Enter never confirms by accident. */
@@ -92,7 +109,11 @@ class Dialog {
     this.#error = null;
     this.#readValues();
     try {
-      this.#finish(await this.#options.onSubmit(this.#values));
+      // The user can cancel while names are being checked.
+      if ((await checkFields(this.#form)) && this.#element.open) {
+        this.#readValues();
+        this.#finish(await this.#options.onSubmit(this.#values));
+      }
     } catch (error) {
       if (!this.#element.isConnected) toast(errorMessage(error), "critical");
       else if (!showFieldError(this.#form, error)) this.#error = error;
@@ -111,7 +132,7 @@ class Dialog {
     if (typeof outcome === "object" && outcome !== null && "_$litType$" in outcome) {
       this.#result = outcome;
       this.draw();
-      this.#focusFirstControl();
+      this.#show();
     } else {
       this.close();
     }
@@ -129,7 +150,7 @@ class Dialog {
 
   #errorNotice() {
     const error = this.#error;
-    if (!error) return nothing;
+    if (!error || error instanceof Declined) return nothing;
     if (!(error instanceof ApiError) || error.status !== 412) {
       return notice("critical", errorMessage(error));
     }
@@ -166,11 +187,12 @@ class Dialog {
   /** @param {string | undefined} commandText */
   #template(commandText) {
     return html`<form
+      novalidate
       @submit=${(/** @type {Event} */ event) => this.#submit(event)}
       @input=${() => this.#readValues()}
     >
       <div class="dialog-heading">
-        <h2 id="dialog-title">${this.#options.title}</h2>
+        <h2>${this.#options.title}</h2>
         ${iconButton({ label: "Dismiss", icon: "x-lg", onClick: () => this.close() })}
       </div>
       <div class="dialog-body stack">${this.#result ?? this.#body(commandText)}</div>
@@ -179,19 +201,34 @@ class Dialog {
   }
 }
 
+/** Closes the open dialogs, except for a result that the user has not dismissed. */
 export function closeDialog() {
-  current?.close();
+  for (const item of openDialogs) if (!item.hasResult) item.close();
+}
+
+/** Returns the CLI equivalent of the topmost dialog. */
+export function currentCommand() {
+  return [...openDialogs].at(-1)?.command;
+}
+
+/**
+ * Opens a dialog above any that is open.
+ * @param {DialogOptions} options
+ * @returns {{close(): void, draw(): void}}
+ */
+export function stackDialog(options) {
+  return new Dialog(options);
 }
 
 /**
  * Opens a dialog in place of any that is open.
  * @param {DialogOptions} options
- * @returns {{close(): void, draw(): void}}
  */
 export function dialog(options) {
   closeDialog();
-  current = new Dialog(options);
-  return current;
+  return stackDialog(options);
 }
 
-routerEvents.addEventListener("redraw", () => current?.draw());
+routerEvents.addEventListener("redraw", () => {
+  for (const item of openDialogs) item.draw();
+});

@@ -2,10 +2,12 @@
 export { html, keyed, live, nothing, ref, repeat, svg } from "../core/lit.js";
 export { loadStyles } from "../core/styles.js";
 export { button, iconButton } from "./button.js";
+export { confirmEffects } from "./confirm.js";
 export { cli, command, copyable } from "./copy.js";
 export { dialog } from "./dialog.js";
-export { field, formValues, showFieldError } from "./field.js";
+export { checkFields, field, fieldError, formValues, showFieldError } from "./field.js";
 export { icon } from "./icon.js";
+export { findNames, namesOf, unknownName } from "./names.js";
 export { card, details, emptyState, inlineCode, page, stat, stats, time } from "./page.js";
 export { rangePicker, segmented } from "./segmented.js";
 export { accessBadge, badge, coverageNote, notice, statusBadge, steps } from "./status.js";

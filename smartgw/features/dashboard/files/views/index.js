@@ -1,4 +1,5 @@
 // Maps URLs to views, which are imported when they are first opened. The first match wins.
+import { hasAllApps } from "../core/session.js";
 
 /**
  * @typedef {object} RouteEntry
@@ -12,8 +13,15 @@ export const SIGN_IN = { pattern: "", module: () => import("./sign-in.js") };
 /** @type {RouteEntry} */
 export const NOT_FOUND = { pattern: "", module: () => import("./not-found.js") };
 
+/** @type {RouteEntry[]} Replacements for the views that a token for specific apps cannot load. */
+const APP_TOKEN_ROUTES = [
+  { pattern: "", module: () => import("./apps/own.js") },
+  { pattern: "apps", module: () => import("./apps/own.js") },
+  { pattern: "apps/:app", module: () => import("./app/settings.js") },
+];
+
 /** @type {RouteEntry[]} */
-export const ROUTES = [
+const ROUTES = [
   { pattern: "", module: () => import("./overview.js") },
   { pattern: "apps", module: () => import("./apps.js") },
   { pattern: "add-app", module: () => import("./apps/new.js") },
@@ -43,3 +51,7 @@ export const ROUTES = [
   { pattern: "tokens", module: () => import("./tokens.js") },
   { pattern: "search", module: () => import("./search.js") },
 ];
+
+export function routes() {
+  return hasAllApps() ? ROUTES : [...APP_TOKEN_ROUTES, ...ROUTES];
+}

@@ -10,6 +10,7 @@ import {
   dialog,
   emptyState,
   field,
+  fieldError,
   html,
   nothing,
   page,
@@ -75,7 +76,7 @@ function addTenant() {
     async onSubmit(values) {
       const tenant = values.tenant.trim();
       if (await getOrNull(path`tenants/${tenant}`))
-        throw new Error(`Tenant ${tenant} already exists.`);
+        throw fieldError("tenant", `Tenant ${tenant} already exists.`);
       await saveTenant({ tenant }, {});
     },
   });
@@ -132,9 +133,11 @@ function actionsCell(row) {
     button({ label, ariaLabel: `${label} ${row.tenant}`, small: true, ...options });
   const quotas = action("Quotas", { href: href("usage", "quotas", { tenant: row.tenant }) });
   if (!isOperator() || !can("write")) return quotas;
+  const inUse =
+    row.appCount > 0 && `Delete the apps of ${row.tenant} first, or give them to another tenant.`;
   return html`${quotas} ${action("Edit", { onClick: () => editTenant(row) })}
     ${action(row.suspended ? "Resume" : "Suspend", { onClick: () => toggleSuspension(row) })}
-    ${action("Delete", { kind: "danger", disabled: row.appCount > 0, onClick: () => deleteTenant(row) })}`;
+    ${action("Delete", { kind: "danger", unavailable: inUse, onClick: () => deleteTenant(row) })}`;
 }
 
 /** @type {import("../ui/table.js").Column[]} */

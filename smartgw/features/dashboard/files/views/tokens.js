@@ -12,6 +12,7 @@ import {
   emptyState,
   field,
   html,
+  namesOf,
   nothing,
   notice,
   page,
@@ -51,14 +52,15 @@ function toNewToken({ name, permissions, tenant, apps, ttl }) {
 function createToken() {
   const levels = ACCESS_LEVELS.filter(({ value }) => value.split(" ").every(canGrant));
   const help = "IDs, separated by commas.";
+  const lists = { isList: true, allowsNew: true };
   dialog({
     title: "Create an API token",
     submitLabel: "Create token",
     body: html`
       ${field({ name: "name", label: "Name", required: true, placeholder: "deploy" })}
       ${field({ name: "permissions", label: "Access", options: levels })}
-      ${field({ name: "tenant", label: "Tenants", placeholder: "All tenants", help })}
-      ${field({ name: "apps", label: "Apps", placeholder: "All apps", help })}
+      ${field({ ...namesOf("tenant", lists), name: "tenant", label: "Tenants", placeholder: "All tenants", help })}
+      ${field({ ...namesOf("app", lists), name: "apps", label: "Apps", placeholder: "All apps", help })}
       ${field({
         name: "ttl",
         label: "Lifetime (days)",

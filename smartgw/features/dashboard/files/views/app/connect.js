@@ -20,6 +20,7 @@ import { hostLink } from "../shared/common.js";
 import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
+import { policyOptions } from "./people.js";
 
 /** @import { Help } from "../shared/help.js" */
 /** @import { App, Host } from "../shared/types.js" */
@@ -33,7 +34,8 @@ const PROGRAMS = [
   { value: "smartgw", label: "Already installed" },
 ];
 
-let address = "";
+/** @type {Map<string, string>} What the user has typed as the address, by app. */
+const addresses = new Map();
 let program = "installer";
 /**
  * The policy for the next join token, by app.
@@ -45,7 +47,7 @@ const chosenPolicies = new Map();
 function appUrl(text) {
   const value = text.trim();
   if (/^\d+$/.test(value)) return `http://localhost:${value}`;
-  return value.includes("://") ? value : `http://${value}`;
+  return /^[a-z]+:\//i.test(value) ? value : `http://${value}`;
 }
 
 /**
@@ -72,18 +74,17 @@ function cliEquivalent(appId) {
 
 /**
  * @param {{app_id: string, tenant?: string | null, policy?: string | null} | null} app
- * @param {{name: string, tenant: string}[]} policies
+ * @param {{value: string, label: string}[]} policies
  */
 function policyField(app, policies) {
   if (!app) return nothing;
   if (app.policy) return html`<p>Policy <code>${app.policy}</code> guards this app.</p>`;
-  const own = policies.filter(({ tenant }) => tenant === (app.tenant ?? "default"));
-  if (!own.length || !can("write")) return nothing;
+  if (!policies.length || !can("write")) return nothing;
   return field({
     name: "policy",
     label: "Policy",
     value: chosenPolicies.get(app.app_id) ?? "",
-    options: [{ value: "", label: "None" }, ...own.map(({ name }) => name)],
+    options: [{ value: "", label: "None" }, ...policies],
     help: "Guards the whole app as soon as you create the command. The host cannot remove it.",
     onInput(name) {
       chosenPolicies.set(app.app_id, name);
@@ -92,8 +93,11 @@ function policyField(app, policies) {
   });
 }
 
-/** @param {NonNullable<Invitation["token"]>} token */
-function joinCommand(token) {
+/**
+ * @param {NonNullable<Invitation["token"]>} token
+ * @param {string} address
+ */
+function joinCommand(token, address) {
   const { join, installer } = token;
   /** @type {Record<string, string | null>} */
   const commands = {
@@ -132,9 +136,10 @@ function commandStep(appId, { token, error }) {
       <div class="actions">${createButton(appId, "Create join command", "primary")}</div>
       ${cliEquivalent(appId)}`;
   }
+  const address = addresses.get(appId) ?? "";
   /** @param {string} text */
   const onInput = (text) => {
-    address = text;
+    addresses.set(appId, text);
     redraw();
   };
   const localOnly = html`This command works only on the gateway's own machine. For other machines, the
@@ -146,7 +151,7 @@ function commandStep(appId, { token, error }) {
     help: `Where the app listens, as seen from its own machine, such as ${EXAMPLE_ADDRESS}.`,
     onInput,
   })}
-    ${joinCommand(token)}
+    ${joinCommand(token, address)}
     <p class="text-muted">
       The command keeps running. To make it a systemd service on Linux, put <code>sudo</code> in front and add <code>--install</code>. The token is a secret that works for one host and expires ${ago(token.expires)}.
     </p>
@@ -204,20 +209,19 @@ export default {
   interval: 2000,
 
   async load({ params }) {
-    const [app, listing, help, record, named] = await Promise.all([
+    const [app, listing, help, record] = await Promise.all([
       getOrNull(path`traffic/apps/${params.app}`),
       getOrNull("join-tokens", { app: params.app, limit: 1000 }),
       loadHelp(),
       getOrNull(path`apps/${params.app}`),
-      // A token that is limited to some apps cannot list policies.
-      get("policies", { limit: 1000 }).catch(() => null),
     ]);
     /** @type {JoinToken[] | undefined} */
     const tokens = listing?.tokens;
     const tokenId = invitations.get(params.app)?.token?.token_id;
     const hostId = tokens?.find((token) => token.token_id === tokenId)?.hosts[0];
     const found = hostId ? await get("hosts", { app: params.app, match: hostId }) : null;
-    return { app, tokens, help, record, policies: named?.policies ?? [], host: found?.hosts[0] };
+    const policies = record && !record.policy ? await policyOptions(record) : [];
+    return { app, tokens, help, record, policies, host: found?.hosts[0] };
   },
 
   render({ app, tokens, help, record, policies, host }, { params }) {

@@ -1,9 +1,11 @@
 // The general settings of an app, and the dialog that edits them.
-import { get, getAll, path, send } from "../../core/api.js";
+import { get, path, send } from "../../core/api.js";
 import { isOperator } from "../../core/session.js";
+import { namesOf } from "../../ui/index.js";
 import { callerArgument, DEFAULT_TENANT } from "../keys/dialogs.js";
 import { optional } from "../shared/common.js";
 import { editSettings } from "../shared/settings-form.js";
+import { policyOptions } from "./people.js";
 
 const LIMIT = { type: "number", min: 1, placeholder: "Default" };
 const LIST = { type: "textarea", placeholder: "None" };
@@ -60,7 +62,13 @@ export const APP_SETTINGS = [
     parse: parseSticky,
     help: "cookie, cookie:NAME, header:NAME or address.",
   },
-  { name: "tenant", label: "Tenant", placeholder: DEFAULT_TENANT, unset: "" },
+  {
+    ...namesOf("tenant", { allowsNew: true }),
+    name: "tenant",
+    label: "Tenant",
+    placeholder: DEFAULT_TENANT,
+    unset: "",
+  },
   {
     ...LIST,
     name: "hostnames",
@@ -98,24 +106,18 @@ async function lockedSettings(app) {
   return tenant?.hostnames ? ["tenant"] : ["tenant", "hostnames"];
 }
 
-/**
- * Returns the policies of the app's tenant, as options of a select.
- * @param {any} app
- */
-async function policyOptions(app) {
-  const tenant = app.tenant ?? DEFAULT_TENANT;
-  /** @type {{tenant: string, name: string}[]} */
-  const policies = (await optional(getAll("policies"))) ?? [];
-  const names = policies.filter((policy) => policy.tenant === tenant).map(({ name }) => name);
-  // Without an option for the current policy, saving another setting would detach it.
-  if (app.policy && !names.includes(app.policy)) names.push(app.policy);
-  return [{ value: "", label: "None" }, ...names];
-}
-
 /** @param {any} app */
 export async function editApp(app) {
   const resource = path`apps/${app.app_id}`;
-  const [locked, options] = await Promise.all([lockedSettings(app), policyOptions(app)]);
+  const [locked, policies] = await Promise.all([lockedSettings(app), policyOptions(app)]);
+  const options = [{ value: "", label: "None" }, ...policies];
+  /** @param {any} record Without an option for its policy, saving would detach the policy. */
+  const offerPolicyOf = ({ policy }) => {
+    if (policy && !options.some(({ value }) => value === policy)) {
+      options.push({ value: policy, label: policy });
+    }
+  };
+  offerPolicyOf(app);
   const editable = APP_SETTINGS.filter(({ name }) => !locked.includes(name));
   editSettings({
     title: `Settings of ${app.app_id}`,
@@ -124,7 +126,7 @@ export async function editApp(app) {
     words: ["apps", "set", app.app_id],
     async reload() {
       const latest = await get(resource);
-      if (latest.policy && !options.includes(latest.policy)) options.push(latest.policy);
+      offerPolicyOf(latest);
       return latest;
     },
     dryRun: ({ etag }, body) => send("PATCH", resource, { body, etag, query: { dry_run: true } }),

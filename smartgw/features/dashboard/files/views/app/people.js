@@ -1,12 +1,26 @@
 // The people who sign in to an app with a password. They are stored in the app's policy.
-import { apiEvents, errorMessage, get, path, send } from "../../core/api.js";
-import { button, card, command, dialog, field, html, nothing, table } from "../../ui/index.js";
+import { apiEvents, errorMessage, get, getAll, getOrNull, path, send } from "../../core/api.js";
+import { refresh } from "../../core/router.js";
+import { hasAllApps } from "../../core/session.js";
+import {
+  button,
+  card,
+  command,
+  confirmEffects,
+  dialog,
+  field,
+  html,
+  nothing,
+  table,
+} from "../../ui/index.js";
 import { DEFAULT_TENANT } from "../keys/dialogs.js";
 import { optional } from "../shared/common.js";
 
 /** @typedef {Record<string, string>} Users The password hashes, by username. */
 /** @typedef {{name: string, tenant: string, etag: string, plugins: any[], used_by: string[]}} Policy */
 
+const MAX_POLICY_NAME = 63;
+const MAX_NAMED_PEOPLE = 3;
 const HOUR = 3600;
 const DAY = 24 * HOUR;
 const DEFAULT_SESSION_SECONDS = 30 * DAY;
@@ -19,7 +33,7 @@ const UNITS = [
 ];
 
 export function usernameField(/** @type {(name: string) => void} */ onInput = () => {}) {
-  return field({ name: "username", label: "Username", required: true, onInput });
+  return field({ name: "username", apiName: "users", label: "Username", required: true, onInput });
 }
 
 export function passwordField() {
@@ -38,35 +52,77 @@ async function hashPassword(password) {
 }
 
 /**
- * Creates a policy with an app's name and one user, and then calls `attach`. If that fails, the
- * policy is deleted again.
- * @param {string} name
+ * Returns where to store an app's people: a free name, or a policy that only lists people and that
+ * nothing uses anymore, such as the one that a deleted app has left.
+ * @param {string} appId
+ * @param {string | undefined} tenant
+ * @returns {Promise<{name: string, leftover: Policy | null}>}
+ */
+async function policyFor(appId, tenant) {
+  const stem = appId.replace(/[^\w-]+/g, "-").replace(/^[_-]+/, "") || "people";
+  for (let number = 1; ; number += 1) {
+    const suffix = number === 1 ? "" : `-${number}`;
+    const name = stem.slice(0, MAX_POLICY_NAME - suffix.length) + suffix;
+    /** @type {Policy | null} */
+    const found = await getOrNull(path`policies/${name}`, { tenant });
+    const isLeftover =
+      found?.plugins.length === 1 && entryWithUsers(found) && !found.used_by.length;
+    if (!found || isLeftover) return { name, leftover: found };
+  }
+}
+
+/**
+ * Stores a policy with one user, and then calls `attach`. If that fails, the policy is restored.
+ * @param {string} appId
  * @param {string | undefined} tenant
  * @param {Record<string, any>} values The form's `username` and `password`.
- * @param {() => Promise<unknown>} attach
+ * @param {(policy: string) => Promise<unknown>} attach
  */
-export async function withNewPolicy(name, tenant, values, attach) {
-  const resource = path`policies/${name}`;
-  const query = { tenant };
-  const users = { [values.username.trim()]: await hashPassword(values.password) };
-  try {
-    await send("PUT", resource, {
-      body: { plugins: [{ sign_in: { users } }] },
-      query,
-      create: true,
-    });
-  } catch (error) {
-    if (/** @type {any} */ (error).status !== 412) throw error;
-    throw new Error(
-      `A policy named ${name} already exists. Choose it in the app's settings, or use another app ID.`,
-    );
+export async function withNewPolicy(appId, tenant, values, attach) {
+  const { name, leftover } = await policyFor(appId, tenant);
+  if (leftover) {
+    const message = `the unused policy ${name} still has the passwords of ${peopleOf(leftover)}, which are deleted. To keep them, choose that policy in an app's settings instead.`;
+    await confirmEffects([{ code: "removed", record: "", message }]);
   }
+  const resource = path`policies/${name}`;
+  const options = { query: { tenant }, quiet: true };
+  const users = { [values.username.trim()]: await hashPassword(values.password) };
+  const { etag } = await send("PUT", resource, {
+    ...options,
+    body: { plugins: [{ sign_in: { users } }] },
+    etag: leftover?.etag,
+    create: !leftover,
+  });
   try {
-    await attach();
+    await attach(name);
   } catch (error) {
-    await optional(send("DELETE", resource, { query, quiet: true }));
+    const body = leftover ? { plugins: leftover.plugins } : undefined;
+    await optional(send(leftover ? "PUT" : "DELETE", resource, { ...options, body, etag }));
     throw error;
   }
+}
+
+/**
+ * Names the first people of a policy, or returns "".
+ * @param {Policy} policy
+ */
+function peopleOf(policy) {
+  const names = Object.keys(entryWithUsers(policy)?.sign_in.users ?? {});
+  const others = names.length - MAX_NAMED_PEOPLE;
+  return names.slice(0, MAX_NAMED_PEOPLE).join(", ") + (others > 0 ? ` and ${others} more` : "");
+}
+
+/**
+ * Returns the policies of an app's tenant as options of a select, with the people that each admits.
+ * @param {{tenant?: string | null}} app
+ */
+export async function policyOptions({ tenant }) {
+  /** @type {Policy[]} */
+  const policies = (await optional(getAll("policies", { tenant: tenant ?? DEFAULT_TENANT }))) ?? [];
+  return policies.map((policy) => {
+    const people = peopleOf(policy);
+    return { value: policy.name, label: policy.name + (people && ` (admits ${people})`) };
+  });
 }
 
 /**
@@ -121,10 +177,28 @@ function requirePassword(app) {
     command: ({ username }) =>
       command("apps", "set", app.app_id, "--policy", `user:${username.trim() || "NAME"}`),
     onSubmit: (values) =>
-      withNewPolicy(app.app_id, app.tenant ?? DEFAULT_TENANT, values, () =>
-        send("PATCH", path`apps/${app.app_id}`, { body: { policy: app.app_id }, etag: app.etag }),
+      withNewPolicy(app.app_id, app.tenant ?? DEFAULT_TENANT, values, (policy) =>
+        send("PATCH", path`apps/${app.app_id}`, { body: { policy }, etag: app.etag }),
       ),
   });
+}
+
+/** @param {any} app */
+function removePolicyButton(app) {
+  const label = app.callers.includes("anyone") ? "Make public" : "Remove password";
+  const resource = path`apps/${app.app_id}`;
+  const request = { body: { policy: null }, etag: app.etag, quiet: true };
+  const onClick = async () => {
+    const { warnings } = await send("PATCH", resource, { ...request, query: { dry_run: true } });
+    await confirmEffects(warnings, {
+      title: `Stop requiring a password for ${app.app_id}?`,
+      submitLabel: label,
+      command: command("apps", "set", app.app_id, "--policy", ""),
+    });
+    await send("PATCH", resource, { ...request, query: { force: true } });
+    refresh();
+  };
+  return button({ label, right: "write", onClick });
 }
 
 /**
@@ -219,25 +293,25 @@ function removePerson(policy, users, name) {
 export function peopleCard(app, policy) {
   if (!app.policy && app.access.level === "public") {
     const onClick = () => requirePassword(app);
-    const actions = button({ label: "Require a password", right: "write", onClick });
+    const unavailable = !hasAllApps() && "A token for specific apps cannot manage passwords.";
+    const actions = button({ label: "Require a password", right: "write", unavailable, onClick });
     return card({ title: "People", actions }, html`<p class="mb-0">Anyone can open this app.</p>`);
   }
   /** @type {Users | undefined} */
   const users = policy && entryWithUsers(policy)?.sign_in.users;
   if (!policy || !users) return nothing;
   const names = Object.keys(users);
-  // A policy needs at least one person.
   const removeButton = (/** @type {string} */ name) =>
-    names.length > 1
-      ? button({
-          label: "Remove",
-          ariaLabel: `Remove ${name}`,
-          right: "write",
-          kind: "danger",
-          small: true,
-          onClick: () => removePerson(policy, users, name),
-        })
-      : nothing;
+    button({
+      label: "Remove",
+      ariaLabel: `Remove ${name}`,
+      right: "write",
+      kind: "danger",
+      small: true,
+      unavailable:
+        names.length === 1 && "Add another person first, or stop requiring a password instead.",
+      onClick: () => removePerson(policy, users, name),
+    });
   const rowActions = (/** @type {string} */ name) =>
     html`${button({
       label: "Reset password",
@@ -257,7 +331,7 @@ export function peopleCard(app, policy) {
     {
       title: "People",
       subtitle: `They sign in with a password, and stay signed in for ${lengthLabel(seconds)}. Policy ${policy.name} applies to ${policy.used_by.join(", ")}.`,
-      actions: html`${lengthButton}
+      actions: html`${removePolicyButton(app)} ${lengthButton}
         ${button({ label: "Add person", icon: "plus-lg", right: "write", onClick })}`,
     },
     table({

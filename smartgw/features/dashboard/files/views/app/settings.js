@@ -12,6 +12,7 @@ import {
   details,
   dialog,
   field,
+  fieldError,
   html,
   nothing,
   time,
@@ -153,7 +154,7 @@ function changeState(app, action) {
 }
 
 /** @param {any} app */
-async function confirmDeletion({ app_id: id, etag }) {
+async function confirmDeletion({ app_id: id, etag, policy }) {
   const warnings = await previewDeletion(path`apps/${id}`);
   const force = warnings.some((warning) => warning.needs_force);
   dialog({
@@ -163,6 +164,7 @@ async function confirmDeletion({ app_id: id, etag }) {
         This removes the app's settings and rules, and lets other apps claim its hostnames.
         Hosts that still run ${id} get no more requests.
       </p>
+      ${policy ? html`<p>Policy ${policy} is kept, with any people and passwords in it.</p>` : nothing}
       ${warningNotices(warnings)}
       ${field({ name: "confirmation", label: `Type ${id} to confirm` })}
     `,
@@ -171,7 +173,8 @@ async function confirmDeletion({ app_id: id, etag }) {
     success: `Deleted ${id}.`,
     command: () => command("apps", "delete", id, ...(force ? ["--force"] : [])),
     async onSubmit({ confirmation }) {
-      if (confirmation.trim() !== id) throw new Error(`To delete the app, type its ID: ${id}`);
+      if (confirmation.trim() !== id)
+        throw fieldError("confirmation", `To delete the app, type its ID: ${id}`);
       await send("DELETE", path`apps/${id}`, { etag, query: { force }, quiet: true });
       navigate(href("apps"));
     },

@@ -1,15 +1,18 @@
 // The first step of adding an app. views/app/connect.js continues with its first host.
 import { ApiError, errorMessage, path, send } from "../../core/api.js";
 import { href, navigate, redraw } from "../../core/router.js";
-import { can, session } from "../../core/session.js";
+import { can, hasAllApps, session } from "../../core/session.js";
 import {
   button,
   card,
+  checkFields,
   cli,
   command,
   field,
+  fieldError,
   formValues,
   html,
+  namesOf,
   nothing,
   notice,
   page,
@@ -34,11 +37,7 @@ const NOT_A_LABEL =
  * @param {string} message
  */
 function invalidId(appId, message) {
-  return new ApiError(400, {
-    reason: "bad_parameter",
-    message: `“${appId}” ${message}`,
-    parameter: "app_id",
-  });
+  return fieldError("app_id", `“${appId}” ${message}`);
 }
 
 /**
@@ -60,24 +59,33 @@ async function createApp(appId, tenant, policy) {
   }
 }
 
+/** @param {string} text */
+function appIdIn(text) {
+  return text.trim().toLowerCase();
+}
+
+/** @param {Record<string, any>} values */
+async function addApp(values) {
+  const appId = appIdIn(values.app_id);
+  if (!DNS_LABEL.test(appId)) throw invalidId(values.app_id.trim(), NOT_A_LABEL);
+  const tenant = values.tenant?.trim() || undefined;
+  if (values.is_private) {
+    await withNewPolicy(appId, tenant, values, (policy) => createApp(appId, tenant, policy));
+  } else {
+    await createApp(appId, tenant);
+  }
+  await createJoinToken(appId);
+  navigate(href("apps", appId, "connect"));
+}
+
 /** @param {SubmitEvent} event */
 async function submit(event) {
   event.preventDefault();
   if (draft.isSubmitting) return;
   const form = /** @type {HTMLFormElement} */ (event.target);
-  const values = formValues(form);
-  const appId = values.app_id.trim();
   update({ error: "", isSubmitting: true });
   try {
-    if (!DNS_LABEL.test(appId)) throw invalidId(appId, NOT_A_LABEL);
-    const tenant = values.tenant?.trim() || undefined;
-    if (values.is_private) {
-      await withNewPolicy(appId, tenant, values, () => createApp(appId, tenant, appId));
-    } else {
-      await createApp(appId, tenant);
-    }
-    await createJoinToken(appId);
-    navigate(href("apps", appId, "connect"));
+    if (await checkFields(form)) await addApp(formValues(form));
   } catch (error) {
     if (!showFieldError(form, error)) draft.error = errorMessage(error);
   }
@@ -94,7 +102,12 @@ function tenantField() {
   const common = { name: "tenant", onInput: (/** @type {string} */ tenant) => update({ tenant }) };
   if (session.tenants === null) {
     const help = "The tenant can then manage the app with its own token.";
-    return field({ ...common, label: "Tenant (optional)", help });
+    return field({
+      ...common,
+      ...namesOf("tenant", { allowsNew: true }),
+      label: "Tenant (optional)",
+      help,
+    });
   }
   return session.tenants.length > 1
     ? field({ ...common, label: "Tenant", options: session.tenants })
@@ -102,6 +115,7 @@ function tenantField() {
 }
 
 function accessFields() {
+  if (!hasAllApps()) return nothing;
   const choice = field({
     name: "is_private",
     label: "Require a password",
@@ -119,7 +133,7 @@ function form() {
   const tenant = draft.tenant.trim();
   const options = tenant ? ["--tenant", tenant] : [];
   if (draft.isPrivate) options.push("--policy", `user:${draft.username.trim() || "NAME"}`);
-  return html`<form class="stack" @submit=${submit}>
+  return html`<form class="stack" novalidate @submit=${submit}>
       ${field({
         name: "app_id",
         label: "App ID",
@@ -136,7 +150,7 @@ function form() {
     </form>
     <div>
       <div class="cli-label">CLI equivalent</div>
-      ${cli(command("apps", "create", draft.appId.trim() || "APP", ...options))}
+      ${cli(command("apps", "create", appIdIn(draft.appId) || "APP", ...options))}
     </div>`;
 }
 

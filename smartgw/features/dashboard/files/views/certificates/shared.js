@@ -1,5 +1,5 @@
 // Certificate status, table columns and actions, which the domain views show too.
-import { ApiError, path, send } from "../../core/api.js";
+import { path, send } from "../../core/api.js";
 import { sentence } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
@@ -13,7 +13,6 @@ import {
   inlineCode,
   nothing,
   time,
-  warningNotices,
 } from "../../ui/index.js";
 
 /** @type {Record<string, string>} Why no order is placed. Other reasons are failed attempts. */
@@ -129,18 +128,16 @@ function renewButton(certificate) {
     ariaLabel: `${label} ${name}`,
     right: "write",
     small: true,
-    disabled: certificate.state === "ordering",
+    unavailable: certificate.state === "ordering" && "A certificate is already being ordered.",
     onClick: openDialog,
   });
 }
 
 /** @param {string} hostname */
 function openUploadDialog(hostname) {
-  /** @type {import("../../core/api.js").Warning[]} Why the gateway asked for a confirmation. */
-  let objections = [];
   dialog({
     title: "Upload a certificate",
-    body: () => html`
+    body: html`
       ${field({
         name: "hostname",
         label: "Hostname",
@@ -167,29 +164,18 @@ function openUploadDialog(hostname) {
         help: "In PEM format, without a passphrase. The key is stored encrypted.",
       })}
       ${isOperator() ? field({ name: "noRenew", label: "Do not renew", type: "checkbox" }) : nothing}
-      ${warningNotices(objections)}
-      ${objections.length ? field({ name: "force", label: "Replace it anyway", type: "checkbox" }) : nothing}
     `,
     submitLabel: "Upload",
     success: "The certificate was uploaded.",
     command(values) {
       const files = ["--certificate", "cert.pem", "--key", "key.pem"];
       if (values.noRenew) files.push("--no-renew");
-      if (values.force) files.push("--force");
       return command("certs", "upload", values.hostname.trim() || "HOSTNAME", ...files);
     },
-    async onSubmit({ hostname: name, certificate, key, noRenew, force }) {
-      try {
-        return await send("PUT", path`certificates/${name.trim()}`, {
-          body: { certificate, key, renew: !noRenew },
-          query: { force: Boolean(force) },
-        });
-      } catch (error) {
-        if (!(error instanceof ApiError) || error.reason !== "needs_force") throw error;
-        objections = error.details.warnings;
-        return false;
-      }
-    },
+    onSubmit: ({ hostname: name, certificate, key, noRenew }) =>
+      send("PUT", path`certificates/${name.trim()}`, {
+        body: { certificate, key, renew: !noRenew },
+      }),
   });
 }
 

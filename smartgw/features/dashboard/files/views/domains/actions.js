@@ -1,5 +1,5 @@
 // A custom domain's status badge, and the dialogs that add and remove a domain.
-import { get, path, send } from "../../core/api.js";
+import { path, send } from "../../core/api.js";
 import { href, navigate, refresh } from "../../core/router.js";
 import {
   badge,
@@ -8,11 +8,10 @@ import {
   dialog,
   field,
   html,
+  namesOf,
   nothing,
   statusBadge,
 } from "../../ui/index.js";
-
-const MAX_APP_CHOICES = 200;
 
 /** @param {any} claim */
 export function domainStatus({ state, status, ready_to_switch }) {
@@ -55,28 +54,20 @@ export function hostnameIn(text) {
     .trim()
     .replace(/^https?:\/\//i, "")
     .split("/");
-  return hostname.replace(/\.+$/, "").toLowerCase();
+  // Only the gateway maps other letters, because IDNA folds their case differently.
+  return hostname.replace(/\.+$/, "").replace(/[A-Z]/g, (letter) => letter.toLowerCase());
 }
 
-/** Returns a field for choosing an app, which is a text field if there are too many to list. */
-async function appField() {
-  const { apps, next_cursor } = await get("apps", { limit: MAX_APP_CHOICES });
-  return field({
-    name: "app_id",
-    label: "App",
-    required: true,
-    options: next_cursor ? undefined : apps.map((/** @type {any} */ app) => app.app_id),
-    help: apps.length
-      ? ""
-      : html`There are no apps yet. <a href=${href("add-app")}>Add an app</a> first.`,
-  });
+function appField() {
+  const help = html`Type to search your apps, or <a href=${href("add-app")}>add an app</a>.`;
+  return field({ ...namesOf("app"), name: "app_id", label: "App", required: true, help });
 }
 
 /** @param {string | undefined} appId Undefined lets the user choose the app. */
-async function openAddDialog(appId) {
+function openAddDialog(appId) {
   /** @param {Record<string, string>} values */
   const claimOf = (values) => ({
-    app_id: appId ?? values.app_id,
+    app_id: appId ?? values.app_id.trim(),
     domain: hostnameIn(values.domain),
   });
   dialog({
@@ -89,7 +80,7 @@ async function openAddDialog(appId) {
         required: true,
         help: "Next, you get a DNS record that proves that the domain is yours.",
       })}
-      ${appId ? nothing : await appField()}
+      ${appId ? nothing : appField()}
     `,
     submitLabel: "Add domain",
     command(values) {
@@ -184,6 +175,7 @@ export function redirectDomainButton(claim) {
       title: `Redirect ${domain}`,
       body: field({
         name: "target",
+        apiName: "redirect_to",
         label: "Redirect to",
         value: current ?? "",
         help: `Another domain of ${app_id}. Leave it empty to serve the app at ${domain}.`,

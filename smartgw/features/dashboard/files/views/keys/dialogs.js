@@ -2,7 +2,18 @@
 import { path, send } from "../../core/api.js";
 import { now } from "../../core/format.js";
 import { session } from "../../core/session.js";
-import { command, copyable, dialog, field, html, nothing, notice } from "../../ui/index.js";
+import {
+  command,
+  copyable,
+  dialog,
+  field,
+  fieldError,
+  findNames,
+  html,
+  namesOf,
+  nothing,
+  notice,
+} from "../../ui/index.js";
 import { warningNotices } from "../../ui/warnings.js";
 
 const DAY_MS = 86_400_000;
@@ -114,9 +125,26 @@ function secretMessage(key) {
 function tenantField(asksForTenant) {
   if (!asksForTenant) return nothing;
   const help = "The key works only for this tenant's apps.";
-  if (session.tenants)
-    return field({ name: "tenant", label: "Tenant", options: session.tenants, help });
-  return field({ name: "tenant", label: "Tenant", placeholder: DEFAULT_TENANT, help });
+  const common = { name: "tenant", label: "Tenant", help };
+  const automatic = "The tenant of the apps";
+  if (session.tenants) {
+    return field({ ...common, options: [{ value: "", label: automatic }, ...session.tenants] });
+  }
+  return field({ ...common, ...namesOf("tenant", { allowsNew: true }), placeholder: automatic });
+}
+
+/**
+ * Returns the tenant that owns a key's apps. Throws if the key could not work for all of them.
+ * @param {NewKey} key
+ */
+async function tenantOfApps({ apps, tenant }) {
+  const found = await Promise.all(apps.map((app) => findNames("app", app)));
+  const known = found.flatMap(({ match }) => match ?? []);
+  const owner = tenant ?? known[0]?.tenant;
+  const other = known.find((app) => app.tenant !== owner);
+  if (!other) return owner;
+  const message = `${other.name} belongs to tenant ${other.tenant}, so a key of tenant ${owner} cannot call it.`;
+  throw fieldError(tenant ? "tenant" : "apps", message);
 }
 
 function restrictionFields() {
@@ -165,6 +193,7 @@ export function createKey(appId, appTenant) {
   /** @param {Record<string, string>} values */
   const newKey = (values) => toNewKey({ apps: appId ?? "", tenant, ...values });
   const appsField = field({
+    ...namesOf("app", { isList: true, allowsNew: true }),
     name: "apps",
     label: "Apps",
     required: true,
@@ -184,6 +213,7 @@ export function createKey(appId, appTenant) {
     command: (values) => createCommand(newKey(values)),
     async onSubmit(values) {
       const body = newKey(values);
+      if (asksForTenant) body.tenant = await tenantOfApps(body);
       return secretMessage(await send("POST", "keys", { body, quiet: true }));
     },
   });

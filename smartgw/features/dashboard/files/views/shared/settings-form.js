@@ -1,5 +1,5 @@
 // Shows and edits the settings of a record. Only the settings that the user changes are sent.
-import { command, dialog, field, html, nothing, warningNotices } from "../../ui/index.js";
+import { command, confirmEffects, dialog, field, html } from "../../ui/index.js";
 import { splitList } from "../keys/dialogs.js";
 
 /**
@@ -107,8 +107,6 @@ export function settingText(setting, record) {
  *   accepted before saving.
  */
 export function editSettings({ title, settings, record, words, reload, save, dryRun }) {
-  /** @type {import("../../core/api.js").Warning[]} */
-  let warnings = [];
   /** @param {Record<string, any>} values */
   const changed = (values) =>
     settings.filter((item) => values[item.name] !== formValue(item, record));
@@ -118,14 +116,11 @@ export function editSettings({ title, settings, record, words, reload, save, dry
   dialog({
     title,
     wide: true,
-    body: () => html`<div class="row gx-3">${settings.map(column)}</div>
-      ${warningNotices(warnings)}
-      ${warnings.length ? field({ name: "accept", label: "Accept these effects", type: "checkbox" }) : nothing}`,
+    body: () => html`<div class="row gx-3">${settings.map(column)}</div>`,
     command: (values) =>
       command(
         ...words,
         ...changed(values).flatMap((item) => commandOptions(item, record, values[item.name])),
-        ...(warnings.some((warning) => warning.needs_force) ? ["--force"] : []),
       ),
     success: "The settings were saved.",
     async onReload() {
@@ -133,11 +128,8 @@ export function editSettings({ title, settings, record, words, reload, save, dry
     },
     async onSubmit(values) {
       const patch = mergePatch(changed(values), values);
-      const accepted = values.accept ? warnings.map(({ message }) => message) : [];
-      warnings = (await dryRun?.(record, patch))?.warnings ?? [];
-      if (warnings.some(({ message }) => !accepted.includes(message))) {
-        throw new Error("Nothing was saved yet. Accept these effects, and then save again.");
-      }
+      const warnings = (await dryRun?.(record, patch))?.warnings ?? [];
+      if (warnings.length) await confirmEffects(warnings);
       await save(record, patch);
     },
   });

@@ -10,13 +10,16 @@ import {
   command,
   dialog,
   field,
+  findNames,
   html,
   loadStyles,
+  namesOf,
   nothing,
   notice,
   page,
   paginate,
   table,
+  unknownName,
 } from "../../ui/index.js";
 import { meter } from "../shared/common.js";
 import { saveTenant } from "../tenants.js";
@@ -26,39 +29,30 @@ loadStyles(new URL("./usage.css", import.meta.url));
 
 /** @typedef {import("../../core/router.js").Route} Route */
 /** @typedef {{name: string, counts: string, limit: number, usage: number, is_default: boolean}} Quota */
-/** @typedef {{tenant: string, tenants: string[], quotas: Quota[]}} Data */
+/** @typedef {{tenant: string, quotas: Quota[], error?: string}} Data */
 
 const DEFAULT_TENANT = "default";
 const NEAR_LIMIT = 0.8;
-const MAX_SUGGESTIONS = 200;
-const TENANT_PATTERN = "[A-Za-z0-9][A-Za-z0-9_\\-]{0,63}";
 const BYTE_UNITS = [
   { name: "GiB", bytes: 2 ** 30 },
   { name: "MiB", bytes: 2 ** 20 },
   { name: "KiB", bytes: 2 ** 10 },
 ];
 
-/** Returns the tenants to suggest. Tenants without a record are found through their apps. */
-async function knownTenants() {
-  if (session.tenants) return session.tenants;
-  const [{ tenants }, { apps }] = await Promise.all([
-    get("tenants", { limit: MAX_SUGGESTIONS }),
-    get("traffic/apps", { limit: MAX_SUGGESTIONS }),
-  ]);
-  const names = new Set([...tenants, ...apps].map((row) => row.tenant));
-  const others = [...names].filter((name) => name && name !== DEFAULT_TENANT).sort();
-  return [...others, DEFAULT_TENANT];
-}
-
 /**
  * @param {Route} route
  * @returns {Promise<Data>}
  */
 async function load(route) {
-  const tenants = await knownTenants();
-  const tenant = route.query.tenant || tenants[0];
+  const typed = route.query.tenant ?? "";
+  const found = await findNames("tenant", typed);
+  if (typed && !found.match) {
+    return { tenant: typed, quotas: [], error: unknownName("tenant", typed, found) };
+  }
+  const first = found.names.find((name) => name !== DEFAULT_TENANT) ?? DEFAULT_TENANT;
+  const tenant = found.match?.name ?? first;
   const { quotas } = await get(path`tenants/${tenant}/quotas`);
-  return { tenant, tenants, quotas };
+  return { tenant, quotas };
 }
 
 /** @param {Quota} quota */
@@ -135,24 +129,17 @@ async function editLimit(tenant, quota) {
 /** @param {Event} event */
 function chooseTenant(event) {
   const input = /** @type {HTMLInputElement} */ (event.target);
-  if (!input.value || !input.reportValidity()) return;
-  setQuery({ tenant: input.value });
+  if (!input.value.trim()) return;
+  setQuery({ tenant: input.value.trim() });
   // Browsers suggest only the names that contain the field's text.
   input.value = "";
 }
 
-/**
- * A text field with suggestions, because an operator can also set the quotas of a new tenant.
- * @param {Data} data
- */
-function tenantPicker({ tenant, tenants }) {
-  if (!isOperator() && tenants.length < 2) return nothing;
-  return html`<div class="quota-tenant">
-    <label for="quota-tenant">Tenant</label>
-    <input class="form-control" id="quota-tenant" list="quota-tenants" autocomplete="off"
-      spellcheck="false" maxlength="64" pattern=${TENANT_PATTERN} placeholder=${tenant}
-      @change=${chooseTenant}>
-    <datalist id="quota-tenants">${tenants.map((name) => html`<option value=${name}></option>`)}</datalist>
+/** @param {Data} data */
+function tenantPicker({ tenant }) {
+  if (session.tenants?.length === 1) return nothing;
+  return html`<div class="quota-tenant" @change=${chooseTenant}>
+    ${field({ ...namesOf("tenant"), name: "tenant", label: "Tenant", placeholder: tenant })}
   </div>`;
 }
 
@@ -194,7 +181,9 @@ function columnsFor(tenant) {
  * @param {Route} route
  */
 function render(data, route) {
-  const { tenant, quotas } = data;
+  const { tenant, quotas, error } = data;
+  if (error)
+    return page({ title: "Quotas", actions: tenantPicker(data) }, notice("warning", error));
   /** @param {Quota} quota */
   const needsAttention = (quota) => Number(statusOf(quota).tone !== "ok");
   const rows = [...quotas].sort((left, right) => needsAttention(right) - needsAttention(left));
