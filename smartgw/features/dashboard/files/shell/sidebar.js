@@ -15,7 +15,7 @@ const GROUPS = [
     items: [
       { label: "Overview", section: "", icon: "speedometer2", isShown: hasAllApps },
       { label: "Apps", section: "apps", icon: "box" },
-      { label: "Hosts", section: "hosts", icon: "hdd-stack" },
+      { label: "Hosts", section: "hosts", icon: "hdd-stack", isShown: hasAllApps },
       { label: "Requests", section: "requests", icon: "activity", isShown: hasAllApps },
     ],
   },

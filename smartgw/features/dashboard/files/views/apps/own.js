@@ -1,7 +1,7 @@
 // The start page of a token for specific apps, which cannot read the traffic of all apps.
 import { getAll } from "../../core/api.js";
 import { href } from "../../core/router.js";
-import { accessBadge, emptyState, html, page, statusBadge, table } from "../../ui/index.js";
+import { accessBadge, button, emptyState, html, page, statusBadge, table } from "../../ui/index.js";
 
 /** @type {import("../../ui/table.js").Column[]} */
 const COLUMNS = [
@@ -11,6 +11,14 @@ const COLUMNS = [
   },
   { title: "Status", cell: ({ status }) => statusBadge(status) },
   { title: "Access", cell: ({ access }) => accessBadge(access) },
+  {
+    title: "Actions",
+    actions: true,
+    cell: ({
+      app_id: app,
+    }) => html`${button({ label: "Hosts", small: true, href: href("hosts", { app }) })}
+      ${button({ label: "Connect a host", small: true, right: "write", href: href("apps", app, "connect") })}`,
+  },
 ];
 
 /** @type {import("../../core/router.js").View} */
