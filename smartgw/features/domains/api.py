@@ -90,7 +90,8 @@ class DomainListQuery(LabeledPage, SearchedPage):
         default=None, description="Return only domains in this ownership state."
     )
     status: LiveState | None = Field(
-        default=None, description="Return only domains with this `status.state`."
+        default=None,
+        description="Return only domains with this `status.state`. Removed ones need `state` too.",
     )
     ready_to_switch: Flag | None = Field(
         default=None, description="Return only domains that are, or are not, ready to switch."
@@ -316,6 +317,11 @@ class Domains(Endpoints, tag="domains"):
         """
         await _load_public_suffixes()
 
+        def has_status(claim: DomainClaim) -> bool:
+            # A removed domain is not served, but whoever looks for outages does not mean it.
+            is_hidden = claim.state == ClaimState.RELEASED and query.state is None
+            return not is_hidden and self._status(claim).state is query.status
+
         def matches(record: Record) -> bool:
             return (
                 isinstance(record, DomainClaim)
@@ -326,7 +332,7 @@ class Domains(Endpoints, tag="domains"):
                     record.domain, record.app_id, *map("=".join, record.labels)
                 )
                 and query.matches_labels(record.labels)
-                and (query.status is None or self._status(record).state is query.status)
+                and (query.status is None or has_status(record))
                 and (
                     query.ready_to_switch is None
                     or self._status(record).is_ready_to_switch == query.ready_to_switch
