@@ -9,8 +9,7 @@ import pytest
 from smartgw.control.api.authentication import TOKEN_SECONDS, DashboardSignIn
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.dashboard import PHONE_WIDTH, open_dashboard
-from tests.support.gateway import identity_of
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.tenant_gateways import SIGNER, Platform, run_platform
 
 PASSWORD = "open-sesame-1234"
 PEOPLE = {"plugins": [{"sign_in": {"users": {"anna": hash_password(b"old", b"a" * 16)}}}]}
@@ -242,7 +241,7 @@ async def test_every_offered_page_loads(platform, chromium, scope):
 
 
 async def test_the_session_of_a_link_expires(platform, chromium):
-    links = DashboardSignIn(identity_of(f"cluster {platform.cluster.cluster_id}"))
+    links = DashboardSignIn(SIGNER)
     seconds_left = 6
     signed_in = time.time() - TOKEN_SECONDS + seconds_left
     token = links.token(links.code(signed_in), signed_in)
