@@ -100,6 +100,8 @@ class Extensions:
 
     statuses: Statuses = field(default_factory=Statuses)
     """Whether apps and hostnames are live."""
+    healthy_hosts: Callable[[str], Collection[tuple[str, str]] | None] = lambda app_id: None
+    """Returns the versions and regions of an app's healthy hosts, or None if they are unknown."""
     recent_traffic: RecentTraffic = lambda apps, seconds: (0, 0)
     """The baseline with which a rollout compares its error rate."""
     reaches_gateways: Callable[[str], Awaitable[bool]] | None = None

@@ -173,6 +173,21 @@ def shares_by_wave(
     return waves[1:] or waves
 
 
+def describe_wave(shares: Collection[int]) -> str:
+    """Say who has the change in a wave, given the percentage of callers at each gateway."""
+    reached = [share for share in shares if share]
+    if not reached:
+        return "no callers"
+    lowest, highest = min(reached), max(reached)
+    if lowest == ALL and len(reached) == len(shares):
+        return "all callers"
+    percent = f"{lowest}%" if lowest == highest else f"{lowest}% to {highest}%"
+    callers = "all callers" if lowest == ALL else f"{percent} of the callers"
+    if len(reached) == len(shares):
+        return callers
+    return f"{callers} at {len(reached):,} of {len(shares):,} gateways"
+
+
 def _select_gateways(selector: int | str | list[str], order: list[str]) -> Collection[str]:
     if isinstance(selector, list):
         return {*selector} & {*order}

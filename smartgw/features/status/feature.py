@@ -53,6 +53,7 @@ class StatusFeature(Feature, Statuses):
 
     def extend(self, extensions: Extensions) -> None:
         extensions.statuses = self
+        extensions.healthy_hosts = self.apps.healthy_hosts
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.apps.apply(state, changed)

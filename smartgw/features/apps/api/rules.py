@@ -45,6 +45,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.apps.restricted_urls import FIELD, added_urls
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.apps.rules_toml import format_rules
+from smartgw.features.apps.splits import HealthyHosts, RouteSplit, route_splits, split_warnings
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
@@ -148,6 +149,7 @@ class RulesSummary(Model):
         description="Routes in evaluation order. The first match wins."
     )
     found: int = Field(examples=[1], description="The total number of match conditions.")
+    splits: list[RouteSplit] = Field(description="The traffic shares of each route in `routes`.")
     upstreams: list[UpstreamSummary]
     plugins: list[str] = Field(
         examples=[["headers"]], description="Plugins that run for every request."
@@ -248,7 +250,11 @@ class RulesApi(Endpoints, tag="apps"):
         except ValueError as error:
             # The rules were written by a different gateway version.
             raise unavailable(f"the rules cannot be read: {error}") from None
-        return Reply({**summary, "routes": summary["routes"][: query.limit]})
+        routes = summary["routes"][: query.limit]
+        hosts = self._context.extensions.healthy_hosts(app_id)
+        names = {route["name"] for route in routes}
+        splits = await self._executor.run(call.tenants, _splits, document, names, hosts)
+        return Reply({**summary, "routes": routes, "splits": splits})
 
     @endpoint(
         "PUT",
@@ -319,8 +325,9 @@ class RulesApi(Endpoints, tag="apps"):
     async def _put(self, call: ApiRequest, app_id: str, value: object, rules: Rules) -> Reply:
         """Store a rules document and add any warnings to the reply."""
         reply = await self._store(call, app_id, value)
+        hosts = self._context.extensions.healthy_hosts(app_id)
         advice = await self._executor.run(
-            call.tenants, advice_for, app_id, rules, self._context.settings.plugins.dir
+            call.tenants, advice_for, app_id, rules, self._context.settings.plugins.dir, hosts
         )
         return replace(reply, body={**reply.body, "advice": advice})
 
@@ -451,9 +458,11 @@ def _bad_rules_error(*faults: RulesViolation) -> BadBody:
     return BadBody(*((fault.pointer, fault.message) for fault in faults))
 
 
-def advice_for(app_id: str, rules: Rules, folder: Path | None) -> list[dict[str, str | None]]:
+def advice_for(
+    app_id: str, rules: Rules, folder: Path | None, hosts: HealthyHosts = None
+) -> list[dict[str, str | None]]:
     """Return warnings about likely mistakes. `folder` is the Python plugin directory."""
-    warnings = [*route_warnings(RouteTable(app_id, rules))]
+    warnings = [*route_warnings(RouteTable(app_id, rules)), *split_warnings(rules, hosts)]
     plugin_lists = [(None, rules.plugins), *((route.name, route.plugins) for route in rules.routes)]
     for name, plugins in plugin_lists:
         for plugin in plugins:
@@ -477,6 +486,13 @@ def _summarize_rules(app_id: str, document: bytes) -> dict[str, Any]:
         summary = _build_summary(app_id, document)
         _SUMMARIES.put((app_id, document), summary, len(document) + 5 * len(repr(summary)))
     return summary
+
+
+def _splits(document: bytes | None, names: set[str], hosts: HealthyHosts) -> list[dict[str, Any]]:
+    """Return the `RouteSplit` of each route with one of these names."""
+    rules = readable_rules(document)
+    listed = tuple(route for route in rules.routes if route.name in names)
+    return [split.model_dump() for split in route_splits(replace(rules, routes=listed), hosts)]
 
 
 def _build_summary(app_id: str, document: bytes) -> dict[str, Any]:

@@ -199,6 +199,23 @@ class AppStatuses(BackgroundService):
             for where, group in self._upstreams.groups(name, app.effective_tenant)
         )
 
+    def healthy_hosts(self, app_id: str) -> set[tuple[str, str]] | None:
+        """See `Extensions.healthy_hosts`. The hosts of unreachable clusters do not count."""
+        app, facts = get_app(self._context.state, app_id), self._facts()
+        if app is None or (app.access is not None and app.access.catalog is not None):
+            return None
+        if {*facts.view.peers}.difference(facts.unreachable, facts.reported):
+            return None
+        healthy = [
+            group
+            for cluster, group in facts.groups(app_id, app.effective_tenant)
+            if group.condition == decide.HEALTHY and cluster not in facts.unreachable
+        ]
+        # The hosts of a deployment or of a path are not chosen by the routes alone.
+        if any(group.deployment for group in healthy):
+            return None
+        return {(group.version, group.region) for group in healthy}
+
     def deployment(self, app_id: str, deployment: Deployment) -> Status:
         """Return the status that a catalog would have with only this deployment."""
         if (app := get_app(self._context.state, app_id)) is None:
