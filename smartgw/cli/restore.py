@@ -28,6 +28,7 @@ from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
+from smartgw.features.changes.backup.history import record_restore
 from smartgw.features.changes.backup.kept import with_reopened
 from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, Target, make_plan
 from smartgw.features.changes.backup.restore import (
@@ -430,6 +431,11 @@ async def _write(
         _print_progress(args, f"{client.name(kind)}: restored and verified")
         if kind is BucketKind.STATE:
             await asyncio.to_thread(_wait_for_gateway, settings, revision)
+    if plan.writes:
+        try:
+            await record_restore(client, settings, sources, plan)
+        except BackupError as error:
+            report([f"warning: the restore is not in the change history: {error}"], sys.stderr)
     if sources.from_gateway and BucketKind.USAGE in plan.writes:
         _print_progress(
             args,

@@ -30,6 +30,8 @@ Prerequisite = Callable[[ConfigState, StateChange], StateChange]
 """Given the state and a change, returns extra records that must be stored no later than
 the change.
 """
+RecordVersions = Mapping[str, tuple[Record | None, Record | None]]
+"""The records of a change before and after it, by key."""
 
 
 @dataclass(slots=True)
@@ -67,6 +69,9 @@ class Authorship:
             Otherwise they are unmanaged.
         dry_run: Whether the call stores nothing.
         review: Collects the effects of the call's changes.
+        records: The records that the call has changed since its last entry in the history.
+        undoes: The generation of the change that the call rolls back, or 0.
+        rollout: The ID of the rollout that the call creates or acts on.
     """
 
     author: str
@@ -83,6 +88,9 @@ class Authorship:
     dry_run: bool = False
     owners: ChangeOwners = field(default_factory=ChangeOwners)
     review: Review = field(default_factory=Review)
+    records: dict[str, tuple[Record | None, Record | None]] = field(default_factory=dict)
+    undoes: int = 0
+    rollout: str = ""
 
 
 AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)
@@ -132,7 +140,9 @@ def review_change(state: ConfigState, change: StateChange) -> None:
     if (call := authorship()) is None:
         return
     review = call.review
-    review.add(call.permissions, state, state.effective_change(change))
+    change = state.effective_change(change)
+    call.records.update((key, (state.record(key), record)) for key, record in change.items())
+    review.add(call.permissions, state, change)
     if review.stops:
         raise DryRunComplete
     if review.forced or call.dry_run:
@@ -165,7 +175,8 @@ class PastWrite:
         replaces: The record's previous revision, 0 if it was new, or None if not recorded.
         position: The 1-based position of the write within its change.
         last: Whether the write completes its change. Only such a write has an author.
-        author: The API call that made the change, if known.
+        by: The API call that made the change, if known.
+        is_in_history: Whether its gateway stores the history, which version 0.1.0 does not.
     """
 
     key: str
@@ -176,6 +187,7 @@ class PastWrite:
     position: int
     last: bool
     by: Authorship | None
+    is_in_history: bool = False
 
 
 class ChangeRefused(Exception):

@@ -54,6 +54,7 @@ _REPLACES = re.compile(rb"\r\nSmartgw-Replaces: *([0-9]{1,18})\r\n")
 _TENANTS = re.compile(rb"\r\nSmartgw-Tenants: *([^\r]*)\r\n")
 _MAX_TENANTS_BYTES = 600
 _AUTHOR = re.compile(rb"\r\nSmartgw-Author: *([^\r]*)\r\n")
+_IN_HISTORY = b"\r\nSmartgw-History:"
 _WRITTEN = re.compile(rb"\r\nSmartgw-Written: *([0-9]{1,10}\.[0-9]{1,20})\r\n")
 _SEQUENCE = re.compile(rb"\r\nNats-Sequence: *([0-9]{1,18})\r\n")
 _STAMP = re.compile(rb"\r\nNats-Time-Stamp: *([^\r]+)\r\n")
@@ -422,6 +423,7 @@ def parse_past_write(bucket: str, response: Mapping[str, Any]) -> PastWrite:
             None if replaces is None else int(replaces[1]),
             *batch_position(headers),
             _parse_author(headers),
+            is_in_history=_IN_HISTORY in headers,
         )
     except (AttributeError, KeyError, TypeError, ValueError):
         raise JetStreamError(0, "invalid key-value message from JetStream") from None
@@ -479,6 +481,7 @@ def history_headers(replaces: int, author: Authorship | None) -> dict[str, str]:
         text = "\0".join(part[:256].replace("\0", " ") for part in parts)
         # Base64 prevents caller-supplied text from injecting headers.
         headers["Smartgw-Author"] = base64.b64encode(text.encode(errors="replace")).decode()
+        headers["Smartgw-History"] = "1"
         headers |= _tenants_header(author)
     return headers
 

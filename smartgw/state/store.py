@@ -394,6 +394,19 @@ class JetStreamStore:
             await step()
         return await self._run_change("", lambda progress: self._commit(plan, progress, dry_run))
 
+    async def rehearse(self, plan: ChangePlan) -> Committed:
+        """Check a change against the local state, without taking locks or contacting NATS.
+
+        Raises the same errors as `commit`.
+        """
+        state = self.state
+        change = state.effective_change(plan(state))
+        for step in self._preparation_steps(change):
+            await step()
+        self._check_batch(state, change)
+        review_change(state, {**change, **_implied(state, change)})
+        return Committed(state.generation, state, change)
+
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
         return await self._writer.past_write(revision, key)
 

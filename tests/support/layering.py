@@ -43,7 +43,7 @@ DOES_IO = _patterns("""
     smartgw.features.certificates.probes: addresses client monitor schedule
     smartgw.features.certificates.remote: receiver source
     smartgw.features.certificates.supplied: checks
-    smartgw.features.changes: backup history
+    smartgw.features.changes: backup earlier_history history stored_history
     smartgw.features.credentials: join_tokens
     smartgw.features.credentials.keys: budget_groups_api
     smartgw.features.credentials.remote: authentication client

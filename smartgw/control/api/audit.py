@@ -20,7 +20,7 @@ from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.events import summarize_names
-from smartgw.state.interface import ChangeOwners, authorship
+from smartgw.state.interface import ChangeOwners, RecordVersions, authorship
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 MAX_LINE: Final = 64 << 10
@@ -47,7 +47,7 @@ class Audit:
         gateway: str,
         cluster: str,
         *,
-        on_change: Callable[[ReportedChange], None] | None = None,
+        on_change: Callable[[ReportedChange, RecordVersions], None] | None = None,
     ) -> None:
         self.written = 0
         self.lost = 0
@@ -113,9 +113,12 @@ class Audit:
         """Report a change to `on_change`, and return the fields that all its audit lines share."""
         caller = call.service
         now, author = time.time(), authorship()
-        author_fields: dict[str, Any] = (
-            {} if author is None else {"generation": author.generation, "note": author.note}
-        )
+        author_fields: dict[str, Any] = {}
+        records: RecordVersions = {}
+        if author is not None:
+            author_fields = {"generation": author.generation, "note": author.note}
+            records = author.records
+            author.records = {}
         author_fields = {name: value for name, value in author_fields.items() if value}
         if self._on_change is not None:
             change = ReportedChange(
@@ -128,11 +131,13 @@ class Audit:
                 subject=changed[:1000],
                 before=before,
                 after=after,
+                rollout="" if author is None else author.rollout,
+                undoes=None if author is None else author.undoes or None,
                 **author_fields,
             )
             if owners is None:
                 owners = ChangeOwners() if author is None else author.owners
-            self._on_change(change.with_owners(owners, caller.permissions))
+            self._on_change(change.with_owners(owners, caller.permissions), records)
         return {
             "time": rfc3339(now),
             **self._names,

@@ -4,6 +4,7 @@ Gateways publish changes on the same NATS subjects as their reports.
 """
 
 from collections.abc import Callable, Sequence
+from hashlib import sha256
 from typing import Any, Final
 
 from pydantic import ValidationError
@@ -19,13 +20,13 @@ from smartgw.control.health.heartbeat import (
     subject_of,
     verify_message,
 )
-from smartgw.state.interface import ChangeOwners
+from smartgw.state.interface import ChangeOwners, RecordVersions
 from smartgw_hosts.protocol.identity import PublicKey
 
 CONTEXT: Final = b"smartgw/change/v1"
 PLATFORM_AUTHOR: Final = "operator"
 """What a tenant sees instead of the name of an author who does not belong to it."""
-_MAX_OWNERS: Final = 50
+MAX_OWNERS: Final = 50
 
 
 class ReportedChange(ReportModel):
@@ -41,6 +42,10 @@ class ReportedChange(ReportModel):
         tenants: The owners of all changed resources. Empty if only the platform may see the change.
         author_tenants: The tenants of the author's token, or None for the platform.
         apps: The first apps that the change concerns.
+        policies: The keys of the first policies that it changed.
+        summary: What changed, in words that its tenants may read.
+        rollout: The ID of the rollout that it is a step of.
+        undoes: The generation of the change that it rolls back.
     """
 
     gateway: Name
@@ -58,16 +63,26 @@ class ReportedChange(ReportModel):
     tenants: tuple[str, ...] = ()
     author_tenants: tuple[str, ...] | None = None
     apps: tuple[str, ...] = ()
+    policies: tuple[str, ...] = ()
+    summary: Line = ""
+    rollout: Name = ""
+    undoes: int | None = None
+
+    @property
+    def id(self) -> str:
+        """Identifies the change on every gateway. IDs sort by time."""
+        digest = sha256(f"{self.request_id} {self.action} {self.subject}".encode())
+        return f"{int(self.time * 1_000_000):019}-{digest.hexdigest()[:16]}"
 
     def with_owners(self, owners: ChangeOwners, author: Permissions) -> "ReportedChange":
         """Return the change with the fields that decide who may see it."""
         tenants, scope = owners.only_tenants, author.tenants
-        is_small_scope = scope is not None and len(scope) <= _MAX_OWNERS
+        is_small_scope = scope is not None and len(scope) <= MAX_OWNERS
         return self.model_copy(
             update={
-                "tenants": tenants if len(tenants) <= _MAX_OWNERS else (),
+                "tenants": tenants if len(tenants) <= MAX_OWNERS else (),
                 "author_tenants": tuple(sorted(scope or ())) if is_small_scope else None,
-                "apps": tuple(sorted(owners.apps)[:_MAX_OWNERS]),
+                "apps": tuple(sorted(owners.apps)[:MAX_OWNERS]),
             }
         )
 
@@ -107,19 +122,28 @@ class ChangeFeed:
 
     Attributes:
         events: The event log, which also gets an entry for each change.
+        annotate: Callbacks that complete a change made on this gateway, given its records.
+        on_local_change: Callbacks that get each change made on this gateway.
         publish: Called with the JSON of each change made on this gateway.
         on_change: Callbacks that get each change of any gateway, and its size in bytes.
     """
 
     def __init__(self) -> None:
         self.events = EventLog()
+        self.annotate: list[Callable[[ReportedChange, RecordVersions], ReportedChange]] = []
+        self.on_local_change: list[Callable[[ReportedChange], None]] = []
         self.publish: Callable[[bytes], None] = lambda data: None
         self.on_change: list[Callable[[ReportedChange, int], None]] = []
 
-    def record(self, change: ReportedChange) -> None:
+    def record(self, change: ReportedChange, records: RecordVersions | None = None) -> None:
         """Record and publish a change made on this gateway."""
+        for annotate in self.annotate:
+            change = annotate(change, records or {})
         data = change.encode()
-        self._notify(ReportedChange.model_validate_json(data), len(data))
+        change = ReportedChange.model_validate_json(data)
+        self._notify(change, len(data))
+        for callback in self.on_local_change:
+            callback(change)
         description = f"{change.action} by {change.author}"
         self.events.record(EventKind.CHANGE, change.subject, description, change.apps)
         self.publish(data)

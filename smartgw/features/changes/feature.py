@@ -10,10 +10,12 @@ from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.history import ChangesApi
+from smartgw.features.changes.api.rollback_offers import RollbackOffers
 from smartgw.features.changes.api.settings import SettingsApi, check_settings
-from smartgw.features.changes.history import ChangeLog
+from smartgw.features.changes.history import ChangeLog, annotated
 from smartgw.features.changes.managers import INVENTORY_KIND, Inventories
 from smartgw.features.changes.problems import GUARDS_NOT_COMBINED
+from smartgw.features.changes.stored_history import StoredHistory
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
@@ -47,21 +49,28 @@ class ChangesFeature(Feature):
         rollouts: RolloutsFeature,
     ) -> None:
         super().__init__(context)
-        self.history = ChangeLog()
-        context.changes.on_change.append(self.history.append)
+        self.history = StoredHistory(ChangeLog(), context.store, context.settings.state)
+        feed = context.changes
+        feed.annotate.append(lambda change, records: annotated(change, records, context.state))
+        feed.on_change.append(self.history.log.append)
+        feed.on_local_change.append(self.history.save)
         self._apply = ApplyApi(context, deletions, dns.zones_api, domains, rollouts.api)
+        self._changes = ChangesApi(context, self.history, RollbackOffers(context, self._apply))
+        rollouts.api.use_outcomes(self._changes)
         if context.store is not None:
             context.store.checks.append(partial(check_settings, context.resolver))
             context.store.prerequisites.append(Inventories().disown)
+
+    async def stop(self) -> None:
+        await self.history.stop()
 
     def findings(self) -> Iterable[Finding]:
         if records := name_some(map(describe_key, self.context.state.index(CLOSED_RECORDS))):
             yield Finding(GUARDS_NOT_COMBINED, {"records": records})
 
     def routes(self) -> Iterable[BoundOperation]:
-        context = self.context
         return (
-            *ChangesApi(context, self.history).routes(),
+            *self._changes.routes(),
             *self._apply.routes(),
-            *SettingsApi(context).routes(),
+            *SettingsApi(self.context).routes(),
         )

@@ -1,24 +1,20 @@
-"""The history of changes: the recent ones in memory, and earlier ones in the NATS bucket.
+"""The history of changes: the recent ones in memory, and the records of a past change.
 
 Each write records the revision that it replaced, so rollback needs no separate store.
 """
 
 import asyncio
-import time
-from collections import Counter, deque
-from collections.abc import Sequence
+from bisect import insort
+from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from smartgw.base.permissions import UNRESTRICTED, Permissions
-from smartgw.control.health.changes import ReportedChange
-from smartgw.control.tenants.records import TENANTS
-from smartgw.features.apps.domain_keys import DOMAINS
-from smartgw.features.apps.queries import apps_of_keys, get_app
+from smartgw.control.health.changes import MAX_OWNERS, ReportedChange
+from smartgw.features.apps.queries import apps_with_policies, get_app
 from smartgw.features.apps.records import (
-    APPS,
     POLICIES,
-    RULES,
     App,
     RulesHead,
     RulesPart,
@@ -26,85 +22,107 @@ from smartgw.features.apps.records import (
     rules_part_key,
 )
 from smartgw.features.changes.managers import is_inventory
+from smartgw.features.changes.summaries import DESCRIBED_KINDS, summarize
 from smartgw.features.domains.shared_target import SHARED_TARGETS
 from smartgw.features.hosts.former_hosts import lost_grant
-from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
+from smartgw.features.hosts.records import TOKENS
+from smartgw.features.rollouts.records import RolloutState, rollout_in
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import (
     MAX_CHANGE,
-    ChangeOwners,
     ChangeRefused,
     PastWrite,
+    RecordVersions,
     StateStore,
-    StateUnavailable,
 )
-from smartgw.state.kinds import Record, UnreadableRecord, decode, describe_key, kind_of
-from smartgw.state.settings import SETTINGS
+from smartgw.state.kinds import Record, UnreadableRecord, decode, kind_of
 
 MAX_CHANGES: Final = 1000
 MAX_RETAINED_BYTES: Final = 8 << 20
 """The maximum total size of the retained changes."""
-_HISTORY_LOAD_TIMEOUT = 3.0
-"""How long after its start requests wait for the loading of the earlier history."""
-_REVERSIBLE: Final = frozenset(
-    (
-        APPS,
-        RULES,
-        POLICIES,
-        ENROLLMENTS,
-        DOMAINS,
-        TENANTS,
-        SETTINGS,
-    )
-)
-_READ_BATCH_SIZE: Final = 16
+_REVERSIBLE: Final = frozenset(DESCRIBED_KINDS)
+READ_BATCH_SIZE: Final = 16
 """Maximum number of concurrent history reads, which share a connection with writes."""
-_MAX_SCANNED_REVISIONS: Final = 5 * MAX_CHANGES
-"""Maximum number of revisions scanned when listing changes. It exceeds `MAX_CHANGES` because some
-revisions are internal or have been purged.
-"""
 
 Content = Record | bytes | None
 """A record, a complete rules document, or None if the record does not exist."""
+ChangeStatus = Literal["applied", "in_progress", "aborted", "undone"]
+
+
+def annotated(
+    change: ReportedChange, records: RecordVersions, state: ConfigState
+) -> ReportedChange:
+    """Return a change with its summary, its policies and the apps that use them."""
+    policies = sorted(key for key in records if kind_of(key) == POLICIES)[:MAX_OWNERS]
+    users = sorted(apps_with_policies(state, policies).difference(change.apps))
+    return change.model_copy(
+        update={
+            "summary": summarize(change, records),
+            "policies": tuple(policies),
+            "apps": (*change.apps, *users)[:MAX_OWNERS],
+        }
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Outcomes:
+    """What later changes have made of earlier ones.
+
+    Attributes:
+        undone: The generation of the rollback that has undone each change.
+        completed: The generation of each completed rollout's change, by the rollout's ID.
+        aborted: The IDs of the rollouts that were aborted or have failed.
+    """
+
+    undone: dict[int, int]
+    completed: dict[str, int]
+    aborted: set[str]
+
+    def of(self, change: ReportedChange, state: ConfigState) -> tuple[ChangeStatus, int | None]:
+        """Return a change's status, and the generation of the rollback that has undone it."""
+        generation = change.generation
+        if change.rollout:
+            # The state has only the most recent rollouts, but knows of those in progress.
+            rollout = rollout_in(state, change.rollout)
+            if change.rollout in self.aborted or (rollout and rollout.progress.state.is_reverted):
+                return "aborted", None
+            generation = self.completed.get(change.rollout)
+            if rollout is not None and generation is None:
+                if rollout.progress.state is not RolloutState.COMPLETE or not rollout.stored_as:
+                    return "in_progress", None
+                generation = rollout.stored_as
+        undone_by = self.undone.get(generation or 0)
+        return "applied" if undone_by is None else "undone", undone_by
 
 
 class ChangeLog:
     """The recent changes of all gateways, in chronological order."""
 
     def __init__(self) -> None:
-        self._changes: deque[tuple[int, ReportedChange]] = deque()
+        self._changes: list[tuple[int, ReportedChange]] = []
+        self._ids: set[str] = set()
         self._size = 0
         self._usage = Counter[tuple[str, ...]]()
-        self._loading: asyncio.Task[None] | None = None
-        self._deadline = 0.0
 
-    async def load(self, store: StateStore | None) -> None:
-        """Read the changes from before this gateway started, once and only if NATS is available."""
-        if self._loading is None and store is not None and store.age == 0:
-            self._deadline = self._deadline or time.monotonic() + _HISTORY_LOAD_TIMEOUT
-            self._loading = asyncio.create_task(self._backfill(store), name="past changes")
-        # All requests share the deadline, so that a long history does not delay each poll.
-        remaining = self._deadline - time.monotonic()
-        if self._loading is not None and remaining > 0:
-            await asyncio.wait((self._loading,), timeout=remaining)
+    def has(self, change_id: str) -> bool:
+        """Return whether the log has the change with this `ReportedChange.id`."""
+        return change_id in self._ids
 
-    async def _backfill(self, store: StateStore) -> None:
-        try:
-            changes = await last_changes(store)
-        except StateUnavailable:
-            self._loading = None  # the next request tries again
-            return
-        known = {change.request_id for _, change in self._changes}
-        missed = ((len(past.encode()), past) for past in changes if past.request_id not in known)
-        merged = sorted((*missed, *self._changes), key=lambda pair: pair[1].time)
-        self._changes = deque()
-        self._size = 0
-        self._usage.clear()
-        for size, change in merged:
-            self.append(change, size)
+    def generations(self) -> set[int | None]:
+        """Return the generations of the changes."""
+        return {change.generation for _, change in self._changes}
 
     def append(self, change: ReportedChange, size: int) -> None:
-        """Add the newest change, whose encoding has `size` bytes."""
-        self._changes.append((size, change))
+        """Add a change whose encoding has `size` bytes, unless it is already known."""
+        if self.has(change_id := change.id):
+            return
+        if not change.summary:  # a gateway of version 0.1.0 has reported it
+            is_step = change.action.startswith("rollout.") and change.subject.startswith("r-")
+            rollout = change.subject.split()[0].removesuffix(":")[:256] if is_step else ""
+            change = change.model_copy(update={"rollout": rollout})
+            change = change.model_copy(update={"summary": summarize(change, {})})
+        self._ids.add(change_id)
+        insort(self._changes, (size, change), key=lambda entry: entry[1].time)
         self._size += size
         self._usage[change.tenants] += _weight(size)
         while len(self._changes) > MAX_CHANGES or self._size > MAX_RETAINED_BYTES:
@@ -112,14 +130,39 @@ class ChangeLog:
 
     def _evict(self) -> None:
         """Drop the oldest change of the owner that uses the most, which protects quiet tenants."""
-        ((owner, _),) = self._usage.most_common(1)
-        index = next(n for n, (_, change) in enumerate(self._changes) if change.tenants == owner)
-        size = self._changes[index][0]
-        del self._changes[index]
+        # Of equal owners, the one with the oldest change loses it, as on every other gateway.
+        most = max(self._usage.values())
+        index = next(
+            n for n, (_, change) in enumerate(self._changes) if self._usage[change.tenants] == most
+        )
+        size, change = self._changes.pop(index)
+        self._ids.remove(change.id)
         self._size -= size
-        self._usage[owner] -= _weight(size)
-        if not self._usage[owner]:
-            del self._usage[owner]
+        self._usage[change.tenants] -= _weight(size)
+        if not self._usage[change.tenants]:
+            del self._usage[change.tenants]
+
+    def outcomes(self) -> Outcomes:
+        """Work out which changes were aborted or undone."""
+        outcomes = Outcomes(undone={}, completed={}, aborted=set())
+        rollbacks = []
+        for _, change in reversed(self._changes):
+            if change.action == "rollout.complete" and change.generation:
+                outcomes.completed[change.rollout] = change.generation
+            elif change.action in ("rollout.abort", "rollout.rolled_back"):
+                outcomes.aborted.add(change.rollout)
+            if change.undoes is not None:
+                rollbacks.append(change)
+        pairs = []
+        for change in rollbacks:
+            # A staged rollback takes effect only when its rollout completes.
+            at = outcomes.completed.get(change.rollout) if change.rollout else change.generation
+            if at and change.undoes:
+                pairs.append((at, change.undoes))
+        for generation, undoes in sorted(pairs, reverse=True):
+            if generation not in outcomes.undone:
+                outcomes.undone.setdefault(undoes, generation)
+        return outcomes
 
     def _seen_by(self, permissions: Permissions) -> list[ReportedChange]:
         return [seen for _, change in self._changes if (seen := change.seen_by(permissions))]
@@ -131,20 +174,25 @@ class ChangeLog:
         *,
         permissions: Permissions = UNRESTRICTED,
         app_id: str | None = None,
+        policies: Collection[str] = (),
         tenant: str | None = None,
     ) -> tuple[list[ReportedChange], int]:
         """Return the newest changes that contain `text`, and the total number of matches.
 
-        The search covers only what a caller with these `permissions` may see.
+        The search covers only what a caller with these `permissions` may see. With `app_id`, it
+        also covers the changes to the `policies` with these keys.
         """
         needle = text.casefold()
         matches = [
             change
             for change in reversed(self._seen_by(permissions))
-            if (app_id is None or app_id in change.apps)
+            if (
+                app_id is None
+                or app_id in change.apps
+                or any(key in policies for key in change.policies)
+            )
             and (tenant is None or tenant in change.tenants)
-            and needle
-            in f"{change.subject} {change.action} {change.author} {change.note}".casefold()
+            and (not needle or needle in _searched_text(change))
         ]
         return matches[:limit], len(matches)
 
@@ -153,6 +201,11 @@ class ChangeLog:
     ) -> list[ReportedChange]:
         """Return the changes that a request made, oldest first."""
         return [change for change in self._seen_by(permissions) if change.request_id == request_id]
+
+
+def _searched_text(change: ReportedChange) -> str:
+    texts = (change.summary, change.subject, change.action, change.author, change.note)
+    return " ".join(texts).casefold()
 
 
 def _weight(size: int) -> int:
@@ -183,8 +236,8 @@ async def past_change(durable: StateStore, generation: int) -> list[PastRecord] 
         return None
     revisions = range(revision - last.position + 1, revision + 1)
     records: list[PastRecord | None] = []
-    for offset in range(0, len(revisions), _READ_BATCH_SIZE):
-        batch = revisions[offset : offset + _READ_BATCH_SIZE]
+    for offset in range(0, len(revisions), READ_BATCH_SIZE):
+        batch = revisions[offset : offset + READ_BATCH_SIZE]
         records += await asyncio.gather(
             *(_past_record(durable, batch_revision) for batch_revision in batch)
         )
@@ -240,8 +293,8 @@ async def _past_record(durable: StateStore, revision: int) -> PastRecord | None:
             return None  # an auxiliary record, such as a part of a rules document
         raise ChangeRefused(
             "not_reversible",
-            "only changes of apps, rules, plugins, enrollments, domains, tenants and settings "
-            "can be rolled back",
+            "only changes of apps, rules, policies, plugins, enrollments, domains, tenants and "
+            "settings can be rolled back",
         )
     if write.replaces is None:
         message = "the change was written directly to NATS, so its previous values are unknown"
@@ -279,40 +332,3 @@ def _require_write(write: PastWrite | None) -> PastWrite:
         message = "the records have changed too many times since then, so the history is incomplete"
         raise ChangeRefused("not_reversible", message)
     return write
-
-
-async def last_changes(durable: StateStore) -> Sequence[ReportedChange]:
-    """Return the most recent API changes, newest first, without record contents.
-
-    Raises StateUnavailable.
-    """
-    revision, generation_offset = durable.state.revision, durable.state.generation_offset
-    changes: list[ReportedChange] = []
-    for _ in range(_MAX_SCANNED_REVISIONS // _READ_BATCH_SIZE):
-        if revision < 1 or len(changes) >= MAX_CHANGES:
-            break
-        batch = range(revision, max(0, revision - _READ_BATCH_SIZE), -1)
-        writes = [*filter(None, await asyncio.gather(*map(durable.past_write, batch)))]
-        changes += filter(None, (_to_reported_change(write, generation_offset) for write in writes))
-        revision = min([batch[-1] - 1, *(write.revision - write.position for write in writes)])
-    return changes
-
-
-def _to_reported_change(write: PastWrite, generation_offset: int) -> ReportedChange | None:
-    if write.by is None:
-        return None
-    cluster, _, gateway = write.by.gateway.partition("/")
-    suffix = f" and {write.position - 1} more" if write.position > 1 else ""
-    owners = ChangeOwners(write.by.owners.tenants, apps_of_keys((write.key,)))
-    return ReportedChange(
-        gateway=gateway[:256],
-        cluster=cluster[:256],
-        time=write.time,
-        request_id=write.by.request_id[:256],
-        author=write.by.author[:256],
-        action="change.apply" if suffix else "delete" if write.value is None else "write",
-        subject=describe_key(write.key)[:900] + suffix,
-        generation=write.revision + generation_offset,
-        note=write.by.note[:256],
-        cut=True,
-    ).with_owners(owners, write.by.permissions)

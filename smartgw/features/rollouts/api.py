@@ -1,13 +1,12 @@
 """The API that shows and controls rollouts, with its models."""
 
 import contextlib
-import json
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import BeforeValidator, Field
 
@@ -32,26 +31,22 @@ from smartgw.control.health.changes import PLATFORM_AUTHOR
 from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.deleted import rollout_markers
 from smartgw.features.apps.domain_keys import claim_of_key
-from smartgw.features.apps.queries import apps_of_keys, get_app, get_rules
+from smartgw.features.apps.queries import apps_of_keys, get_app
 from smartgw.features.apps.records import (
-    APPS,
-    POLICIES,
     RULE_PARTS,
-    RULES,
-    App,
-    Policy,
-    app_fields,
     app_key,
-    app_of_rules_key,
 )
 from smartgw.features.hosts.former_hosts import revoke_former_grants
+from smartgw.features.rollouts.edits import Diff, change_document, diff_of, kept_diff
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
+from smartgw.features.rollouts.outcomes import ChangeOutcomes, RollbackOffer
 from smartgw.features.rollouts.records import (
     ABORTED_BY,
+    EDIT_PIECE,
     FIRST_PINNED_PIECE,
     MAX_STORED_ROLLOUTS,
-    Pinned,
     Rollout,
+    RolloutProgress,
     RolloutState,
     WaveStatus,
     active_rollouts,
@@ -62,7 +57,7 @@ from smartgw.features.rollouts.records import (
 from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.service import RolloutEvents, Rollouts, advance
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.rollouts.strategy import Strategy, adapt_strategy
+from smartgw.features.rollouts.strategy import ALL, Strategy, adapt_strategy, describe_wave
 from smartgw.features.rollouts.writes import (
     check_nothing_opens,
     check_rollout_quota,
@@ -79,6 +74,7 @@ from smartgw.state.interface import (
     Committed,
     StateStore,
     StateUnavailable,
+    authorship,
     review_change,
     without_authorship,
 )
@@ -101,7 +97,15 @@ class RolloutSummary(Model):
     """A summary of a staged rollout."""
 
     id: str = Field(examples=["r-12"])
-    state: RolloutState = Field(examples=["paused"])
+    state: RolloutState = Field(
+        examples=["paused"], description="A completed rollout that is undone is `rolled_back`."
+    )
+    undone_by: int | None = Field(
+        examples=[None], description="The generation of the rollback that has undone it."
+    )
+    has_edit: bool = Field(
+        examples=[False], description="Whether it was rolled back and has kept its edit."
+    )
     wave: int = Field(examples=[1], description="The current wave, or 0 before the start.")
     waves: int = Field(examples=[2])
     generation: int = Field(
@@ -158,6 +162,20 @@ class RolloutTraffic(Model):
 
     new: VariantTraffic
     old: VariantTraffic
+    baseline: VariantTraffic | None = Field(
+        description="The ten minutes before the rollout, which the new rules are compared with "
+        "while no request uses the old rules. Otherwise null."
+    )
+
+
+class RolloutWave(Model):
+    """A wave of a rollout."""
+
+    reach: str = Field(
+        examples=["10% of the callers at 1 of 2 gateways"],
+        description="Who has the change in this wave.",
+    )
+    status: Literal["pending", "current", "failed", "done", "undone"] = Field(examples=["current"])
 
 
 class RolloutDiff(Model):
@@ -172,6 +190,18 @@ class RolloutView(RolloutSummary):
     """A rollout with its gateways and its traffic."""
 
     strategy: Strategy
+    plan: list[RolloutWave] = Field(description="The waves, in order.")
+    rollback: RollbackOffer | None = Field(
+        default=None,
+        description="Whether the caller can roll back a finished rollout's change or kept guards. "
+        "Present only when reading a rollout that has stored one.",
+    )
+    edit: dict[str, Any] | None = Field(
+        default=None,
+        examples=[{"apps": {"shop": {"limit": 60}}}],
+        description="The edit as a change that can be applied again. Present only with "
+        "`?diff=true`, for a rollout with `has_edit`.",
+    )
     approved_by: list[str] = Field(
         examples=[["ops-1"]],
         description="A tenant's token sees only its own name, and `another user` for the others.",
@@ -191,8 +221,8 @@ class RolloutView(RolloutSummary):
     diff: list[RolloutDiff] | None = Field(
         default=None,
         description=(
-            "Present only with `?diff=true`. Covers the apps, rules and global plugins in "
-            "`records`, and is empty after the rollout has finished."
+            "Present only with `?diff=true`. Covers the first 20 apps, rules, policies and "
+            "global plugins, and is empty once the rollout is complete."
         ),
     )
 
@@ -205,7 +235,6 @@ class RolloutList(Model):
 
 _MAX_STORED_KEYS: Final = 20
 """Maximum number of record keys stored in a rollout's head."""
-_GATEWAY: Final = re.compile(r"^\S+/\S+")
 _ABORTED_BY: Final = re.compile(f"(?<={ABORTED_BY}).*", re.DOTALL)
 _ROLLOUT_RESPONSE = ResponseSpec(200, "The rollout.", RolloutView)
 _CONFLICT_RESPONSE = ResponseSpec(409, "The action is not valid in the rollout's current state.")
@@ -295,6 +324,11 @@ class RolloutsApi(Endpoints, tag="changes"):
         self._service = service
         self._audit = gateway.audit
         self._executor = TenantExecutor()
+        self._outcomes: ChangeOutcomes | None = None
+
+    def use_outcomes(self, outcomes: ChangeOutcomes) -> None:
+        """Report whether finished rollouts have been undone, or can be."""
+        self._outcomes = outcomes
 
     def routes(self) -> tuple[BoundOperation, ...]:
         return super().routes() + tuple(
@@ -366,7 +400,9 @@ class RolloutsApi(Endpoints, tag="changes"):
             stored = await durable.commit(pin, dry_run=dry_run)
         # Report the effects of the whole change, not only of the part that is already stored.
         review_change(preview.before, preview.change)
-        view = None if created is None or dry_run else self._view(call, created)
+        if created is not None and (author := authorship()) is not None:
+            author.rollout = created.id
+        view = None if created is None else self._view(call, created)
         return Committed(stored.generation, preview.before, preview.change), view
 
     def immediate_warnings(self, committed: Committed) -> list[str]:
@@ -396,11 +432,14 @@ class RolloutsApi(Endpoints, tag="changes"):
         """List rollouts."""
         call.require_permission()
         durable, rollouts = self._store_and_service()
+        undone = await self._undone(rollouts_in(durable.state))
         desired = durable.state
-        visible = (item for item in rollouts_in(desired) if _is_visible(call, item))
-        return Reply(
-            {"rollouts": [_summary(call, item, desired, rollouts.tracker) for item in visible]}
-        )
+        summaries = [
+            _summary(call, item, desired, rollouts.tracker, undone.get(item.stored_as))
+            for item in rollouts_in(desired)
+            if _is_visible(call, item)
+        ]
+        return Reply({"rollouts": summaries})
 
     @endpoint(
         "GET", "/api/v3/rollouts/{rollout_id}", _ROLLOUT_RESPONSE, scope=OperationScope.TENANTS
@@ -412,17 +451,30 @@ class RolloutsApi(Endpoints, tag="changes"):
         rules.
         """
         rollout = await self._find_or_sync(call)
-        view = self._view(call, rollout)
+        view = self._view(call, rollout, (await self._undone([rollout])).get(rollout.stored_as))
+        if rollout.stored_as and self._outcomes is not None:
+            offer = await self._outcomes.offer(call, rollout.stored_as)
+            view["rollback"] = None if offer is None else offer.model_dump()
         if query.diff:
-            view["diff"] = await self._diff(call, rollout)
+            diff = await self._diff(call, rollout)
+            view["diff"] = diff[:_MAX_STORED_KEYS]
+            if view["has_edit"]:
+                view["edit"] = change_document(diff)
         return Reply(view)
 
-    async def _diff(self, call: ApiRequest, rollout: Rollout) -> list[dict[str, Any]]:
+    async def _undone(self, rollouts: Iterable[Rollout]) -> dict[int, int]:
+        """Return `ChangeOutcomes.undone`, if any of these rollouts has stored a change."""
+        if self._outcomes is None or not any(rollout.stored_as for rollout in rollouts):
+            return {}
+        await self._outcomes.load()
+        return self._outcomes.undone()
+
+    async def _diff(self, call: ApiRequest, rollout: Rollout) -> Diff:
         desired = self._store_and_service()[0].state
         for active, pinned in active_rollouts(desired):
-            if active.id == rollout.id and active.progress.state in _ACTIONS_BY_STATE:
-                return await self._executor.run(call.tenants, _diff, desired, rollout, pinned)
-        return []
+            if active.id == rollout.id and active.progress.state is not RolloutState.COMPLETE:
+                return await self._executor.run(call.tenants, diff_of, desired, pinned)
+        return await self._executor.run(call.tenants, kept_diff, desired, rollout.id)
 
     async def _find_or_sync(self, call: ApiRequest) -> Rollout:
         with contextlib.suppress(ApiError):
@@ -484,6 +536,8 @@ class RolloutsApi(Endpoints, tag="changes"):
             # The details name a gateway, which tenants may not see.
             tenants = () if details else after.tenants or ()
             owners = ChangeOwners({*tenants}, apps_of_keys(after.keys))
+            if (author := authorship()) is not None:
+                author.rollout = after.id
             await self._audit.record(call, f"rollout.{action}", subject, *snapshots, owners=owners)
         return Reply(self._view(call, after))
 
@@ -497,11 +551,13 @@ class RolloutsApi(Endpoints, tag="changes"):
         call.require_permission()
         return rollout
 
-    def _view(self, call: ApiRequest, rollout: Rollout) -> dict[str, Any]:
+    def _view(
+        self, call: ApiRequest, rollout: Rollout, undone_by: int | None = None
+    ) -> dict[str, Any]:
         """Return a rollout as `RolloutView`. A tenant sees only its own remote gateways."""
         (durable, rollouts), progress = self._store_and_service(), rollout.progress
         tracker, platform = rollouts.tracker, call.can_access(None)
-        reports, (new, old) = tracker.step_reports(rollout), tracker.traffic(rollout)
+        reports, counts = tracker.step_reports(rollout), tracker.counts(rollout)
         has_both_variants = progress.wave and progress.state in _ACTIONS_BY_STATE
         is_finished = not generation_of(durable.state, rollout.id, FIRST_PINNED_PIECE)
         visible_gateways = {
@@ -513,19 +569,23 @@ class RolloutsApi(Endpoints, tag="changes"):
             {
                 "gateway": name,
                 "wave": member.shares.count(0),
-                "callers": progress.share(name),
+                "callers": 0 if undone_by else progress.share(name),
                 "status": member.answer,
                 "error": reports[name].refusal if name in reports else "",
             }
             for name, member in sorted(progress.members.items(), key=lambda m: m[1].shares.count(0))
             if platform or name in visible_gateways
         ]
-        traffic = {
-            "new": {"requests": new.requests, "errors": new.wrong},
-            "old": {"requests": old.requests, "errors": old.wrong},
+        traffic: dict[str, Any] = {
+            name: {"requests": count.requests, "errors": count.wrong}
+            for name, count in counts._asdict().items()
         }
+        if counts.old.requests or not counts.baseline.requests:
+            traffic["baseline"] = None
+        summary = _summary(call, rollout, durable.state, tracker, undone_by)
         return {
-            **_summary(call, rollout, durable.state, tracker),
+            **summary,
+            "plan": _plan(progress, summary["state"]),
             "strategy": rollout.strategy.model_dump(),
             "approved_by": [_shown_actor(call, name) for name in progress.approved_by],
             "leader": tracker.leader(time.monotonic()) if platform and not is_finished else None,
@@ -579,8 +639,31 @@ async def _store_markers_and_revocations(
                 pass
 
 
+def _plan(progress: RolloutProgress, state: RolloutState) -> list[dict[str, str]]:
+    """Return each wave as a `RolloutWave`. `state` is the one that callers are shown."""
+
+    def status(wave: int) -> str:
+        if wave > progress.wave:
+            return "pending"
+        if wave == progress.wave and (progress.has_failed or state is RolloutState.STOPPED):
+            return "failed"
+        if state.is_reverted:
+            return "undone"
+        return "done" if wave < progress.wave or state is RolloutState.COMPLETE else "current"
+
+    def reach(wave: int) -> str:
+        shares = [member.shares[wave] for member in progress.members.values()]
+        return describe_wave([ALL] if wave == progress.waves else shares)
+
+    return [{"reach": reach(wave), "status": status(wave)} for wave in range(1, progress.waves + 1)]
+
+
 def _summary(
-    call: ApiRequest, rollout: Rollout, desired: ConfigState, tracker: ReportTracker
+    call: ApiRequest,
+    rollout: Rollout,
+    desired: ConfigState,
+    tracker: ReportTracker,
+    undone_by: int | None,
 ) -> dict[str, Any]:
     """Return a rollout as `RolloutSummary`."""
     progress = rollout.progress
@@ -592,9 +675,14 @@ def _summary(
             state = RolloutState.RUNNING
         elif progress.keeps_guards:
             state = RolloutState.ROLLING_BACK
-    reason = progress.why if call.can_access(None) else _GATEWAY.sub("a gateway", progress.why)
+    reason = progress.why if call.can_access(None) else progress.public_why
     reason = _ABORTED_BY.sub(lambda actor: _shown_actor(call, actor[0]), reason)
-    if rollout.stored_as and state.is_reverted:
+    if undone_by and state is RolloutState.COMPLETE:
+        state = RolloutState.ROLLED_BACK
+        reason = f"it was completed, and then undone by change {undone_by}"
+    elif undone_by:
+        reason += f"; change {undone_by} has removed its guards"
+    elif rollout.stored_as and state.is_reverted:
         reason += (
             "; its guards now apply to all callers; to remove them, run: "
             f"smartgw rollback {rollout.stored_as} --force"
@@ -603,6 +691,8 @@ def _summary(
     return {
         "id": rollout.id,
         "state": state,
+        "undone_by": undone_by,
+        "has_edit": bool(generation_of(desired, rollout.id, EDIT_PIECE)),
         "wave": progress.wave,
         "waves": progress.waves,
         "generation": rollout.stored_as or progress.generation,
@@ -620,27 +710,6 @@ def _summary(
 def _shown_actor(call: ApiRequest, name: str) -> str:
     """Hide the name of somebody who acted on a rollout from tenants, as it may be an operator's."""
     return name if call.can_access(None) or name == call.service.subject else "another user"
-
-
-def _diff(desired: ConfigState, rollout: Rollout, pinned: Pinned) -> list[dict[str, Any]]:
-    """Return each app, policy and rules document in a rollout's head as a `RolloutDiff`."""
-    after, _ = desired.with_change(pinned.merged_with(desired))
-    return [
-        {"record": path_of(key), "before": _value(desired, key), "after": _value(after, key)}
-        for key in rollout.keys
-        if kind_of(key) in (APPS, RULES, POLICIES)
-    ]
-
-
-def _value(state: ConfigState, key: str) -> Any:
-    """Return an app, a policy or rules as JSON values, or None if it does not exist."""
-    app_id = app_of_rules_key(key)
-    if app_id is not None:
-        return json.loads(get_rules(state, app_id) or b"null")
-    if (policy := state.get(key, Policy)) is not None:
-        return json.loads(policy.content)
-    app = state.record(key)
-    return app_fields(app) if isinstance(app, App) else None
 
 
 def _check_domains(desired: ConfigState, facts: StateChange) -> None:

@@ -1,6 +1,7 @@
 """`smartgw rollouts`: shows rollouts, and starts, promotes or aborts one."""
 
 import argparse
+import json
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -26,6 +27,7 @@ examples:
   smartgw rollouts show r-12 --watch
   smartgw rollouts promote r-12
   smartgw rollouts abort r-12
+  smartgw rollouts export r-12 > edit.json
   smartgw rollouts exclude r-12 eu-1/gw-2
 """
 
@@ -60,6 +62,7 @@ ROLLOUT_OPTIONS: Final = (
 _PATH: Final = "/api/v3/rollouts"
 _ENDED: Final = ("complete", "rolled_back", "stopped")
 _FAILED: Final = ("rolling_back", "rolled_back", "stopped")
+_TRAFFIC_LABELS: Final = {"new": "new rules", "old": "old rules", "baseline": "before"}
 _POLL_SECONDS: Final = 0.3
 _UNREACHABLE_TIMEOUT: Final = 30.0
 """How long to tolerate an unreachable gateway, which may restart during the rollout."""
@@ -180,18 +183,20 @@ def _lines(rollout: Item) -> Iterator[str]:
     approvals = f"{len(approvers)} of {strategy['approvals']} {', '.join(approvers)}"
     pause = strategy["promote_after"] if rollout["state"] == "paused" else None
     required_traffic = f"{strategy['min_requests']:,} requests under the new rules"
+    next_wave = next((wave["reach"] for wave in rollout["plan"] if wave["status"] == "pending"), "")
     facts = {
         "reason": rollout["reason"],
         "changes": _records(rollout, 8),
         "by": ": ".join(filter(None, (rollout["author"], rollout["note"]))),
         "approvals": approvals if approvers or strategy["approvals"] else "",
+        "next wave": next_wave if {"start", "promote"} & {*rollout["actions"]} else "",
         "continues": ""
         if pause is None
         else f"automatically, after {duration(pause)} and {required_traffic}",
         **{
-            f"{variant} rules": f"{count['errors']:,} of {count['requests']:,} requests failed"
-            for variant, count in (rollout["traffic"] or {}).items()
-            if count["requests"]
+            _TRAFFIC_LABELS[name]: f"{count['errors']:,} of {count['requests']:,} requests failed"
+            for name, count in (rollout["traffic"] or {}).items()
+            if count and count["requests"]
         },
     }
     for name, text in facts.items():
@@ -221,8 +226,28 @@ def _lines(rollout: Item) -> Iterator[str]:
         steps += (f"smartgw rollouts exclude {rollout['id']} {name}" for name in silent)
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
-    elif rollout["state"] == "complete":
-        yield from ("", f"To undo it: smartgw rollback {rollout['generation']}")
+    elif rollout["has_edit"]:
+        yield from ("", f"To correct its edit: smartgw rollouts export {rollout['id']} > edit.json")
+    elif rollout["state"] == "complete" and (offer := rollout.get("rollback")):
+        yield from ("", _rollback_advice(rollout["generation"], offer))
+
+
+def _rollback_advice(generation: int, offer: Item) -> str:
+    if not offer["possible"]:
+        return f"It cannot be rolled back: {offer['reason']}"
+    options = " --force" * offer["needs_force"] + " --rollout canary" * offer["needs_rollout"]
+    return f"To undo it: smartgw rollback {generation}{options}"
+
+
+def _export(args: argparse.Namespace) -> int:
+    rollout = connect(args).get(f"{_PATH}/{segment(args.id)}?diff=true")
+    if "edit" not in rollout:
+        raise CommandError(
+            f"rollout {rollout['id']} has no edit; only a rollout that failed or was aborted "
+            "keeps one, up to 42 KB when compressed"
+        )
+    print(json.dumps(rollout["edit"], indent=2))
+    return 0
 
 
 def _records(rollout: Item, limit: int) -> str:
@@ -262,6 +287,11 @@ COMMAND = Command(
             "restore the previous configuration, but keep a rollout's guards",
             *_ROLLOUT,
             argument("--reopen", action="store_true", help="also discard the guards that it added"),
+        ),
+        "export": action(
+            "print the edit of a failed or aborted rollout, for `smartgw apply`",
+            _ROLLOUT[0],
+            run=_export,
         ),
         "exclude": action(
             "continue a rollout without a gateway that is permanently gone",

@@ -4,6 +4,7 @@ Pinned records are stored alongside the active ones until the rollout completes.
 head are compressed, so that the head for a thousand gateways fits in one record.
 """
 
+import re
 import zlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
@@ -20,18 +21,20 @@ from pydantic import (
 from smartgw.base.codec import Base64
 from smartgw.base.permissions import Permissions
 from smartgw.base.persistent_map import PersistentMap
+from smartgw.control.tenants.records import TENANTS, tenant_key
 from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import apps_with_policies, referenced_apps
 from smartgw.features.apps.records import app_of_key, app_of_rules_key
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
-from smartgw.state.kinds import claims_of, decode, encode, key_of
+from smartgw.state.kinds import claims_of, decode, encode, key_of, kind_of
 from smartgw.state.parts import split_content
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
 ABORTED_BY: Final = "aborted by "
 GUARDS_DISCARDED: Final = "its guards are discarded"
 """These clauses are stored in `RolloutProgress.why`, which gateways of every version can read."""
+_GATEWAY: Final = re.compile(r"^\S+/\S+")
 
 
 class RolloutState(StrEnum):
@@ -136,6 +139,11 @@ class RolloutProgress(RolloutValue):
         """Whether a failure preceded the rollback, as opposed to an abort of a healthy rollout."""
         return self.state.is_reverted and not self.why.startswith(ABORTED_BY)
 
+    @property
+    def public_why(self) -> str:
+        """`why` without the name of a gateway, which tenants may not see."""
+        return _GATEWAY.sub("a gateway", self.why)
+
     def with_remark(self, remark: str) -> Self:
         """Add a clause to `why`. The actor stays last, because it is hidden from tenants."""
         failure, separator, actor = self.why.partition(ABORTED_BY)
@@ -157,6 +165,8 @@ HEAD_PIECE: Final = 0
 """Index of the piece that holds the strategy and progress."""
 FIRST_PINNED_PIECE: Final = 1
 """Index of the first piece with pinned records. These pieces are deleted when the rollout ends."""
+EDIT_PIECE: Final = -1
+"""Index of the piece that keeps the edit of a rollout that was rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +191,7 @@ KINDS: Final = (
         listed=lambda _: True,
         versioned=False,
         remote_keys=lambda state, tenants: keys_for(state, tenants),
+        implied=lambda state, change: _edits_of_deleted_tenants(state, change),
     ),
 )
 
@@ -286,6 +297,17 @@ def keys_for(desired: ConfigState, tenants: Collection[str]) -> Iterator[str]:
             yield from map(key_of, stored_pieces(desired, rollout.id))
 
 
+def _edits_of_deleted_tenants(desired: ConfigState, change: StateChange) -> StateChange:
+    """Delete a tenant's kept edits with it, so that the next tenant of that name lacks them."""
+    deleted = {key for key, record in change.items() if record is None and kind_of(key) == TENANTS}
+    return {
+        key: None
+        for rollout in (rollouts_in(desired) if deleted else ())
+        if not deleted.isdisjoint(map(tenant_key, rollout.tenants or ()))
+        and (key := piece_key(rollout.id, EDIT_PIECE)) in desired.records
+    }
+
+
 def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:
     """Return the records that pin a change."""
     lines = (
@@ -310,6 +332,11 @@ def generation_of(desired: ConfigState, rollout_id: str, number: int = HEAD_PIEC
     """Return the generation at which a piece was written, or 0 if it does not exist."""
     stored = desired.stored(piece_key(rollout_id, number))
     return 0 if stored is None else stored.revision + desired.generation_offset
+
+
+def read_head(piece: RolloutPiece) -> Rollout | None:
+    """Return the rollout in a head record, or None if this version cannot read it."""
+    return _head(piece)
 
 
 def rollout_in(desired: ConfigState, rollout_id: str) -> Rollout | None:
@@ -347,7 +374,7 @@ def _ids(keys: PersistentMap[str, None], number: int) -> list[str]:
 @lru_cache(MAX_STORED_ROLLOUTS + MAX_ACTIVE)
 def _head(piece: RolloutPiece) -> Rollout | None:
     try:
-        rollout = Rollout.model_validate_json(_decompress(piece.content))
+        rollout = Rollout.model_validate_json(decompress(piece.content))
     except (ValueError, zlib.error):
         return None
     return rollout if rollout.id == piece.rollout_id else None
@@ -366,14 +393,15 @@ def _pinned(rollout_id: str, pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
 
 def _decode_pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
     try:
-        lines = _decompress(b"".join(piece.content for piece in pieces)).splitlines()
+        lines = decompress(b"".join(piece.content for piece in pieces)).splitlines()
         values = {key.decode(): value for key, value in (line.split(b" ", 1) for line in lines)}
         return Pinned({key: decode(key, value) if value else None for key, value in values.items()})
     except (ValueError, zlib.error):
         return None
 
 
-def _decompress(content: bytes) -> bytes:
+def decompress(content: bytes) -> bytes:
+    """Return the content of pieces. Raises ValueError or zlib.error."""
     inflater = zlib.decompressobj()
     data = inflater.decompress(content, _MAX_BYTES)
     if not inflater.eof:

@@ -4,7 +4,7 @@ Every gateway tracks all reports, so any of them can become the leader without a
 """
 
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.control.health.heartbeat import (
     FORGET_SECONDS,
@@ -21,6 +21,14 @@ _REPORTS_PER_SECOND: Final = 25
 """Combined report rate of all gateways during a rollout. Every gateway verifies every report."""
 _MAX_MISSED_REPORTS: Final = 3
 """Number of missed reports after which a gateway's last report is considered stale."""
+
+
+class RolloutCounts(NamedTuple):
+    """The requests in the current step under each set of rules, and those before the rollout."""
+
+    new: VariantCount
+    old: VariantCount
+    baseline: VariantCount
 
 
 class ReportTracker:
@@ -80,17 +88,22 @@ class ReportTracker:
             if (entry.id, entry.step) == (rollout.id, rollout.progress.step)
         }
 
+    def counts(self, rollout: Rollout) -> RolloutCounts:
+        """Return the request counts of a rollout's current step, across all gateways."""
+        step_reports = self.step_reports(rollout).values()
+        return RolloutCounts(
+            new=total(VariantCount(*entry.new) for entry in step_reports),
+            old=total(VariantCount(*entry.old) for entry in step_reports),
+            baseline=total(VariantCount(*entry.before) for entry in step_reports),
+        )
+
     def traffic(self, rollout: Rollout) -> tuple[VariantCount, VariantCount]:
-        """Return the current step's request counts under the new rules and the old rules.
+        """Return the request counts under the new rules, and the counts to compare them with.
 
         If no request used the old rules, the ten minutes before the rollout serve as the baseline.
         """
-        step_reports = self.step_reports(rollout).values()
-        old = total(VariantCount(*entry.old) for entry in step_reports)
-        before = total(VariantCount(*entry.before) for entry in step_reports)
-        return total(
-            VariantCount(*entry.new) for entry in step_reports
-        ), old if old.requests else before
+        new, old, baseline = self.counts(rollout)
+        return new, old if old.requests else baseline
 
     def feed_events(self, machine: RolloutMachine, rollout: Rollout, now: float) -> None:
         """Feed the events of a rollout's current step to its state machine."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from smartgw.base.permissions import UNRESTRICTED
 from smartgw.base.secrets import SECRETS
 from smartgw.control.context import Context
 from smartgw.control.extensions import RecentTraffic
@@ -27,6 +28,7 @@ from smartgw.control.tenants.records import tenant_in
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.domain_keys import DOMAINS, without_claims
 from smartgw.features.apps.queries import (
+    apps_of_keys,
     changed_apps,
     missing_plugin,
     policy_keys_of,
@@ -36,10 +38,12 @@ from smartgw.features.apps.records import PLATFORM, app_key, rules_key
 from smartgw.features.hosts.former_hosts import keeping_access
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import VariantCount, total
+from smartgw.features.rollouts.edits import edit_piece
 from smartgw.features.rollouts.going_back import guards_to_keep
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import (
+    ABORTED_BY,
     FIRST_PINNED_PIECE,
     HEAD_PIECE,
     ROLLOUTS,
@@ -67,9 +71,11 @@ from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import (
     AUTHORSHIP,
     Authorship,
+    ChangeOwners,
     ChangeRefused,
     Conflict,
     NameTaken,
+    RecordVersions,
     StateStore,
     StateUnavailable,
 )
@@ -84,6 +90,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 _BASELINE_SECONDS: Final = 600.0
+_AUTOMATIC_AUTHOR: Final = "gateway"
 _SUSPECTS_DROPPED: Final = (
     "its Python plugins, 5xx responses or gaps between routes may have caused this, so they are "
     "not kept, even if they were meant as guards"
@@ -289,6 +296,9 @@ async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
         StateUnavailable: The shared state cannot be written.
     """
     stored_as, progress = 0, rollout.progress
+    edit = None
+    if progress.state.is_reverted:
+        edit = await asyncio.to_thread(edit_piece, durable.state, rollout, pinned)
     if rollout.progress.state is RolloutState.COMPLETE:
         try:
             stored_as = await _store(durable, rollout, pinned, gateway)
@@ -308,7 +318,8 @@ async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
 
     def release(desired: ConfigState) -> StateChange:
         pieces = dict.fromkeys(map(key_of, stored_pieces(desired, rollout.id)))
-        return {**pieces, key_of(head): head} if _is_unchanged(desired, rollout) else {}
+        kept = {} if edit is None else {key_of(edit): edit}
+        return {**pieces, **kept, key_of(head): head} if _is_unchanged(desired, rollout) else {}
 
     return bool((await durable.commit(release)).change)
 
@@ -568,10 +579,14 @@ class Rollouts:
         for rollout, _ in in_progress:
             await advance(store, rollout.id, self._feed_events)
         for rollout, pinned in in_progress:
+            before = store.state
             if rollout.progress.state.is_terminal and await finish(
                 store, rollout, pinned, self._name
             ):
-                self._record_end(rollout_in(store.state, rollout.id) or rollout)
+                after = store.state
+                versions = {key: (before.record(key), after.record(key)) for key in pinned.change}
+                changed = {key: (old, new) for key, (old, new) in versions.items() if old != new}
+                self._record_end(rollout_in(after, rollout.id) or rollout, changed)
 
     async def _reauthorize_next(self, store: JetStreamStore) -> None:
         """Reauthorize the least recently checked rollout if the state has changed.
@@ -590,23 +605,31 @@ class Rollouts:
             await reauthorize(store, oldest)
             checked[oldest] = generation
 
-    def _record_end(self, rollout: Rollout) -> None:
-        """Audit a finished rollout. If it stored records, also add it to the change history."""
-        action, settings = f"rollout.{rollout.progress.state}", self._gateway.settings
+    def _record_end(self, rollout: Rollout, records: RecordVersions) -> None:
+        """Audit a finished rollout, and add it to the change history."""
+        progress, settings = rollout.progress, self._gateway.settings
+        action = f"rollout.{progress.state}"
         self._audit(action, _audit_entry(rollout))
-        if rollout.stored_as:
-            change = ReportedChange(
-                gateway=settings.gateway,
-                cluster=settings.cluster,
-                time=time.time(),
-                request_id=rollout.request_id[:256],
-                author=rollout.author,
-                action=action,
-                subject=f"{rollout.id}: {summarize_names(map(describe_key, rollout.keys))}"[:1000],
-                generation=rollout.stored_as,
-                note=rollout.note,
-            )
-            self._gateway.changes.record(change)
+        is_automatic = progress.has_failed and ABORTED_BY not in progress.why
+        if not (rollout.stored_as or is_automatic):
+            return  # the history already has its abort
+        failure = progress.public_why if rollout.tenants else progress.why
+        change = ReportedChange(
+            gateway=settings.gateway,
+            cluster=settings.cluster,
+            time=time.time(),
+            request_id=rollout.request_id[:256],
+            author=_AUTOMATIC_AUTHOR if is_automatic else rollout.author,
+            action=action,
+            subject=f"{rollout.id}: {summarize_names(map(describe_key, rollout.keys))}"[:1000],
+            after={"failure": failure[:500]} if is_automatic else None,
+            generation=rollout.stored_as or None,
+            note=rollout.note,
+            rollout=rollout.id,
+        )
+        owners = ChangeOwners({*(rollout.tenants or ())}, apps_of_keys((*rollout.keys, *records)))
+        author = UNRESTRICTED if is_automatic else rollout.permissions
+        self._gateway.changes.record(change.with_owners(owners, author), records)
 
     def _is_member(self, name: str) -> bool:
         cluster, _, gateway = name.partition("/")

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from itertools import product
+from itertools import product, starmap
 from typing import Final
 
 from smartgw.base.secrets import Secret
@@ -32,6 +32,7 @@ from smartgw.features.apps.records import (
     app_of_rules_key,
 )
 from smartgw.features.rollouts.records import (
+    EDIT_PIECE,
     FIRST_PINNED_PIECE,
     HEAD_PIECE,
     MAX_ACTIVE,
@@ -170,7 +171,7 @@ def initial_records(desired: ConfigState, rollout: Rollout, change: StateChange)
         if stored.id not in others
     ]
     return {
-        **dict.fromkeys(piece_key(rollout_id, HEAD_PIECE) for rollout_id in oldest),
+        **dict.fromkeys(starmap(piece_key, product(oldest, (EDIT_PIECE, HEAD_PIECE)))),
         **{key_of(piece): piece for piece in (*pieces_of(rollout.id, change), rollout.piece())},
     }
 

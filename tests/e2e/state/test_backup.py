@@ -261,7 +261,7 @@ def test_restoring_older_backup_needs_force(
     assert site.run("backup", "restore", "--force", file) == 0
     wait_until(lambda: site.data() == data, description=site.data)
     site.wait_writable()
-    assert site.gateway.internal("/api/v3/changes")[0] == 200
+    wait_until(lambda: site.call("/api/v3/changes?app=mistake&match=restored")["found"] == 1)
 
 
 def test_a_restore_without_the_encryption_key_is_refused(

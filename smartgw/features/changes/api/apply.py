@@ -47,6 +47,7 @@ from smartgw.features.apps.records import (
     rules_key,
     tenant_of_policy_key,
 )
+from smartgw.features.apps.splits import HealthyHosts
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import (
     AppliedChange,
@@ -85,6 +86,7 @@ from smartgw.features.changes.managers import (
     is_inventory,
     is_live,
 )
+from smartgw.features.changes.summaries import describe_effect
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key
 from smartgw.features.domains.feature import DomainsFeature
@@ -471,6 +473,25 @@ class ApplyApi(Endpoints, tag="changes"):
         Creates a new change that restores the previous value of each record. If any record has been
         modified since, the request fails with 409 `changed_since` unless `force` is set.
         """
+        outcome = await self._roll_back(call, body)
+        reply = await self._respond(
+            call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
+        )
+        if body.dry_run and (author := authorship()) is not None:
+            reply.body["effect"] = describe_effect(author.records, call.tenants)
+        return reply
+
+    async def rehearse_rollback(self, call: ApiRequest, generation: int, *, force: bool) -> None:
+        """Check a rollback, and leave its records and effects with the current `Authorship`.
+
+        Raises ApiError, ChangeRefused or StateUnavailable.
+        """
+        body = RollbackWrite(generation=generation, force=force, dry_run=True)
+        await self._roll_back(call, body, is_rehearsal=True)
+
+    async def _roll_back(
+        self, call: ApiRequest, body: RollbackWrite, *, is_rehearsal: bool = False
+    ) -> _Outcome:
         try:
             past = await past_change(store_of(self._gateway), body.generation)
             if past and not await can_access_past_change(
@@ -514,11 +535,15 @@ class ApplyApi(Endpoints, tag="changes"):
             warn = call.can_access(None) and may_have_changed_zones(past, inventories)
             return _ChangePlan(document, assignments, advice=[_ZONES_NOT_RESTORED] if warn else [])
 
-        outcome = await self._commit(
-            call, body, resolve, dry_run=body.dry_run, undone_at=document.undone_at
-        )
-        return await self._respond(
-            call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
+        if (author := authorship()) is not None:
+            author.undoes = body.generation
+        return await self._commit(
+            call,
+            body,
+            resolve,
+            dry_run=body.dry_run,
+            undone_at=document.undone_at,
+            is_rehearsal=is_rehearsal,
         )
 
     async def _restorable_grants(
@@ -560,6 +585,7 @@ class ApplyApi(Endpoints, tag="changes"):
         *,
         dry_run: bool,
         undone_at: float = 0.0,
+        is_rehearsal: bool = False,
     ) -> _Outcome:
         """Store the change that `resolve` returns for the current state. Raises ApiError."""
         durable = store_of(self._gateway)
@@ -594,9 +620,11 @@ class ApplyApi(Endpoints, tag="changes"):
             author.assigns_managers = True
         try:
             with keeping_access(keeps_access, undone_at):
-                if body.rollout is None:
+                rollout = None
+                if is_rehearsal:
+                    committed = await durable.rehearse(plan)
+                elif body.rollout is None:
                     committed = await durable.commit(plan, dry_run=dry_run)
-                    rollout = None
                 else:
                     committed, rollout = await self._rollouts.open(
                         call, plan, body.rollout, body.note, dry_run=dry_run
@@ -646,7 +674,9 @@ class ApplyApi(Endpoints, tag="changes"):
             await self._audit_managers(call, outcome)
         if zones.changed and not dry_run:
             advice.append(_ZONES_NOT_RESTORED)
-        advice += await self._executor.run(call.tenants, self._advice, document)
+        healthy_hosts = self._gateway.extensions.healthy_hosts
+        hosts = {app_id: healthy_hosts(app_id) for app_id in document.rules}
+        advice += await self._executor.run(call.tenants, self._advice, document, hosts)
         if rollout is not None:
             advice += self._rollouts.immediate_warnings(committed)
             if rollout["waves"] == 1 and rollout["strategy"]["strategy"] != "immediate":
@@ -655,6 +685,11 @@ class ApplyApi(Endpoints, tag="changes"):
                     "before it completes; add a wave with fewer gateways or callers"
                 )
         changed += zones.changed
+        rollout_fields: dict[str, Any] = {}
+        if rollout is not None and dry_run:
+            rollout_fields["waves"] = [wave["reach"] for wave in rollout["plan"]]
+        elif rollout is not None:
+            rollout_fields["rollout"] = rollout
         etags = _etags(document, committed, store_of(self._gateway).state)
         return Reply(
             {
@@ -670,7 +705,7 @@ class ApplyApi(Endpoints, tag="changes"):
                 "warnings": [],  # filled in as for every other write
                 **({"etags": etags} if document.expected and not dry_run else {}),
                 "dry_run": dry_run,
-                **({} if rollout is None else {"rollout": rollout}),
+                **rollout_fields,
             }
         )
 
@@ -701,11 +736,13 @@ class ApplyApi(Endpoints, tag="changes"):
                 )
         return advice
 
-    def _advice(self, document: ChangeDocument) -> list[str]:
+    def _advice(self, document: ChangeDocument, hosts: Mapping[str, HealthyHosts]) -> list[str]:
         return [
             f"{path_of(rules_key(app_id))}: {advice['message']}"
             for app_id, rules in document.rules.items()
-            for advice in advice_for(app_id, rules, self._gateway.settings.plugins.dir)
+            for advice in advice_for(
+                app_id, rules, self._gateway.settings.plugins.dir, hosts[app_id]
+            )
         ]
 
 

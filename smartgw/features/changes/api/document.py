@@ -206,6 +206,16 @@ class AppliedChange(Model):
         examples=[[]], description="Warnings about valid settings that may be unintended."
     )
     warnings: list[WriteWarning] = Field(description="What the change destroys or exposes.")
+    effect: str | None = Field(
+        default=None,
+        examples=["Resume app shop"],
+        description="What a rollback would do, in words. Only its dry run has this field.",
+    )
+    waves: list[str] | None = Field(
+        default=None,
+        examples=[["10% of the callers at 1 of 2 gateways", "all callers"]],
+        description="Who would get the change in each wave. Only in the dry run of a rollout.",
+    )
     etags: dict[str, str] | None = Field(
         default=None,
         examples=[{"apps/shop": "6-18f0a1b2c4e"}],

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Any
+from typing import Any, Final
 
 from pydantic import Field
 
@@ -16,10 +16,19 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.responses import ApiError, rfc3339
+from smartgw.control.api.responses import ApiError, rfc3339, unavailable
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
-from smartgw.features.changes.history import MAX_CHANGES, ChangeLog
+from smartgw.features.apps.queries import policy_keys_of
+from smartgw.features.changes.api.rollback_offers import RollbackOffers, refused
+from smartgw.features.changes.history import MAX_CHANGES, ChangeStatus
+from smartgw.features.changes.stored_history import StoredHistory
+from smartgw.features.rollouts.outcomes import RollbackOffer
+
+_LIST_CHECK_SECONDS: Final = 2.0
+_SINGLE_CHECK_SECONDS: Final = 8.0
+"""How long a request spends on finding out what can be rolled back."""
+_ROLLOUT_ENDS: Final = ("rollout.complete", "rollout.rolled_back")
 
 
 class ChangesQuery(models.Model):
@@ -31,9 +40,13 @@ class ChangesQuery(models.Model):
     app: str | None = Field(
         default=None,
         max_length=256,
-        description="Return only changes to this app or its rules, domains, keys and certificates.",
+        description="Return only changes to this app or its rules, policies, domains, keys and "
+        "certificates.",
     )
     tenant: models.Id | None = Field(default=None, description="Return only this tenant's changes.")
+    rollback: bool = Field(
+        default=False, description="Also check whether each change can be rolled back."
+    )
     limit: models.PageSize = models.DEFAULT_PAGE
     cursor: str = Field(
         default="",
@@ -47,6 +60,17 @@ class ChangeSummary(models.Model):
 
     request_id: str = Field(examples=["4be1c0a8d2f3e596-2a"])
     time: models.Time
+    summary: str = Field(examples=["Suspended app shop"], description="What changed, in words.")
+    status: ChangeStatus = Field(
+        examples=["applied"], description="Each step of a rollout has the status of that rollout."
+    )
+    undone_by: int | None = Field(
+        examples=[None], description="The generation of the rollback that has undone the change."
+    )
+    rollout: str | None = Field(examples=[None], description="The rollout that it is a step of.")
+    rollback: RollbackOffer | None = Field(
+        description="Null if it was not requested, or could not be checked within two seconds."
+    )
     action: str = Field(examples=["app.replace"])
     subject: str = Field(examples=["shop"], description="The IDs of the changed resources.")
     author: str = Field(examples=["deploy"])
@@ -66,6 +90,10 @@ class ChangeList(models.Model):
     changes: list[ChangeSummary]
     next_cursor: models.NextCursor
     found: int = Field(examples=[1], description="The total number of matching changes.")
+    complete: bool = Field(
+        examples=[True],
+        description="False until this gateway has read the stored history, which requires NATS.",
+    )
 
 
 class ChangeDetail(ChangeSummary):
@@ -86,11 +114,23 @@ class ChangeDetailList(models.Model):
 
 
 class ChangesApi(Endpoints, tag="gateway"):
-    """The history of changes."""
+    """The history of changes. It also provides `ChangeOutcomes` for rollouts."""
 
-    def __init__(self, gateway: Context, history: ChangeLog) -> None:
+    def __init__(self, gateway: Context, history: StoredHistory, offers: RollbackOffers) -> None:
         self._gateway = gateway
         self._history = history
+        self._offers = offers
+
+    async def load(self) -> None:
+        await self._history.load()
+
+    def undone(self) -> dict[int, int]:
+        return self._history.log.outcomes().undone
+
+    async def offer(self, call: ApiRequest, generation: int) -> RollbackOffer | None:
+        if undone_by := self.undone().get(generation):
+            return _already_undone(undone_by)
+        return (await self._offers.check(call, [generation], _SINGLE_CHECK_SECONDS)).get(generation)
 
     @endpoint(
         "GET",
@@ -101,47 +141,83 @@ class ChangesApi(Endpoints, tag="gateway"):
     async def list_changes(self, call: ApiRequest, query: ChangesQuery) -> Reply:
         """List recent changes.
 
-        Covers the last 1,000 changes across all gateways. Changes made before this gateway started
-        are read from the NATS bucket's history. Tenants see only changes to their own resources.
-        Changes by the platform show `operator` as the author.
+        Covers the last 1,000 changes across all gateways. Tenants see only changes to their own
+        resources. Changes by the platform show `operator` as the author.
         """
         call.require_permission()
-        await self._history.load(self._gateway.store)
-        changes, total = self._history.find(
+        await self._history.load()
+        changes, total = self._history.log.find(
             query.match,
             MAX_CHANGES,
             permissions=call.service.permissions,
             app_id=query.app,
+            policies=policy_keys_of(self._gateway.state, query.app) if query.app else (),
             tenant=query.tenant,
         )
         page, next_cursor = page_after(changes, query.cursor, query.limit)
-        summaries = [_change_summary(call, change) for change in page]
-        return Reply({"changes": summaries, "next_cursor": next_cursor, "found": total})
+        rows = await self._rows(call, page, _LIST_CHECK_SECONDS if query.rollback else 0)
+        return Reply(
+            {
+                "changes": rows,
+                "next_cursor": next_cursor,
+                "found": total,
+                "complete": self._history.is_complete,
+            }
+        )
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ChangeDetailList, scope=OperationScope.TENANTS)
     async def read_change(self, call: ApiRequest) -> Reply:
         """Get the changes made by a request.
 
-        Returns the values before and after each change. Only recent changes are held in memory; the
-        audit log is the permanent record.
+        Returns the values before and after each change, and whether it can be rolled back. The
+        history has only recent changes; the audit log is the permanent record.
         """
         call.require_permission()
-        await self._history.load(self._gateway.store)
+        await self._history.load()
         request_id = call.path["request_id"]
-        changes = self._history.for_request(request_id, permissions=call.service.permissions)
+        changes = self._history.log.for_request(request_id, permissions=call.service.permissions)
+        if not changes and not self._history.is_complete and self._gateway.store is not None:
+            raise unavailable("this gateway has not read the stored history yet; try again")
         if not changes:
             message = f"no recent change has the request ID {request_id}; see the audit log"
             raise ApiError(404, "unknown_change", message, parameter="request_id")
+        rows = await self._rows(call, changes, _SINGLE_CHECK_SECONDS)
         full = [
-            {
-                **_change_summary(call, change),
-                "before": change.before,
-                "after": change.after,
-                "truncated": change.cut,
-            }
-            for change in changes
+            {**row, "before": change.before, "after": change.after, "truncated": change.cut}
+            for row, change in zip(rows, changes, strict=True)
         ]
         return Reply({"changes": full})
+
+    async def _rows(
+        self, call: ApiRequest, changes: Sequence[ReportedChange], check_seconds: float
+    ) -> list[dict[str, Any]]:
+        """Return each change as a `ChangeSummary`. Rollbacks are checked for `check_seconds`."""
+        outcomes = self._history.log.outcomes()
+        offers: list[RollbackOffer | None] = [None] * len(changes)
+        if check_seconds:
+            offers = [_known_refusal(change, outcomes.undone) for change in changes]
+            unchecked = [index for index, offer in enumerate(offers) if offer is None]
+            generations = [changes[index].generation or 0 for index in unchecked]
+            checked = await self._offers.check(call, generations, check_seconds)
+            for index, generation in zip(unchecked, generations, strict=True):
+                offers[index] = checked.get(generation)
+        return [
+            _change_summary(call, change, *outcomes.of(change, self._gateway.state), offer)
+            for change, offer in zip(changes, offers, strict=True)
+        ]
+
+
+def _already_undone(undone_by: int) -> RollbackOffer:
+    return refused(f"change {undone_by} has already undone it")
+
+
+def _known_refusal(change: ReportedChange, undone: dict[int, int]) -> RollbackOffer | None:
+    """Return why a change cannot be rolled back, if that follows from the history alone."""
+    if change.rollout and change.action not in _ROLLOUT_ENDS:
+        return refused("a rollout can be aborted, and rolled back once it is complete")
+    if change.generation is None:
+        return refused("it changed nothing that a rollback can restore")
+    return _already_undone(undone[change.generation]) if change.generation in undone else None
 
 
 def page_after(
@@ -163,10 +239,21 @@ def page_after(
     return [by_position[at] for at in positions[:limit]], next_cursor
 
 
-def _change_summary(call: ApiRequest, change: ReportedChange) -> dict[str, Any]:
+def _change_summary(
+    call: ApiRequest,
+    change: ReportedChange,
+    status: ChangeStatus,
+    undone_by: int | None,
+    offer: RollbackOffer | None,
+) -> dict[str, Any]:
     return {
         "request_id": change.request_id,
         "time": rfc3339(change.time),
+        "summary": change.summary,
+        "status": status,
+        "undone_by": undone_by,
+        "rollout": change.rollout or None,
+        "rollback": None if offer is None else offer.model_dump(),
         "action": change.action,
         "subject": change.subject,
         "author": change.author,

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import GATEWAY_OPTIONS, connect, response_body
 from smartgw.client.errors import CommandError
-from smartgw.client.output import listing, print_result
+from smartgw.client.output import listing, print_lines, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.changes.cli.files import (
@@ -77,8 +77,9 @@ def _diff(args: argparse.Namespace) -> int:
 
 
 CHANGES_EXAMPLES = """\
-The history covers the last 1,000 changes across all gateways, newest first. Times are in UTC. The
-audit log contains the records before and after each change.
+The history covers the last 1,000 changes across all gateways, newest first. Times are in UTC.
+ROLLBACK says whether you can undo a change with `smartgw rollback GENERATION`. The audit log
+contains the records before and after each change.
 
 examples:
   smartgw history
@@ -89,22 +90,33 @@ examples:
 def _changes(args: argparse.Namespace) -> int:
     if not 1 <= args.limit <= 1000:
         args.usage_error("--limit must be between 1 and 1000")
-    query = urlencode({"match": args.match, "limit": args.limit})
+    query = urlencode({"match": args.match, "limit": args.limit, "rollback": "true"})
     result = connect(args).get(f"/api/v3/changes?{query}")
     rows = [
         (
             str(change.get("generation") or "-"),
             change["time"][:19],
             change["author"],
-            f"{change['action']} {change['subject']}"
-            + (f" ({change['note']})" if change.get("note") else ""),
+            change["status"].replace("_", " "),
+            _rollback_text(change["rollback"]),
+            change["summary"] + (f" ({change['note']})" if change["note"] else ""),
         )
         for change in result["changes"]
     ]
-    lines = [*listing(("GENERATION", "TIME", "AUTHOR", "WHAT"), rows, "no changes")]
+    headings = ("GENERATION", "TIME", "AUTHOR", "STATUS", "ROLLBACK", "WHAT")
+    lines = [*listing(headings, rows, "no changes")] if rows or result["complete"] else []
+    if not result["complete"]:
+        lines.append("earlier changes are not known, because this gateway has not read them yet")
     if earlier := result["found"] - len(rows):
         lines.append(f"and {earlier} earlier; use --limit {result['found']} to show all")
     return print_result(args, result, lines)
+
+
+def _rollback_text(offer: Mapping[str, Any] | None) -> str:
+    if offer is None:
+        return "unknown"
+    options = ["--force"] * offer["needs_force"] + ["--rollout"] * offer["needs_rollout"]
+    return (" ".join(options) or "yes") if offer["possible"] else "no"
 
 
 ROLLBACK_EXAMPLES = """\
@@ -139,7 +151,10 @@ def _rollback(args: argparse.Namespace) -> int:
         raise CommandError(f"{response.error}; preview the result with --force --dry-run")
     if response.detail("reason") == "unknown_change":
         raise CommandError(f"{response.error}; to list recent changes, run: smartgw history")
-    return _report(args, response_body(response))
+    result = response_body(response)
+    if result.get("effect") and not args.json:
+        print_lines([f"The rollback would do this: {result['effect']}."])
+    return _report(args, result)
 
 
 APPLY = Command(

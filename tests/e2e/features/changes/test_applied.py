@@ -98,7 +98,9 @@ def test_documented_commands_work(gateway_pair: list[Gateway], run: Run) -> None
     assert (code, text) == (0, printed.replace("42", generation))
     assert run(f"{diff} --exit-code") == (0, "nothing to change: 3 records up to date\n")
     assert len(re.findall(rf"ready +{generation} ", run(gateways)[1])) == 2
-    assert re.search(rf"^{generation} .*\s+change.apply", run(changes)[1], re.MULTILINE)
+    assert re.search(
+        rf"^{generation} .* applied +yes +Created app s", run(changes)[1], re.MULTILINE
+    )
     assert run(rollback.replace("42", generation))[0] == 0
     assert fetch_text(gateway_pair[1], "store") == "404"
     assert run(f"{diff} --exit-code")[0] == 1

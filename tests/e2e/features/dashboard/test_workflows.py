@@ -290,7 +290,7 @@ async def test_rollback_shows_its_effect_and_never_forces_silently(app: App, use
     change("third")
     async with app.open(user, "changes") as dashboard:
         await assert_accessible(dashboard)
-        await dashboard.click("Applied change", within="use third")
+        await dashboard.click(f"Changed the rules of app {app.id} (plugins)", within="use third")
         await dashboard.wait_text('"third"', ".diff-added")
         await dashboard.wait_text('"second"', ".diff-removed")
         await assert_accessible(dashboard)

@@ -210,9 +210,10 @@ def test_changes_are_the_tenants_own_even_after_a_restart(world: World) -> None:
     wait_until(lambda: later.internal(f"/api/v3/changes/{request_id}")[0] == 200)
     _, body = later.internal("/api/v3/changes?limit=1000")
     assert HIDDEN in body.decode()
+    expected = listed()
     first, world.platform.gateway = world.platform.gateway, later
     try:
-        wait_until(lambda: {("write", "anna"), ("write", "operator")} <= listed())
+        wait_until(lambda: listed() == expected)
         assert HIDDEN not in str(world.get("changes?limit=1000"))
     finally:
         world.platform.gateway = first

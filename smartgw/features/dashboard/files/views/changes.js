@@ -3,7 +3,7 @@ import { ApiError, get, path, send } from "../core/api.js";
 import { href } from "../core/router.js";
 import { diff } from "../ui/diff.js";
 import {
-  button,
+  badge,
   card,
   details,
   emptyState,
@@ -15,19 +15,15 @@ import {
   table,
   time,
 } from "../ui/index.js";
-import { actionName } from "./shared/common.js";
-import { confirmRollback } from "./shared/rollback.js";
+import { rollbackButton, rollbackNote } from "./shared/rollback.js";
 
-/** The number of changes that a gateway remembers. */
-const MAX_CHANGES = 1000;
-const REVERSIBLE_ACTION =
-  /^((app|rules|plugins|enrollment|domain|tenant)\.(create|put|replace|delete)|change\.(apply|rollback))$/;
-/** These describe changes that were made before the gateway started, to records of any kind. */
-const GENERIC_ACTIONS = ["write", "delete"];
-const REVERSIBLE_SUBJECT =
-  /^(app|rules of app|domain|tenant|enrollment(?! token )|the platform's) /;
-/** `smartgw init` and `join` write these records, which cannot be rolled back. */
-const MACHINE_SUBJECT = /^machines\./;
+/** @type {Record<string, ["ok" | "warning" | "info" | "neutral", string]>} */
+const STATUSES = {
+  applied: ["ok", "Applied"],
+  in_progress: ["info", "In progress"],
+  aborted: ["warning", "Aborted"],
+  undone: ["neutral", "Undone"],
+};
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -46,20 +42,16 @@ export default {
 
 /** @param {import("../core/router.js").Route} route */
 async function loadList(route) {
-  const { match, offset, limit } = listQuery(route);
-  const start = Number(offset ?? 0);
-  const query = { app: route.params.app, match, limit: Math.min(MAX_CHANGES, start + limit) };
-  const { changes, found } = await get("changes", query);
-  return { rows: changes.slice(start), found };
+  const { match, cursor, limit } = listQuery(route);
+  return get("changes", { app: route.params.app, match, cursor, limit, rollback: "true" });
 }
 
 /** @param {string} requestId */
 async function loadChange(requestId) {
   const { changes } = await get(path`changes/${requestId}`);
-  const reversible = changes.find(
-    (/** @type {any} */ item) => isReversible(item) && hasDigests(item),
-  );
-  return { changes, documents: reversible ? await rulesDocuments(reversible.generation) : [] };
+  const { generation } = changes.at(-1);
+  const needsDocuments = generation !== null && changes.some(hasDigests);
+  return { changes, documents: needsDocuments ? await rulesDocuments(generation) : [] };
 }
 
 /**
@@ -83,21 +75,14 @@ async function rulesDocuments(generation) {
   }
 }
 
-/** @param {any} change */
-function isReversible({ action, generation, subject }) {
-  if (generation === null) return false;
-  if (GENERIC_ACTIONS.includes(action)) return REVERSIBLE_SUBJECT.test(subject);
-  if (action === "change.apply") return !MACHINE_SUBJECT.test(subject);
-  return REVERSIBLE_ACTION.test(action);
-}
-
 /**
  * Returns the values before and after a change, for each record.
  * @param {any} change
  * @returns {{record: string, before: any, after: any}[]}
  */
 function recordsOf({ action, subject, before, after, truncated }) {
-  if (truncated) return [];
+  // The end of a rollout has no values of its own.
+  if (truncated || action === "rollout.rolled_back") return [];
   const hasManyRecords = action.startsWith("change.") || action === "rollout.create";
   if (!hasManyRecords) return [{ record: subject, before, after }];
   return Object.keys(before ?? {}).map((record) => ({
@@ -117,49 +102,49 @@ function hasDigests(change) {
   return change.truncated || recordsOf(change).some(isDigest);
 }
 
-/** @param {{rows: any[], found: number}} data */
-function changeTable({ rows, found }) {
+/** @param {{changes: any[], found: number, next_cursor: string | null, complete: boolean}} data */
+function changeTable({ changes, found, next_cursor: nextCursor, complete }) {
+  const unknown = notice(
+    "warning",
+    "Earlier changes are not known, because this gateway has not read the stored history yet.",
+  );
+  if (!complete && changes.length === 0) return unknown;
   const empty = emptyState({
     icon: "clock-history",
     title: "No changes yet",
     text: "Changes made in the dashboard, with the CLI or through the API appear here, and you can roll them back.",
   });
-  return table({
+  const list = table({
     label: "Changes",
-    rows,
+    rows: changes,
     found,
+    nextCursor,
     empty,
     key: (row) => `${row.request_id} ${row.action} ${row.subject} ${row.generation}`,
     search: "Search changes",
     columns: [
       { title: "Change", cell: changeLink },
-      { title: "Subject", cell: (row) => row.subject },
+      { title: "Status", cell: statusBadge },
       { title: "Author", cell: (row) => row.author },
       { title: "Time", cell: (row) => time(row.time) },
       { title: "Generation", numeric: true, cell: (row) => row.generation ?? "" },
-      { title: "Actions", actions: true, cell: (row) => rollbackButton(row, true) },
+      { title: "Actions", actions: true, cell: (row) => rollbackButton(row, { small: true }) },
     ],
   });
+  return html`<div class="stack">${complete ? nothing : unknown}${list}</div>`;
 }
 
 /** @param {any} change */
-function changeLink({ request_id: id, action, note }) {
-  return html`<a href=${href("changes", id)}>${actionName(action)}</a>
+function changeLink({ request_id: id, summary, note }) {
+  return html`<a href=${href("changes", id)}>${summary}</a>
     ${note ? html`<div class="cell-note">${note}</div>` : nothing}`;
 }
 
-/**
- * @param {any} change
- * @param {boolean} small
- */
-function rollbackButton(change, small) {
-  if (!isReversible(change)) return nothing;
-  return button({
-    label: "Roll back",
-    small,
-    right: "write",
-    onClick: () => confirmRollback(change.generation),
-  });
+/** @param {any} change */
+function statusBadge({ status, undone_by: undoneBy }) {
+  const [tone, label] = STATUSES[status] ?? ["neutral", status];
+  return html`${badge(tone, label)}
+    ${undoneBy ? html`<div class="cell-note">by change ${undoneBy}</div>` : nothing}`;
 }
 
 /** @param {{changes: any[], documents: any[]}} data */
@@ -167,6 +152,12 @@ function changePage({ changes, documents }) {
   const last = changes.at(-1);
   /** @type {[string, any][]} */
   const facts = [
+    ["Status", statusBadge(last)],
+    ["Roll back", rollbackNote(last)],
+    [
+      "Rollout",
+      last.rollout && html`<a href=${href("rollouts", last.rollout)}>${last.rollout}</a>`,
+    ],
     ["Author", last.author],
     ["Time", time(last.time)],
     ["Note", last.note],
@@ -175,11 +166,7 @@ function changePage({ changes, documents }) {
     ["Request ID", html`<code>${last.request_id}</code>`],
   ];
   return page(
-    {
-      title: actionName(last.action),
-      subtitle: last.subject,
-      actions: rollbackButton(last, false),
-    },
+    { title: "Change", subtitle: last.summary, actions: rollbackButton(last) },
     html`
       ${card({ title: "Summary" }, details(facts.filter(([, value]) => value)))}
       ${card({ title: "What changed" }, differences(changes, documents))}
@@ -199,7 +186,7 @@ function differences(changes, documents) {
     ? [...recorded.filter((item) => !isDigest(item)), ...documents]
     : recorded;
   if (records.length === 0) {
-    return html`<p class="text-body-secondary mb-0">This gateway has no values for this change. See the audit log.</p>`;
+    return html`<p class="text-body-secondary mb-0">The history has only the summary of this change. The audit log has its values.</p>`;
   }
   const digestNote =
     "Rules can contain secrets, so the history records only their digest. The full diff is available while the change can be rolled back on its own.";

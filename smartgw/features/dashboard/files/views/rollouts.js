@@ -7,6 +7,7 @@ import {
   badge,
   button,
   card,
+  cli,
   command,
   details,
   dialog,
@@ -22,8 +23,9 @@ import {
   table,
   time,
 } from "../ui/index.js";
+import { editAgain } from "./rules/editor.js";
 import "./shared/common.js";
-import { confirmRollback } from "./shared/rollback.js";
+import { rollbackButton, rollbackNote } from "./shared/rollback.js";
 
 /** @typedef {"ok" | "warning" | "critical" | "info" | "neutral"} Tone */
 
@@ -47,18 +49,25 @@ const GATEWAY_STATES = {
   silent: ["critical", "Not reporting"],
 };
 
-/** @type {Record<string, {label: string, effect: string}>} */
+/** @type {Record<string, string>} The note under the current wave, by the rollout's state. */
+const WAVE_NOTES = {
+  running: "Waiting for the gateways to confirm.",
+  paused: "Serving traffic. Compare the errors, then promote or abort.",
+  stopped: "Fix the cause and retry, or abort.",
+  rolling_back: "This wave failed.",
+  rolled_back: "This wave failed.",
+};
+
+/** @type {Record<string, {label: string, effect?: string}>} */
 const ACTIONS = {
   approve: { label: "Approve", effect: "Your approval is recorded with the change." },
-  start: { label: "Start", effect: "The gateways and callers of the first wave get the change." },
-  promote: {
-    label: "Promote",
-    effect: "The gateways and callers of the next wave get the change.",
-  },
+  start: { label: "Start" },
+  promote: { label: "Promote" },
   retry: { label: "Retry", effect: "The change is sent again to the gateways that failed." },
   abort: {
     label: "Abort",
-    effect: "All gateways return to the previous configuration. New guards stay, for all callers.",
+    effect:
+      "All gateways return to the previous configuration. New guards stay, for all callers. You can correct the edit and try again.",
   },
 };
 
@@ -151,7 +160,7 @@ function rolloutPage(rollout, route) {
     { title: `Rollout ${rollout.id}`, subtitle: rollout.note, actions: actionButtons(rollout) },
     html`
       ${rollout.reason ? notice(rollout.state === "paused" ? "info" : "warning", sentence(rollout.reason)) : nothing}
-      ${rollout.traffic ? stats([variantStat("new", rollout.traffic.new), variantStat("old", rollout.traffic.old)]) : nothing}
+      ${rollout.traffic ? trafficStats(rollout.traffic) : nothing}
       <div class="two-columns">
         ${card({ title: "Summary" }, summary(rollout))}
         ${card({ title: "Progress" }, progress(rollout))}
@@ -162,26 +171,61 @@ function rolloutPage(rollout, route) {
   );
 }
 
-/** @param {{diff: any[], record_count: number}} rollout */
-function diffCard({ diff: records, record_count: total }) {
-  if (!records.length) return nothing;
+/** @param {{id: string, state: string, has_edit: boolean, diff: any[], record_count: number}} rollout */
+function diffCard({ id, state, has_edit: hasEdit, diff: records, record_count: total }) {
+  if (!records.length || state === "complete") return nothing;
   const omitted = total - records.length;
   const subtitle = omitted ? `${plural(omitted, "more record")} not shown here.` : "";
   const diffList = records.map(({ record, before, after }) => diff(before, after, record));
-  return card({ title: "What changes", subtitle }, html`<div class="stack">${diffList}</div>`);
+  if (!hasEdit)
+    return card({ title: "What changes", subtitle }, html`<div class="stack">${diffList}</div>`);
+  return card(
+    { title: "The edit that was rolled back", subtitle },
+    html`<div class="stack">
+      ${diffList}
+      <div class="d-flex flex-wrap gap-2">${records.map(editButton)}</div>
+      ${cli(command("rollouts", "export", id))}
+    </div>`,
+  );
+}
+
+/** @param {{record: string, after: any}} change */
+function editButton({ record, after }) {
+  const [kind, app] = record.split("/");
+  if (kind !== "rules" || after === null) return nothing;
+  return button({
+    label: "Edit and try again",
+    ariaLabel: `Edit and try again: rules of ${app}`,
+    icon: "pencil",
+    kind: "primary",
+    right: "write",
+    onClick: () => editAgain(app, after),
+  });
+}
+
+/** @param {any} traffic */
+function trafficStats(traffic) {
+  const figures = [
+    errorStat("Errors with new rules", traffic.new, "in this wave"),
+    errorStat("Errors with old rules", traffic.old, "in this wave"),
+  ];
+  if (traffic.baseline)
+    figures.push(errorStat("Errors before", traffic.baseline, "in the ten minutes before"));
+  return stats(figures);
 }
 
 /**
- * @param {string} name
+ * @param {string} label
  * @param {{requests: number, errors: number}} traffic
+ * @param {string} period
  */
-function variantStat(name, { requests, errors }) {
+function errorStat(label, { requests, errors }, period) {
   return stat({
-    label: `Errors with ${name} rules`,
+    label,
     value: requests ? percent(errors / requests) : "–",
     hint: requests
-      ? `${count(errors)} of ${count(requests)} requests in this wave`
-      : "No requests in this wave yet",
+      ? `${count(errors)} of ${count(requests)} requests ${period}`
+      : `No requests ${period} yet`,
   });
 }
 
@@ -189,6 +233,8 @@ function variantStat(name, { requests, errors }) {
 function summary(rollout) {
   const { strategy, approvals, promote_after: delay } = rollout.strategy;
   const approvers = rollout.approved_by.length ? ` (${rollout.approved_by.join(", ")})` : "";
+  /** @type {[string, string][]} */
+  const rollback = "rollback" in rollout ? [["Roll back", rollbackNote(rollout)]] : [];
   return details([
     ["State", stateBadge(STATES, rollout.state)],
     ["Changes", recordList(rollout)],
@@ -199,40 +245,20 @@ function summary(rollout) {
       approvals ? `${rollout.approved_by.length} of ${approvals}${approvers}` : "Not required",
     ],
     ["Created", html`${time(rollout.created_at)} by ${rollout.author}`],
+    ...rollback,
   ]);
 }
 
 /** @param {any} rollout */
-function progress(rollout) {
-  const numbers = Array.from({ length: rollout.waves }, (_, index) => index + 1);
+function progress({ plan, state }) {
   return steps(
-    numbers.map((number) => {
-      const title = number === rollout.waves ? `Wave ${number}: all traffic` : `Wave ${number}`;
-      return { title, ...waveStatus(rollout, number) };
+    plan.map((/** @type {any} */ { reach, status }, /** @type {number} */ index) => {
+      const title = `Wave ${index + 1}: ${reach}`;
+      if (status === "undone") return { title, state: "failed", body: "Rolled back." };
+      const isActive = status === "current" || status === "failed";
+      return { title, state: status, body: isActive ? WAVE_NOTES[state] : undefined };
     }),
   );
-}
-
-/**
- * @param {any} rollout
- * @param {number} number
- * @returns {{state: "done" | "current" | "failed" | "pending", body?: string}}
- */
-function waveStatus({ state, wave }, number) {
-  if (number > wave) return { state: "pending" };
-  if (number < wave || state === "complete") return { state: "done" };
-  if (state === "running")
-    return { state: "current", body: "Waiting for the gateways to confirm." };
-  if (state === "paused")
-    return {
-      state: "current",
-      body: "Serving traffic. Compare the errors, then promote or abort.",
-    };
-  if (state === "stopped") return { state: "failed", body: "Fix the cause and retry, or abort." };
-  return {
-    state: "failed",
-    body: "The change was discarded.",
-  };
 }
 
 /**
@@ -258,13 +284,7 @@ function gatewayTable({ gateways }, route) {
 
 /** @param {any} rollout */
 function actionButtons(rollout) {
-  if (rollout.state === "complete") {
-    return button({
-      label: "Roll back",
-      right: "write",
-      onClick: () => confirmRollback(rollout.generation),
-    });
-  }
+  if (rollout.actions.length === 0) return rollbackButton(rollout);
   return rollout.actions.map((/** @type {string} */ action) =>
     button({
       label: ACTIONS[action].label,
@@ -279,8 +299,11 @@ function actionButtons(rollout) {
  * @param {any} rollout
  * @param {string} action
  */
-function confirmAction({ id, wave }, action) {
-  const { label, effect } = ACTIONS[action];
+function confirmAction({ id, wave, plan }, action) {
+  const {
+    label,
+    effect = `Wave ${wave + 1} of ${plan.length} gives the change to ${plan[wave].reach}.`,
+  } = ACTIONS[action];
   dialog({
     title: `${label} rollout ${id}`,
     body: html`<p>${effect}</p>`,

@@ -1,10 +1,11 @@
 // An app's routes, traffic splits and rules document.
-import { get, getOrNull, getVersioned, path } from "../core/api.js";
+import { get, getOrNull, path } from "../core/api.js";
 import { href } from "../core/router.js";
 import { button, card, html, loadStyles, nothing, notice, paginate, table } from "../ui/index.js";
-import { rulesDocumentCard } from "./rules/editor.js";
+import { loadRules, rulesDocumentCard } from "./rules/editor.js";
 import { editSplit, splitBar } from "./rules/split.js";
-import { routesOf, sharesOf } from "./rules/split-model.js";
+import { routesOf } from "./rules/split-model.js";
+import { optional } from "./shared/common.js";
 import { unregisteredApp } from "./shared/unregistered.js";
 
 loadStyles(new URL("./rules/rules.css", import.meta.url));
@@ -19,27 +20,29 @@ export default {
   title: "Rules",
 
   async load({ params: { app } }) {
-    const [record, document, summary, { rollouts }] = await Promise.all([
+    const [record, stored, summary, listed] = await Promise.all([
       getOrNull(path`apps/${app}`),
-      getVersioned(path`apps/${app}/rules/formatted`),
+      loadRules(app),
       getOrNull(path`apps/${app}/routes`, { limit: MAX_MATCHES }),
-      get("rollouts"),
+      optional(get("rollouts")),
     ]);
-    const isActive = (/** @type {any} */ item) =>
-      item.actions.length && item.records.includes(`rules/${app}`);
+    const rollouts = listed?.rollouts ?? [];
+    const own = rollouts.filter((/** @type {any} */ item) => item.records.includes(`rules/${app}`));
     return {
       isRegistered: record !== null,
-      stored: { app, rules: {}, toml: "", ...document?.body, etag: document?.etag ?? null },
-      matches: summary?.routes ?? [],
-      rollout: rollouts.find(isActive),
+      stored,
+      summary: summary ?? { routes: [], splits: [] },
+      rollout: own[0],
     };
   },
 
-  render({ isRegistered, stored, matches, rollout }, route) {
+  render({ isRegistered, stored, summary, rollout }, route) {
     if (!isRegistered) return unregisteredApp(stored.app, "rules");
+    const isPinned = rollout?.actions.length > 0;
     return html`<div class="stack">
-      ${rollout ? rolloutNotice(rollout) : nothing}
-      ${card({ title: "Routes and traffic splits", flush: true }, routeTable(stored, matches, route))}
+      ${isPinned ? rolloutNotice(rollout) : nothing}
+      ${rollout?.has_edit ? keptEditNotice(rollout) : nothing}
+      ${card({ title: "Routes and traffic splits", flush: true }, routeTable({ stored, summary, isPinned }, route))}
       ${rulesDocumentCard(stored)}
     </div>`;
   },
@@ -54,20 +57,30 @@ function rolloutNotice({ id }) {
   );
 }
 
+/** @param {any} rollout */
+function keptEditNotice({ id }) {
+  return notice(
+    "info",
+    html`The last rollout of these rules was rolled back. You can correct its edit and try again
+      from <a href=${href("rollouts", id)}>rollout ${id}</a>.`,
+  );
+}
+
 /**
  * Lists the routes in the order in which the gateway tries them.
- * @param {StoredRules} stored
- * @param {any[]} matches One entry for each match condition, in evaluation order.
+ * @param {{stored: StoredRules, summary: {routes: any[], splits: any[]}, isPinned: boolean}} data
  * @param {import("../core/router.js").Route} route
  */
-function routeTable(stored, matches, route) {
+function routeTable({ stored, summary, isPinned }, route) {
   /** @type {Map<string, any[]>} */
   const conditions = new Map();
-  for (const match of matches)
+  for (const match of summary.routes)
     conditions.set(match.name, [...(conditions.get(match.name) ?? []), match]);
   const byName = new Map(routesOf(stored.rules).map((item) => [item.name, item]));
   const names = new Set([...conditions.keys(), ...byName.keys()]);
   const routes = [...names].map((name) => byName.get(name)).filter(Boolean);
+  const splits = new Map(summary.splits.map((split) => [split.route, split]));
+  const splitOf = (/** @type {any} */ row) => splits.get(row.name) ?? splits.get(null);
   const { rows, found } = paginate(routes, route, { text: (row) => row.name });
   return table({
     label: "Routes",
@@ -78,12 +91,16 @@ function routeTable(stored, matches, route) {
     columns: [
       { title: "Route", cell: (row) => html`<strong>${row.name}</strong>` },
       { title: "Requests", cell: (row) => conditionList(row, conditions.get(row.name) ?? []) },
-      { title: "Upstreams", cell: (row) => splitBar(sharesOf(stored.rules, row)) },
+      { title: "Upstreams", cell: (row) => upstreamsCell(splitOf(row)) },
       {
         title: "Plugins",
         cell: (row) => conditions.get(row.name)?.[0].plugins.join(", ") || "None",
       },
-      { title: "Actions", actions: true, cell: (row) => splitButton(stored, row) },
+      {
+        title: "Actions",
+        actions: true,
+        cell: (row) => splitButton(stored, row, splitOf(row), isPinned),
+      },
     ],
   });
 }
@@ -97,11 +114,27 @@ function conditionList(route, conditions) {
   return conditions.map(({ match }) => html`<div><code>${match}</code></div>`);
 }
 
+/** @param {any} split Undefined for a route beyond `MAX_MATCHES`. */
+function upstreamsCell(split) {
+  if (!split) return "Not shown";
+  const answer = `The gateway answers with ${split.fixed_status}`;
+  if (!split.reaches_upstreams) return answer;
+  return html`${splitBar(split.shares)}
+    ${split.fixed_status ? html`<div class="cell-note">${answer}, except to some clients.</div>` : nothing}`;
+}
+
 /**
  * @param {StoredRules} stored
  * @param {any} route
+ * @param {any} split
+ * @param {boolean} isPinned Whether a rollout keeps the rules from being changed.
  */
-function splitButton(stored, route) {
-  const label = typeof route.to === "object" ? "Change split" : "Split traffic";
-  return button({ label, small: true, right: "write", onClick: () => editSplit(stored, route) });
+function splitButton(stored, route, split, isPinned) {
+  if (isPinned || !split?.reaches_upstreams) return nothing;
+  return button({
+    label: split.shares.length > 1 ? "Change split" : "Split traffic",
+    small: true,
+    right: "write",
+    onClick: () => editSplit(stored, route, split.shares),
+  });
 }

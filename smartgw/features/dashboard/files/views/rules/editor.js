@@ -1,6 +1,6 @@
 // The card that shows and edits an app's rules document.
-import { ApiError } from "../../core/api.js";
-import { redraw, refresh } from "../../core/router.js";
+import { ApiError, getVersioned, path, send } from "../../core/api.js";
+import { href, navigate, redraw, refresh } from "../../core/router.js";
 import { diff } from "../../ui/diff.js";
 import { button, card, html, live, nothing, notice, toast } from "../../ui/index.js";
 import { previewRules, reviewRules } from "./review.js";
@@ -27,6 +27,29 @@ addEventListener("beforeunload", (event) => {
   const isEdited = (/** @type {Draft} */ draft) => draft.text !== initialText(draft.base);
   if ([...drafts.values()].some(isEdited)) event.preventDefault();
 });
+
+/**
+ * @param {string} app
+ * @returns {Promise<StoredRules>}
+ */
+export async function loadRules(app) {
+  const document = await getVersioned(path`apps/${app}/rules/formatted`);
+  return { app, rules: {}, toml: "", ...document?.body, etag: document?.etag ?? null };
+}
+
+/**
+ * Opens the editor with the rules of a rollout that was rolled back.
+ * @param {string} app
+ * @param {object} rules
+ */
+export async function editAgain(app, rules) {
+  const [base, { toml }] = await Promise.all([
+    loadRules(app),
+    send("POST", path`apps/${app}/rules/format`, { body: rules }),
+  ]);
+  drafts.set(app, { base, text: toml, errors: [] });
+  navigate(href("apps", app, "rules"));
+}
 
 /** @param {StoredRules} stored */
 export function rulesDocumentCard(stored) {

@@ -1,8 +1,14 @@
-// Reads and writes a traffic split in a rules document.
+// Writes a traffic split into a rules document.
 
 /**
  * The share of one upstream. `version` is null if the upstream does not select hosts by version.
- * @typedef {{upstream: string, version: string | null, percent: number}} Share
+ * Only the shares that the gateway reports have `has_hosts` and `effective_percent`.
+ * @typedef {object} Share
+ * @property {string} upstream
+ * @property {string | null} version
+ * @property {number} percent
+ * @property {boolean | null} [has_hosts]
+ * @property {number} [effective_percent]
  */
 
 /** The upstream that always exists. In a split, it has the hosts that no other upstream selects. */
@@ -16,28 +22,6 @@ const DEFAULT_ROUTE = { name: "all" };
  */
 export function routesOf(rules) {
   return rules.routes?.length ? rules.routes : [DEFAULT_ROUTE];
-}
-
-/**
- * Returns a route's upstreams, with their weights converted to percentages.
- * @param {any} rules
- * @param {any} route
- * @returns {Share[]}
- */
-export function sharesOf(rules, route) {
-  const target = route.to ?? DEFAULT_UPSTREAM;
-  /** @type {[string, number][]} */
-  const weights = typeof target === "string" ? [[target, 1]] : Object.entries(target);
-  const total = weights.reduce((sum, [, weight]) => sum + weight, 0);
-  const shares = weights.map(([upstream, weight]) => ({
-    upstream,
-    version: rules.upstreams?.[upstream]?.hosts?.version ?? null,
-    percent: roundPercent((100 * weight) / total),
-  }));
-  // The largest share absorbs the rounding error, so that the shares add up to 100.
-  const largest = shares.reduce((best, share) => (share.percent > best.percent ? share : best));
-  largest.percent = roundPercent(largest.percent + 100 - totalPercent(shares));
-  return shares;
 }
 
 /** @param {Share[]} shares */

@@ -1,38 +1,45 @@
 // Shows and edits the traffic split of a route.
 import { get } from "../../core/api.js";
-import { dialog, field, html, svg } from "../../ui/index.js";
+import { dialog, field, html, nothing, notice, svg } from "../../ui/index.js";
 import { previewRules, reviewRules } from "./review.js";
-import {
-  DEFAULT_UPSTREAM,
-  roundPercent,
-  sharesOf,
-  totalPercent,
-  withShares,
-} from "./split-model.js";
+import { DEFAULT_UPSTREAM, roundPercent, totalPercent, withShares } from "./split-model.js";
 
 /** @typedef {import("./split-model.js").Share} Share */
 
 const COLORS = 4;
+const INVALID_SHARES = "The shares must be between 0 and 100, and add up to at most 100%.";
 
 /**
  * Draws shares as a bar with a legend.
  * @param {Share[]} shares
  */
 export function splitBar(shares) {
-  const segments = shares.map(({ percent }, index) => {
-    const start = totalPercent(shares.slice(0, index));
-    return svg`<rect class="split-${index % COLORS}" x=${start} width=${Math.max(0, percent)} height="1"></rect>`;
+  const served = shares.map((share) => ({ ...share, percent: servedPercent(share) }));
+  const segments = served.map(({ percent }, index) => {
+    const start = totalPercent(served.slice(0, index));
+    return svg`<rect class="split-${index % COLORS}" x=${start} width=${percent} height="1"></rect>`;
   });
   const legend = shares.map(
     (share, index) => html`<li>
       <span class="split-swatch split-${index % COLORS}"></span>${shareName(share)}
-      <strong>${share.percent}%</strong>
+      <strong>${servedPercent(share)}%</strong>${missingHostsNote(share)}
     </li>`,
   );
   return html`<div class="split">
     <svg viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true">${segments}</svg>
     <ul>${legend}</ul>
   </div>`;
+}
+
+/** @param {Share} share */
+function servedPercent(share) {
+  return share.effective_percent ?? share.percent;
+}
+
+/** @param {Share} share */
+function missingHostsNote({ has_hosts: hasHosts, percent }) {
+  if (hasHosts !== false || !percent) return nothing;
+  return html` <span class="has-errors">(set to ${percent}%, but no host is healthy)</span>`;
 }
 
 /** @param {Share} share */
@@ -44,9 +51,10 @@ function shareName({ upstream, version }) {
  * Opens the form for a route's split. The first upstream gets whatever the others leave.
  * @param {import("./review.js").RulesEdit} stored
  * @param {any} route
+ * @param {Share[]} shares The route's current shares.
  */
-export async function editSplit(stored, route) {
-  const current = sharesOf(stored.rules, route);
+export async function editSplit(stored, route, shares) {
+  const current = shares.map(({ upstream, version, percent }) => ({ upstream, version, percent }));
   const versions = await runningVersions(stored.app);
   const read = (/** @type {Record<string, any>} */ values) => sharesFromForm(current, values);
   const form = dialog({
@@ -54,9 +62,9 @@ export async function editSplit(stored, route) {
     submitLabel: "Review changes",
     body: (values) => splitForm(current, read(values), versions),
     async onSubmit(values) {
-      const shares = read(values);
-      checkShares(shares, values);
-      const rules = withShares(stored.rules, route.name, shares);
+      const edited = read(values);
+      checkShares(edited, values);
+      const rules = withShares(stored.rules, route.name, edited);
       const { edit, preview } = await previewRules(stored, rules);
       if (preview.changed.length === 0) throw new Error("This is already the current split.");
       form.close();
@@ -93,14 +101,17 @@ function sharesFromForm([first, ...others], values) {
   return [{ ...first, percent: roundPercent(100 - totalPercent(shares)) }, ...shares];
 }
 
+/** @param {Share[]} shares */
+function areValid(shares) {
+  return shares.every(({ percent }) => percent >= 0);
+}
+
 /**
  * @param {Share[]} shares
  * @param {Record<string, any>} values
  */
 function checkShares(shares, values) {
-  if (!shares.every(({ percent }) => percent >= 0)) {
-    throw new Error("The shares must be between 0 and 100, and add up to at most 100%.");
-  }
+  if (!areValid(shares)) throw new Error(INVALID_SHARES);
   if (Number(values.share) > 0 && !values.version?.trim()) {
     throw new Error("Enter the version that gets the new share.");
   }
@@ -128,7 +139,7 @@ function splitForm([first, ...others], edited, versions) {
     ),
   );
   return html`<div class="stack">
-    ${splitBar(edited)}
+    ${areValid(edited) ? splitBar(edited) : notice("warning", INVALID_SHARES)}
     <p class="text-body-secondary mb-0">${remainder} the remaining traffic.</p>
     <div class="stack">
       ${existing}

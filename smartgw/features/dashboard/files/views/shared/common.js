@@ -1,6 +1,6 @@
 // Helpers shared by the views that show the state of the installation.
 import { ApiError } from "../../core/api.js";
-import { count, humanize, millis, percent, rate } from "../../core/format.js";
+import { count, millis, percent, rate } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { button, html, loadStyles } from "../../ui/index.js";
 
@@ -98,41 +98,4 @@ export const TRAFFIC_COLUMNS = [
  */
 export function unsorted(columns) {
   return columns.map((column) => ({ ...column, sort: undefined }));
-}
-
-/** @type {Record<string, string>} */
-const ACTION_NAMES = {
-  "change.apply": "Applied change",
-  "change.rollback": "Rolled back change",
-  "app.move_start": "Started moving app",
-  "app.move_abort": "Aborted moving app",
-  "app.move_force": "Moved app by force",
-  "rrset.put": "Saved DNS record",
-  "rrset.delete": "Deleted DNS record",
-  "zone.wildcard": "Saved wildcard DNS record",
-  write: "Saved",
-  delete: "Deleted",
-};
-/** @type {Record<string, string>} */
-const VERBS = {
-  abort: "Aborted",
-  approve: "Approved",
-  create: "Created",
-  delete: "Deleted",
-  move: "Moved",
-  promote: "Promoted",
-  put: "Saved",
-  replace: "Updated",
-  retry: "Retried",
-  start: "Started",
-};
-
-/**
- * Describes an action such as "app.replace" in words.
- * @param {string} action
- */
-export function actionName(action) {
-  const [noun, verb] = action.replaceAll("_", " ").split(".");
-  if (action in ACTION_NAMES) return ACTION_NAMES[action];
-  return verb in VERBS ? `${VERBS[verb]} ${noun}` : humanize(action.replace(".", "_"));
 }

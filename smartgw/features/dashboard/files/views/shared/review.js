@@ -4,6 +4,7 @@ import { href, navigate } from "../../core/router.js";
 import { can } from "../../core/session.js";
 import { diff } from "../../ui/diff.js";
 import { field, html, nothing, notice, toast, warningNotices } from "../../ui/index.js";
+import { optional } from "./common.js";
 
 /**
  * The result of a dry run.
@@ -11,20 +12,23 @@ import { field, html, nothing, notice, toast, warningNotices } from "../../ui/in
  * @property {{record: string, before: any, after: any}[]} changed
  * @property {string[]} advice
  * @property {import("../../core/api.js").Warning[]} warnings
+ * @property {string} [effect] What a rollback would do.
+ * @property {Record<string, string[] | undefined>} waves Who gets the change in each wave, by strategy.
  * @property {boolean} needsRollout Whether the installation forbids applying the change at once.
  */
 
+const ROLLOUT_HELP = "You promote each wave, and errors roll the change back.";
 const STRATEGIES = [
   { value: "", label: "Immediately", help: "Every gateway applies the change within two seconds." },
   {
     value: "canary",
     label: "Canary rollout",
-    help: "10% of one gateway's callers get the change until you promote it. Errors roll it back.",
+    help: ROLLOUT_HELP,
   },
   {
     value: "staged",
     label: "Staged rollout",
-    help: "10%, 50% and then all gateways get the change. You promote each wave, and errors roll it back.",
+    help: ROLLOUT_HELP,
   },
 ];
 
@@ -35,14 +39,29 @@ const STRATEGIES = [
  * @returns {Promise<Preview>}
  */
 export async function previewChange(endpoint, change) {
-  const body = { ...change, dry_run: true };
+  const dryRun = (/** @type {string | null} */ rollout) =>
+    send("POST", endpoint, { body: { ...change, dry_run: true, rollout } });
+  let preview;
   try {
-    return { ...(await send("POST", endpoint, { body })), needsRollout: false };
+    preview = { ...(await dryRun(null)), needsRollout: false };
   } catch (error) {
     if (!hasReason(error, "needs_rollout") || !can("rollout")) throw error;
-    const preview = await send("POST", endpoint, { body: { ...body, rollout: "canary" } });
-    return { ...preview, needsRollout: true };
+    preview = { ...(await dryRun("canary")), needsRollout: true };
   }
+  /** @type {Preview["waves"]} */
+  const waves = {};
+  for (const { value } of can("rollout") ? STRATEGIES.filter((item) => item.value) : [])
+    waves[value] = (await optional(dryRun(value)))?.waves;
+  return { ...preview, waves };
+}
+
+/**
+ * @param {{value: string, help: string}} strategy
+ * @param {Preview} preview
+ */
+function strategyHelp({ value, help }, { waves }) {
+  const list = (waves[value] ?? []).map((reach, index) => `Wave ${index + 1}: ${reach}.`);
+  return [...list, help].join(" ");
 }
 
 /**
@@ -70,7 +89,7 @@ export function reviewForm(preview, values) {
     ${preview.needsRollout ? notice("info", "This installation requires a rollout for this change.") : nothing}
     <div class="row g-3">
       <div class="col-md-6">
-        ${field({ name: "rollout", label: "How to apply", options, help: selected.help })}
+        ${field({ name: "rollout", label: "How to apply", options, help: strategyHelp(selected, preview) })}
       </div>
       <div class="col-md-6">
         ${field({ name: "note", label: "Note", help: "Optional. Recorded in the change history." })}

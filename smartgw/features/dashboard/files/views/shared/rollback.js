@@ -1,6 +1,32 @@
-// The dialog that rolls back a change.
-import { command, dialog, field, html, nothing, notice } from "../../ui/index.js";
+// The button and the dialog that roll back a change. The gateway decides whether that is possible.
+import { sentence } from "../../core/format.js";
+import { button, command, dialog, field, html, nothing, notice } from "../../ui/index.js";
 import { applyChange, hasReason, previewChange, reviewForm, reviewOptions } from "./review.js";
+
+/**
+ * A change or a finished rollout. `rollback` is null if the gateway could not check it in time.
+ * @typedef {object} Reversible
+ * @property {number} generation
+ * @property {{possible: boolean, effect: string, reason: string} | null} [rollback]
+ */
+
+/**
+ * @param {Reversible} change
+ * @param {{small?: boolean}} [options]
+ */
+export function rollbackButton({ generation, rollback }, { small } = {}) {
+  if (!rollback?.possible) return nothing;
+  return button({ label: "Roll back", small, onClick: () => confirmRollback(generation) });
+}
+
+/**
+ * Says what a rollback would do, or why it is not possible.
+ * @param {Reversible} change
+ */
+export function rollbackNote({ rollback }) {
+  if (!rollback) return "Not known yet.";
+  return sentence(rollback.possible ? rollback.effect : `not possible: ${rollback.reason}`);
+}
 
 /**
  * Shows what a rollback would change, and asks for confirmation.
@@ -23,7 +49,10 @@ export async function confirmRollback(generation) {
     danger: true,
     submitLabel: "Roll back",
     body: (values) =>
-      html`${force ? laterChangesWarning() : nothing}${reviewForm(preview, values)}`,
+      html`<div class="stack">
+        <p class="mb-0">The rollback will do this: <strong>${preview.effect}.</strong></p>
+        ${force ? laterChangesWarning() : nothing}${reviewForm(preview, values)}
+      </div>`,
     command: (values) =>
       command(
         "rollback",

@@ -4,7 +4,7 @@ import { count, millis, percent, plural, rate } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { chart } from "../../ui/chart.js";
 import { html, nothing, notice, stat } from "../../ui/index.js";
-import { actionName, healthyOfTotal, optional } from "./common.js";
+import { healthyOfTotal, optional } from "./common.js";
 
 /** @import { Route } from "../../core/router.js" */
 /** @import { Change, HostCounts, Series, Stats } from "./types.js" */
@@ -25,17 +25,9 @@ export async function loadTraffic({ params, query }) {
   return { series, changes: audit?.changes ?? [] };
 }
 
-/**
- * Turns the action "rules.replace" on "shop" into "Updated rules shop".
- * @param {Change} change
- */
-export function describeChange({ action, subject }) {
-  if (action === "change.apply") {
-    // The subject lists records, such as "apps/shop, rules/shop".
-    const names = new Set(subject.split(", ").map((record) => record.replace(/^[^/]*\//, "")));
-    return `Changed ${[...names].join(", ")}`;
-  }
-  return `${actionName(action)} ${subject}`.trim();
+/** @param {Change} change */
+export function describeChange({ summary, status }) {
+  return status === "aborted" || status === "undone" ? `${summary} (${status})` : summary;
 }
 
 /**

@@ -142,7 +142,8 @@
  * @property {string} request_id
  * @property {string} time
  * @property {string} action
- * @property {string} subject
+ * @property {string} summary
+ * @property {"applied" | "in_progress" | "aborted" | "undone"} status
  * @property {string} author
  */
 

@@ -1,0 +1,101 @@
+"""Decides whether a caller can roll back a change, by rehearsing the rollback."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final
+
+from smartgw.base.permissions import Permission, Permissions
+from smartgw.control.api.operations import ApiRequest
+from smartgw.control.api.responses import ApiError
+from smartgw.control.context import Context
+from smartgw.features.changes.api.apply import ApplyApi
+from smartgw.features.changes.history import MAX_CHANGES
+from smartgw.features.changes.summaries import describe_effect
+from smartgw.features.rollouts.outcomes import RollbackOffer
+from smartgw.features.rollouts.writes import written_by
+from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, StateUnavailable
+from smartgw_hosts.tasks import cancel_and_wait
+
+_CONCURRENT_CHECKS: Final = 4
+_MAX_REASON: Final = 500
+
+
+def refused(reason: str) -> RollbackOffer:
+    """Return the answer for a change that cannot be rolled back."""
+    return RollbackOffer(possible=False, reason=reason[:_MAX_REASON])
+
+
+class RollbackOffers:
+    """The answers are cached until the shared state changes, because dashboards poll for them."""
+
+    def __init__(self, gateway: Context, apply: ApplyApi) -> None:
+        self._gateway = gateway
+        self._apply = apply
+        self._cached: dict[tuple[int, Permissions], RollbackOffer] = {}
+        self._cached_at = 0
+
+    async def check(
+        self, call: ApiRequest, generations: Iterable[int], seconds: float
+    ) -> dict[int, RollbackOffer]:
+        """Return the answers that are known within `seconds`, by generation."""
+        offers: dict[int, RollbackOffer] = {}
+        remaining = iter(dict.fromkeys(generations))
+
+        async def work() -> None:
+            for generation in remaining:
+                offers[generation] = await self._offer(call, generation)
+
+        tasks = [asyncio.create_task(work()) for _ in range(_CONCURRENT_CHECKS)]
+        try:
+            done, _ = await asyncio.wait(tasks, timeout=seconds)
+        finally:
+            await cancel_and_wait(*(task for task in tasks if not task.done()))
+        for task in done:
+            task.result()
+        return offers
+
+    async def _offer(self, call: ApiRequest, generation: int) -> RollbackOffer:
+        store, permissions = self._gateway.store, call.service.permissions
+        if Permission.WRITE not in permissions.granted:
+            return refused("a rollback requires the write permission")
+        if store is None or store.age != 0:
+            return refused("the shared state cannot be changed right now")
+        current = store.state.generation
+        if self._cached_at != current or len(self._cached) > MAX_CHANGES:
+            self._cached = {}
+            self._cached_at = current
+        cached = self._cached  # a change during the rehearsal replaces the attribute
+        if (generation, permissions) not in cached:
+            try:
+                cached[generation, permissions] = await self._rehearse(call, generation)
+            except StateUnavailable as error:
+                return refused(f"the history cannot be read: {error}")
+        return cached[generation, permissions]
+
+    async def _rehearse(
+        self, call: ApiRequest, generation: int, *, force: bool = False, staged: bool = False
+    ) -> RollbackOffer:
+        permissions = call.service.permissions
+        author = Authorship(call.service.subject, call.request_id, "", permissions=permissions)
+        AUTHORSHIP.set(author)  # only for the task that `check` has created
+        try:
+            await self._apply.rehearse_rollback(call, generation, force=force)
+        except (ApiError, ChangeRefused) as error:
+            if error.reason == "changed_since" and not force:
+                return await self._rehearse(call, generation, force=True, staged=staged)
+            if error.reason == "needs_rollout" and Permission.ROLLOUT in permissions.granted:
+                with written_by():
+                    return await self._rehearse(call, generation, force=force, staged=True)
+            if error.reason != "unknown_change":
+                return refused(str(error))
+            if call.can_access(None):
+                return refused("it changed nothing that a rollback can restore")
+            return refused("your token cannot restore what it changed")
+        if not (effect := describe_effect(author.records, permissions.tenants)):
+            return refused("the previous values are already in effect")
+        return RollbackOffer(
+            possible=True,
+            effect=effect,
+            needs_force=force or any(item.needs_force for item in author.review.effects),
+            needs_rollout=staged,
+        )

@@ -1,0 +1,140 @@
+"""The history, rollouts and splits in the browser, as a tenant and across a restart."""
+
+import tomllib
+from collections.abc import Iterator
+
+import pytest
+
+from smartgw.cli.main import main
+from smartgw.features.apps.rules_toml import format_rules
+from tests.support.api import issuer
+from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, open_dashboard
+from tests.support.federation import Federation
+from tests.support.gateway import wait_until
+from tests.support.rollout_gateways import (
+    STICKY,
+    RolloutDriver,
+    call,
+    marked_rules,
+    register,
+    served_markers,
+    wait_for_all_reports,
+)
+
+pytestmark = pytest.mark.slow
+
+DIALOG = "dialog[open]"
+TENANT = issuer.token(sub="ann", tenants=["acme"])
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory) -> Iterator[Federation]:
+    folder = tmp_path_factory.mktemp("history")
+    with Federation(folder, ("c1", "c2"), settings=issuer.settings(folder)) as running:
+        wait_for_all_reports([*running.gateways.values()])
+        call(running.gateways["c1"], "PUT", "tenants/acme", {})
+        yield running
+
+
+@pytest.fixture
+def app(federation):
+    app_id = federation.app("c1")
+    register(federation.gateways["c1"], app_id, {**STICKY, "tenant": "acme", "limit": 100_000})
+    federation.host("c1", app_id, version="1.0")
+    return app_id
+
+
+async def confirm(dashboard, label, expected, within=""):
+    await dashboard.click(label, within=within)
+    await dashboard.wait_text(expected, DIALOG)
+    await dashboard.click(label)
+    await dashboard.wait_dialog_closed()
+
+
+async def test_an_aborted_edit_is_corrected_promoted_and_undone(federation, chromium, app):
+    gateway = federation.gateways["c1"]
+    aborted = RolloutDriver(gateway, "canary", rules={app: marked_rules("tpyo")})
+    aborted.wait_for_state("paused", "start")
+    aborted.wait_for_state("rolled_back", "abort")
+    wait_until(lambda: aborted.fetch()["has_edit"])
+    async with open_dashboard(chromium, gateway, TENANT, route=f"apps/{app}/rules") as dashboard:
+        await dashboard.click(f"rollout {aborted.id}")
+        await dashboard.wait_text('"tpyo"', "main .diff-added")
+        await dashboard.click(f"Edit and try again: rules of {app}")
+        assert tomllib.loads(await dashboard.value("Rules (TOML)")) == marked_rules("tpyo")
+        await dashboard.fill("Rules (TOML)", format_rules(marked_rules("new")))
+        await dashboard.click("Review changes")
+        await dashboard.fill("How to apply", "Staged rollout")
+        waves = "Wave 1: all callers at 1 of 2 gateways. Wave 2: all callers. You promote"
+        await dashboard.wait_text(waves, DIALOG)
+        await dashboard.click("Apply")
+        await dashboard.wait_text("Paused", "main")
+        await confirm(dashboard, "Promote", "Wave 2 of 2 gives the change to all callers.")
+        await dashboard.wait_text("Complete", "main")
+        await confirm(dashboard, "Roll back", f"Change the rules of app {app}")
+        await dashboard.wait_text("completed, and then undone by change", "main")
+        assert not await dashboard.can_click("Roll back")
+        await dashboard.go(f"apps/{app}/changes")
+        await dashboard.wait_text("Undone", "main")
+        assert not await dashboard.can_click("Roll back", within="Aborted rollout")
+        await dashboard.assert_never_received("c1/gateway-", "c2/gateway-")
+
+
+async def test_earlier_requests_do_not_count_for_a_wave(federation, chromium, app):
+    gateway = federation.gateways["c1"]
+    served_markers([gateway], app)
+    wait_until(lambda: call(gateway, "GET", f"traffic/apps/{app}")["stats"]["requests"])
+    rollout = RolloutDriver(gateway, "canary", rules={app: marked_rules("new")})
+    rollout.wait_for_state("paused", "start")
+    async with open_dashboard(chromium, gateway, route=f"rollouts/{rollout.id}") as dashboard:
+        await dashboard.wait_text("requests in the ten minutes before", "main")
+        assert (await dashboard.text("main")).count("No requests in this wave yet") == 2
+        await dashboard.go(f"apps/{app}/rules")
+        await dashboard.wait_text("New rules are being rolled out")
+        assert not await dashboard.can_click("Split traffic")
+    rollout.wait_for_state("rolled_back", "abort")
+
+
+async def test_a_split_shows_where_requests_really_go(federation, chromium, app):
+    gateway = federation.gateways["c1"]
+    ping = {"name": "ping", "match": [{"prefix": "/ping"}], "plugins": [{"respond": {}}]}
+    call(gateway, "PUT", f"apps/{app}/rules", {"routes": [ping, {"name": "rest"}]})
+    wait_until(lambda: call(gateway, "GET", f"apps/{app}")["status"]["live"])
+    async with open_dashboard(chromium, gateway, TENANT, route=f"apps/{app}/rules") as dashboard:
+        await dashboard.wait_text("The gateway answers with 503", "main")
+        await dashboard.click("Split traffic")
+        await dashboard.fill("Add a version", "2.*")
+        await dashboard.fill("New share (%)", "110")
+        await dashboard.wait_text("add up to at most 100%", DIALOG)
+        assert "-10%" not in await dashboard.text(DIALOG)
+        await dashboard.fill("New share (%)", "50")
+        await dashboard.click("Review changes")
+        await dashboard.wait_text("but no such host is healthy", DIALOG)
+        await dashboard.click("Apply")
+        await dashboard.wait_text("set to 50%, but no host is healthy", "main")
+        federation.host("c1", app, version="2.0")
+        await dashboard.wait_no_text("no host is healthy", "main")
+        await dashboard.wait_text("v2 50%", "main")
+
+
+async def test_the_history_is_the_same_after_a_restart(federation, chromium, app, capsys):
+    gateway = federation.gateways["c1"]
+    for state in ("retired", "active"):
+        call(gateway, "PATCH", f"apps/{app}", {"state": state})
+    before = call(gateway, "GET", f"changes?app={app}")["changes"]
+    gateway.kill()
+    gateway.start()
+    for each in federation.gateways.values():
+        wait_until(lambda: call(each, "GET", f"changes?app={app}")["changes"] == before)  # noqa: B023
+    assert main(["history", app, "--endpoint", f"127.0.0.1:{gateway.internal_port}"]) == 0
+    assert f"Resumed app {app}" in capsys.readouterr().out
+    async with open_dashboard(chromium, gateway, TENANT, route="changes") as dashboard:
+        await dashboard.wait_text("Created tenant acme", "main")
+        assert not await dashboard.can_click("Roll back", within="Created tenant acme")
+        for width in (PHONE_WIDTH, DESKTOP_WIDTH):
+            await dashboard.emulate(width)
+            await dashboard.assert_accessible()
+        await confirm(dashboard, "Roll back", f"Retire app {app}.", within=f"Resumed app {app}")
+        await dashboard.wait_text(f"retired app {app}", "main")
+        await dashboard.click(f"Resumed app {app}")
+        await dashboard.wait_text("has already undone it", "main")

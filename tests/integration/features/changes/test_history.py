@@ -1,0 +1,182 @@
+"""The history of changes: its words, its outcomes, what it offers, and that it is stored."""
+
+import asyncio
+import json
+
+import pytest
+
+from smartgw.proxy.plugins.scrypt import hash_password
+from smartgw.state import jetstream
+from smartgw.state.buckets import BucketKind
+from smartgw.state.keyvalue import KeyValue
+from tests.support.api import issuer
+from tests.support.in_process_gateway import in_process_gateway
+from tests.support.servers import Nats
+
+ACME = issuer.token(sub="anna", tenants=["acme"])
+HASHES = [hash_password(b"password", bytes([number]) * 16) for number in range(2)]
+RULES = {"routes": [{"name": "api", "match": [{"prefix": "/api"}]}, {"name": "rest"}]}
+
+
+@pytest.fixture
+def nats():
+    with Nats(jetstream=True) as server:
+        yield server
+
+
+async def eventually(read, is_done):
+    async with asyncio.timeout(30):
+        while not is_done(result := await read()):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    return result
+
+
+async def rows(gateway, query="app=notes", token=""):
+    """Return the listed changes, oldest first, once all of them have been checked."""
+    response = await eventually(
+        lambda: gateway.call(f"GET changes?rollback=true&{query}", token=token),
+        lambda got: got.body["complete"] and all(row["rollback"] for row in got.body["changes"]),
+    )
+    return response.body["changes"][::-1]
+
+
+def told(changes):
+    return [(row["summary"], row["status"], row["rollback"]["effect"]) for row in changes]
+
+
+async def set_people(gateway, **users):
+    body = {"plugins": [{"sign_in": {"users": users}}]}
+    await gateway.ok("PUT policies/notes?tenant=acme&force=true", body)
+
+
+async def roll_out(gateway, change, *actions):
+    """Create a canary rollout, perform each action once it is offered, and wait for its end."""
+    rollout = (await gateway.ok("POST changes", {**change, "rollout": "canary"}))["rollout"]
+    path = f"rollouts/{rollout['id']}"
+    for action in actions:
+        await eventually(lambda: gateway.ok(f"GET {path}"), lambda got: action in got["actions"])  # noqa: B023
+        await gateway.ok(f"POST {path}/{action}")
+    return await eventually(
+        lambda: gateway.ok(f"GET {path}?diff=true"),
+        lambda got: got["state"] == "complete" or got["has_edit"],
+    )
+
+
+async def test_the_history_reads_the_same_after_a_restart(nats):
+    async with in_process_gateway({}, server=nats) as gateway:
+        await gateway.ok("PUT tenants/acme", {})
+        await gateway.ok("PUT apps/notes", {"tenant": "acme"})
+        await set_people(gateway, ann=HASHES[0])
+        await gateway.ok("PATCH apps/notes", {"policy": "notes"})
+        await set_people(gateway, ann=HASHES[1], bo=HASHES[0])
+        await set_people(gateway, bo=HASHES[0])
+        await gateway.ok("PATCH apps/notes", {"limit": 60})
+        await gateway.ok("POST rollbacks", {"generation": (await rows(gateway))[-1]["generation"]})
+        before = await rows(gateway)
+        assert [(row["summary"], row["status"]) for row in before[:-1]] == [
+            ("Created app notes", "applied"),
+            ("Created policy acme/notes for ann", "applied"),
+            ("Protected app notes with policy notes", "applied"),
+            (
+                "Added bo to policy acme/notes; reset the password of ann in policy acme/notes",
+                "applied",
+            ),
+            ("Removed ann from policy acme/notes", "applied"),
+            ("Changed the limit of app notes to 60", "undone"),
+        ]
+        assert before[0]["rollback"]["effect"] == "Delete app notes"
+        assert before[0]["rollback"]["needs_force"]
+        assert before[4]["rollback"]["effect"] == "Add ann to policy acme/notes"
+        assert not before[5]["rollback"]["possible"]
+        assert before[5]["undone_by"] == before[6]["generation"]
+        tenants_view = await rows(gateway, "match=tenant", ACME)
+        assert told(tenants_view) == [("Created tenant acme", "applied", "")]
+        reader = issuer.token(permissions=["read"])
+        assert not any(row["rollback"]["possible"] for row in await rows(gateway, token=reader))
+    async with in_process_gateway({}, server=nats, gateway="g2") as gateway:
+        assert await rows(gateway) == before
+        assert await rows(gateway, "match=tenant", ACME) == tenants_view
+        details = [await gateway.ok(f"GET changes/{row['request_id']}") for row in before]
+        assert details[5]["changes"][0]["after"]["limit"] == 60
+        assert "scrypt" not in json.dumps(details)
+        for row in before:
+            body = {"generation": row["generation"], "dry_run": True, "force": True}
+            response = await gateway.call("POST rollbacks", body)
+            assert response.body.get("effect", "") == row["rollback"]["effect"], row
+        await gateway.ok("POST rollbacks", {"generation": before[6]["generation"]})
+        assert [row["status"] for row in (await rows(gateway))[5:7]] == ["applied", "undone"]
+
+
+@pytest.mark.parametrize("version", ["current", "0.1.0"])
+async def test_rollouts_are_listed_with_their_outcome(nats, monkeypatch, version):
+    if version == "0.1.0":  # it stores neither the history nor the header that says so
+        headers = jetstream.history_headers
+        monkeypatch.setattr(
+            jetstream,
+            "history_headers",
+            lambda *args: {k: v for k, v in headers(*args).items() if k != "Smartgw-History"},
+        )
+        monkeypatch.setattr(
+            "smartgw.features.changes.stored_history.StoredHistory.save", lambda *_: None
+        )
+    async with in_process_gateway({}, server=nats) as gateway:
+        await gateway.ok("PUT apps/notes", {"tenant": "acme"})
+        await gateway.ok("PATCH apps/notes", {"state": "suspended"})
+        await gateway.ok("PATCH apps/notes", {"state": "active"})
+        change = {"apps": {"notes": {"tenant": "acme", "limit": 7}}, "rules": {"notes": RULES}}
+        aborted = await roll_out(gateway, change, "start", "abort")
+        complete = await roll_out(gateway, aborted["edit"], "start", "promote")
+        assert await gateway.ok("GET apps/notes/rules") == RULES
+        assert (await gateway.ok("GET apps/notes"))["limit"] == 7
+        await eventually(lambda: rows(gateway), lambda got: len(got) == 10)
+    async with in_process_gateway({}, server=nats) as gateway:
+        listed = await rows(gateway, token=ACME)
+        first, second = aborted["id"], complete["id"]
+        assert [(row["summary"].split(" to change")[0], row["status"]) for row in listed] == [
+            ("Created app notes", "applied"),
+            ("Suspended app notes", "applied"),
+            ("Resumed app notes", "applied"),
+            (f"Created rollout {first}", "aborted"),
+            (f"Started rollout {first}", "aborted"),
+            (f"Aborted rollout {first}", "aborted"),
+            (f"Created rollout {second}", "applied"),
+            (f"Started rollout {second}", "applied"),
+            (f"Promoted rollout {second} to wave 2", "applied"),
+            (
+                f"Completed rollout {second}: changed the limit of app notes to 7; "
+                "created the rules of app notes",
+                "applied",
+            ),
+        ]
+        assert [row["rollback"]["possible"] for row in listed[3:]] == [False] * 6 + [True]
+        await gateway.ok("POST rollbacks", {"generation": listed[-1]["generation"]})
+        undone = await gateway.ok(f"GET rollouts/{second}")
+        assert (undone["state"], undone["rollback"]["possible"]) == ("rolled_back", False)
+        assert [item["callers"] for item in undone["gateways"]] == [0]
+        assert {row["status"] for row in (await rows(gateway))[6:10]} == {"undone"}
+        assert (await gateway.ok(f"GET rollouts/{first}?diff=true"))["edit"] == aborted["edit"]
+
+
+async def test_a_failed_rollout_has_a_row_and_its_edit_ends_with_the_tenant():
+    async with in_process_gateway({}) as gateway:
+        await gateway.ok("PUT tenants/acme", {})
+        await gateway.ok("PUT apps/notes", {"tenant": "acme"})
+        rules = {"plugins": [{"python": {"file": "missing.py"}}]}
+        failed = await roll_out(gateway, {"rules": {"notes": rules}}, "start")
+        assert [wave["status"] for wave in failed["plan"]] == ["failed", "pending"]
+        row = (await eventually(lambda: rows(gateway, token=ACME), lambda got: len(got) == 4))[-1]
+        assert f"{failed['id']} automatically (a gateway rejected the change" in row["summary"]
+        assert row["status"] == "aborted"
+        await gateway.ok("DELETE apps/notes?force=true")
+        await gateway.ok("DELETE tenants/acme?force=true")
+        assert (await gateway.ok(f"GET rollouts/{failed['id']}?diff=true"))["diff"] == []
+
+
+async def test_the_stored_history_is_bounded(monkeypatch):
+    monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 5)
+    monkeypatch.setattr("smartgw.features.changes.stored_history._WRITES_PER_TRIM", 1)
+    async with in_process_gateway({}) as gateway:
+        bucket = KeyValue(gateway.core.store.requests, BucketKind.USAGE.bucket("smartgw"))
+        for number in range(20):
+            await gateway.ok(f"PUT apps/app-{number}", {})
+        await eventually(lambda: bucket.keys("*.change.*"), lambda keys: len(keys) < 10)
