@@ -6,6 +6,7 @@ dnspython parses the tokens and the rdata.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
@@ -29,10 +30,12 @@ from smartgw_dns.zones.edits import (
 )
 from smartgw_dns.zones.records import (
     ASCII_NAMES,
+    CURLY_QUOTES,
     FOREIGN_COMMENTS,
     GATEWAY_MODES,
     MAX_TTL,
     NOT_A_COMMENT,
+    NOT_A_QUOTE,
     TEXT_TYPES,
     RecordRefused,
     distinct,
@@ -80,6 +83,8 @@ _COUNTER = re.compile(
     re.DOTALL,
 )
 _MAX_ERRORS = 100
+_REQUIRED_TYPES = {ZoneRule.SOA_MISSING: "SOA", ZoneRule.NS_MISSING: "NS"}
+_ARPA = dns.name.from_text("arpa.")
 _UNESCAPED_AT = re.compile(r"(?<!\\)@")
 _NEXT_TAG = re.compile(r"\s?[a-z]{1,6}=")  # what follows a `;` in DKIM and DMARC records
 # In a comment. Cloudflare lists its tags after `cf_tags=`, separated by commas.
@@ -131,11 +136,13 @@ def read(text: str, origin: bytes | None = None, on_progress: OnProgress | None 
     try:
         zone = build(reader.zone, changes)
     except EditRefused as error:
-        missing = error.rule in (ZoneRule.SOA_MISSING, ZoneRule.NS_MISSING)
+        missing = _REQUIRED_TYPES.get(error.rule)
         hint = "; add one to the file" if missing else ""
         # The record that seems to be missing may be on a line with an error.
-        whole = MasterRefused(0, f"{error}{hint}", error.rule)
-        raise MasterRefused.together(errors or [whole]) from error
+        is_absent = missing and not re.search(rf"\b{missing}\b", text, re.IGNORECASE)
+        if is_absent or not errors:
+            errors.append(MasterRefused(0, f"{error}{hint}", error.rule))
+        raise MasterRefused.together(errors) from error
     for line, name, wire in reader.tok.ambiguous:
         if len(errors) < _MAX_ERRORS and not _exists(zone, wire.lower()):
             errors.append(MasterRefused(line, _missing_dot(name, wire)))
@@ -260,13 +267,20 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
         if token.value.endswith(".@") and origin is not None:  # GoDaddy's names for SRV records
             token = dns.tokenizer.Token(token.ttype, token.value[:-1] + str(origin).lstrip("."))
         if token.value != "@" and _UNESCAPED_AT.search(token.value):
-            raise ValueError(f"{token.value} has an @; write a dot instead, also in a mailbox")
+            raise ValueError(
+                f"{token.value[:300]} has an @; write a dot instead, also in a mailbox"
+            )
+        if "://" in token.value:
+            raise ValueError(f"{token.value[:300]} is a URL; write only its hostname")
         name = super().as_name(token, origin, relativize, relativize_to)
         text = token.value.lower()
         if text.partition(".")[0] == "\\052":
             raise ValueError('\\052 means "4" in a zone file, not "*" as in Route 53; write * or 4')
         if "." not in text or text.endswith(".") or origin in (None, dns.name.root):
             return name
+        # The relative names of a reverse zone can look like addresses.
+        if self.rdata_line and dns.inet.is_address(text) and not name.is_subdomain(_ARPA):
+            raise ValueError(f"{text} is an address; write a hostname that has it as an A record")
         if f".{text}.".endswith(f".{origin}".lower()):
             self.report(_missing_dot(token.value, wire_of(name)))
             return dns.name.from_text(token.value, idna_codec=ASCII_NAMES)
@@ -278,10 +292,17 @@ class _Tokenizer(dns.tokenizer.Tokenizer):
         self.count += 1
         if self.count > _MAX_TOKENS:
             raise ValueError(f"more than {_MAX_TOKENS} words")
+        self._has_ended = False  # also if the token is malformed
         token = super().get(want_leading, want_comment)
         self._has_ended = token.is_eol_or_eof()
-        if token.is_identifier() and token.value in FOREIGN_COMMENTS:
+        if not token.is_identifier():
+            return token
+        if token.value in FOREIGN_COMMENTS:
             raise ValueError(NOT_A_COMMENT)
+        if token.value.startswith(CURLY_QUOTES):
+            raise ValueError(NOT_A_QUOTE)
+        if "\N{NO-BREAK SPACE}" in token.value:
+            raise ValueError("replace the non-breaking spaces with ordinary ones")
         return token
 
     def skip_entry(self) -> None:
@@ -297,11 +318,15 @@ class _Reader:
     def __init__(self, text: str, origin: bytes | None, on_progress: OnProgress | None) -> None:
         self.tok = _Tokenizer(text, self._report)
         self.errors: list[MasterRefused] = []
+        self.repeats = Counter[str]()  # see `_report_once`
+        self.first_lines: dict[str, int] = {}
         self.on_progress = on_progress
         self.from_cloudflare = any(marker in text for marker in _CLOUDFLARE_MARKERS)
         self.zone = origin
         self.origin = None if origin is None else name_of(origin)
         self.owner: bytes | None = None
+        self.has_bad_owner = False
+        self.is_in_origin = False  # whether the current entry is `$ORIGIN`
         self.default_ttl: int | None = None
         self.last_ttl: int | None = None
         self.generated = self.generated_text = 0
@@ -324,12 +349,20 @@ class _Reader:
             except (RecordRefused, dns.exception.DNSException, ValueError) as error:
                 self._report(str(error) or type(error).__name__)
                 has_more = self._recover()
-        if len(self.errors) >= _MAX_ERRORS:
+        for message, count in self.repeats.items():
+            others = f" (the first of {count:,} such lines)" if count > 1 else ""
+            self.errors.append(MasterRefused(self.first_lines[message], message + others))
+        if has_more:
             self.errors.append(MasterRefused(0, f"the check stopped at line {self.line}"))
         return self._drain_changes()
 
     def _report(self, message: str) -> None:
         self.errors.append(self._error(message))
+
+    def _report_once(self, message: str) -> None:
+        """Report a provider's habit, which can be on every line and would crowd out the rest."""
+        self.first_lines.setdefault(message, self.line)
+        self.repeats[message] += 1
 
     def _recover(self) -> bool:
         """Move past the entry that failed, and return whether the rest is worth reading."""
@@ -339,7 +372,8 @@ class _Reader:
             or self.generated > MAX_GENERATED_RECORDS
             or self.generated_text > MAX_GENERATED_CHARS
         )
-        if is_over_limit or self.zone is None or self.tok.quoting:
+        # Without the right origin, every later name would be wrong.
+        if is_over_limit or self.zone is None or self.is_in_origin or self.tok.quoting:
             return False
         try:
             self.tok.skip_entry()
@@ -371,16 +405,20 @@ class _Reader:
             self.line = self.tok.line_number - (self.tok.ungotten_char == "\n")
         if token.is_whitespace():
             token = self.tok.get()
-            if not token.is_eol_or_eof():
+            if self.has_bad_owner:
+                self.tok.skip_entry()
+            elif not token.is_eol_or_eof():
                 self._record(token)
         elif token.is_eof():
             return False
         elif token.value.startswith("$") and token.is_identifier():
             self._directive(token.value.upper())
-        elif token.value.startswith(FOREIGN_COMMENTS):
-            raise self._error(NOT_A_COMMENT)
         elif not token.is_eol():
+            self.has_bad_owner = True  # Indented lines must not go to the previous owner.
+            if token.value.startswith(FOREIGN_COMMENTS):
+                raise self._error(NOT_A_COMMENT)
             self.owner = wire_of(self._name(token))
+            self.has_bad_owner = False
             self._record(self.tok.get())
         return not token.is_eof()
 
@@ -392,8 +430,11 @@ class _Reader:
 
     def _directive(self, word: str) -> None:
         if word == "$ORIGIN":
+            self.is_in_origin = True
             self.origin = self._name(self.tok.get())
+            self.is_in_origin = False
         elif word == "$TTL":
+            self.default_ttl = 0  # If the value is invalid, later records must not be blamed.
             self.default_ttl = self._ttl(self.tok.get_identifier())
         elif word == "$GENERATE":
             self._generate()
@@ -406,7 +447,7 @@ class _Reader:
 
     def _ttl(self, text: str) -> int:
         if text == "1" and self.from_cloudflare:
-            self._report('a TTL of 1 means "automatic" only at Cloudflare; write 300 or 1s')
+            self._report_once('a TTL of 1 means "automatic" only at Cloudflare; write 300 or 1s')
         ttl = dns.ttl.from_text(text)
         if ttl > MAX_TTL:
             raise self._error(f"the TTL is longer than {MAX_TTL} s (RFC 2181 8)")
@@ -431,20 +472,22 @@ class _Reader:
         if self.owner is None:
             raise self._error("the first record has no owner")
         ttl, rdtype = self._head(token)
-        self.tok.rdata_line = self.line
-        rdata = self._rdata(rdtype, self.tok)
-        self.tok.rdata_line = 0
-        self._add(self.owner, ttl, rdtype, rdata)
+        self._add(self.owner, ttl, rdtype, self._rdata(rdtype, self.tok))
 
-    def _rdata(self, rdtype: int, tok: dns.tokenizer.Tokenizer) -> bytes:
+    def _rdata(self, rdtype: int, tok: _Tokenizer) -> bytes:
+        tok.rdata_line = self.line
         try:
             parsed = _parse_rdata(rdtype, tok, self.origin)
             rdata = parsed.to_wire()
         except (dns.exception.DNSException, ValueError) as error:
             cause = str(error) or type(error).__name__
+            if rdtype in _FAMILIES and cause == dns.exception.SyntaxError.__doc__:
+                # GoDaddy exports the names of its products, such as `Parked`.
+                cause = f"expected an {'IPv4' if rdtype == A else 'IPv6'} address"
             raise self._error(f"invalid {type_text(rdtype)} rdata: {cause}") from error
+        tok.rdata_line = 0
         if feature := _PROVIDER_FEATURE.search(parsed.rdcomment or ""):
-            self._report(
+            self._report_once(
                 f"the comment {feature[0]} asks for a DNS provider's proxy or routing policy; "
                 "delete the comment to serve the record as it is"
             )
@@ -532,6 +575,7 @@ class _Reader:
             raise _too_many_generated(self.line)
         if max(len(owner.value), len(rdata)) > _MAX_TEMPLATE_CHARS:
             raise self._error(f"$GENERATE has a part of more than {_MAX_TEMPLATE_CHARS} characters")
+        earlier_errors = len(self.errors)
         for number in range(start, stop + 1, step):
             name, data = self._substitute(owner.value, number), self._substitute(rdata, number)
             self.generated_text += len(name) + len(data)
@@ -539,8 +583,12 @@ class _Reader:
                 raise self._error(f"$GENERATE makes more than {MAX_GENERATED_CHARS} characters")
             token = dns.tokenizer.Token(owner.ttype, name)
             self.owner = wire_of(self._name(token))
-            tok = dns.tokenizer.Tokenizer(data, idna_codec=ASCII_NAMES)
+            tok = _Tokenizer(data, self._report)
             self._add(self.owner, ttl, rdtype, self._rdata(rdtype, tok))
+            if number == start:
+                self.tok.ambiguous += tok.ambiguous
+            if len(self.errors) > earlier_errors:
+                break  # The other records would repeat the error.
 
     def _substitute(self, template: str, number: int) -> str:
         r"""Replace `$` and `${offset,width,base}` by the counter. `$$` and `\$` stand for `$`."""

@@ -41,7 +41,8 @@ DNSSEC_TYPES: Final = frozenset(
 _PROVIDER_ALIASES: Final = frozenset(("ALIAS", "ANAME", "AWS", "AZURE"))
 _GENERIC: Final = r"\#"
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
-_CURLY_QUOTES: Final = ("\u201c", "\u201d", "\u201e", "\u2018")
+CURLY_QUOTES: Final = ("\u201c", "\u201d", "\u201e", "\u2018", "\u2019")
+NOT_A_QUOTE: Final = 'replace the curly quotes with straight ones, as in "text"'
 FOREIGN_COMMENTS: Final = ("#", "//")
 NOT_A_COMMENT: Final = "comments begin with ; and not with # or //"
 _SPECIAL_CHARS: Final = re.compile('[";]')
@@ -83,9 +84,12 @@ def strings(tok: dns.tokenizer.Tokenizer) -> Strings | None:
 
 def _check_string(token: dns.tokenizer.Token) -> None:
     """Refuse what was not meant as part of the text, such as a word processor's quotes."""
-    if token.value.startswith(_CURLY_QUOTES):
-        raise ValueError('replace the curly quotes with straight ones, as in "text"')
-    if token.is_identifier() and token.value.startswith(FOREIGN_COMMENTS):
+    text, is_unquoted = token.value, token.is_identifier()
+    if text.startswith(CURLY_QUOTES) and (is_unquoted or text.endswith(CURLY_QUOTES)):
+        raise ValueError(NOT_A_QUOTE)
+    if is_unquoted and text.startswith("'") and text.endswith("'"):
+        raise ValueError('replace the single quotes with double ones, as in "text"')
+    if is_unquoted and text.startswith(FOREIGN_COMMENTS):
         raise ValueError(NOT_A_COMMENT)
 
 
@@ -215,6 +219,8 @@ def read_rdata(rdtype: int, text: str) -> bytes:
     """Return the wire format of rdata with absolute names. Raises RecordRefused."""
     if any(char < " " or char == "\x7f" for char in text):
         raise RecordRefused("rdata", "the rdata has a control character; write it as \\010")
+    if rdtype not in TEXT_TYPES and any(word.startswith(CURLY_QUOTES) for word in text.split()):
+        raise RecordRefused("rdata", NOT_A_QUOTE)
     try:
         tok = dns.tokenizer.Tokenizer(in_quotes(rdtype, text), idna_codec=ASCII_NAMES)
         rdata = parse_rdata(rdtype, tok, origin=None)
