@@ -15,7 +15,11 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes, PublicKeyTypes
-from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID
+from cryptography.x509.oid import (
+    AuthorityInformationAccessOID,
+    ExtendedKeyUsageOID,
+    PublicKeyAlgorithmOID,
+)
 
 from smartgw_certs.selection import Certificate
 
@@ -145,6 +149,14 @@ def _load(
             RejectionReason.NOT_YET_VALID,
             f"the certificate is not valid until {leaf.not_valid_before_utc:%Y-%m-%d}",
         )
+    # OpenSSL reads fewer forms than `cryptography`, which accepts an indented key. But it would
+    # write an RSA-PSS key as plain RSA, which OpenSSL does not match with the certificate.
+    if leaf.public_key_algorithm_oid != PublicKeyAlgorithmOID.RSASSA_PSS:
+        key = private_key.private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.NoEncryption(),
+        )
     certificate = Certificate(
         names=_names(leaf),
         not_before=begin,
@@ -153,12 +165,7 @@ def _load(
             candidate.public_bytes(serialization.Encoding.PEM)
             for candidate in _build_chain(leaf, certificates)
         ),
-        # OpenSSL reads fewer forms than `cryptography`, which accepts an indented key.
-        key=private_key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        ),
+        key=key,
         uploaded=uploaded,
     )
     missing = sorted(name for name in names or () if not certificate.covers(name))
