@@ -35,6 +35,8 @@ MAX_NAMES: Final = 100_000
 """Maximum total number of fields in all currently open objects."""
 _NAME_BYTES: Final = 256
 """Upper bound on the memory overhead of one stored field name."""
+_WIDEST_CHARACTER: Final = 4
+"""The bytes that each character takes in a `str` that has even one emoji."""
 MAX_TEXT: Final = 4_096
 """Maximum length of a field name or a media ID in bytes."""
 MAX_MEDIA_IDS: Final = 1_000
@@ -135,6 +137,7 @@ class _Container:
         is_file: whether the object is or refers to a file.
         has_id, has_content: whether an input item has a non-null value for these fields.
         data: bytes of file data by field, or None if there is no file data.
+        name_memory: the bytes that the characters of `names` take, beyond their size in the body.
         lists_parts: whether this is an array of content parts.
         at_media_id: whether the current field is the `uuid` of a content part.
     """
@@ -150,6 +153,7 @@ class _Container:
         "layout",
         "lists_parts",
         "name",
+        "name_memory",
         "names",
     )
 
@@ -157,6 +161,7 @@ class _Container:
         self.names = names
         self.layout = layout
         self.name = ""
+        self.name_memory = 0
         self.child = layout.item or PLAIN
         self.kind = ""
         self.is_file = False
@@ -227,6 +232,7 @@ class BodyReader:
         "_length",
         "_letters",
         "_media_id_memory",
+        "_name_memory",
         "_names",
         "_objects",
         "_offset",
@@ -279,6 +285,7 @@ class BodyReader:
         self._open: list[_Container] = []
         self._objects = 0  # the number of objects in `_open`
         self._names = 0
+        self._name_memory = 0
         self._field = ""  # the current top-level field name
         self._start = 0  # offset of that field's value
         self._in_string = False  # True inside a string. The attributes below describe that string.
@@ -294,7 +301,8 @@ class BodyReader:
     @property
     def memory(self) -> int:
         """The current memory overhead of stored field names and media IDs, in bytes."""
-        return _NAME_BYTES * max(self._names, len(self.spans)) + self._media_id_memory
+        names = _NAME_BYTES * max(self._names, len(self.spans)) + self._name_memory
+        return names + self._media_id_memory
 
     def prompt(self, terms: LlmConfig) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""
@@ -438,6 +446,8 @@ class BodyReader:
         if closed.names is not None:
             self._objects -= 1
             self._names -= len(closed.names)
+            if self._open:  # Top-level names remain in `spans`.
+                self._name_memory -= closed.name_memory
         if closed.is_file:
             self.files += 1
         if closed.layout.is_item and closed.is_reference():
@@ -505,7 +515,7 @@ class BodyReader:
             raise self._syntax_error() from None
         text, end = scanned
         if not self._length:
-            self._prefix = text
+            self._prefix = text[: MAX_TEXT + 1]
         elif len(self._prefix) <= MAX_TEXT:
             self._prefix += text[: MAX_TEXT + 1]
         try:
@@ -536,6 +546,7 @@ class BodyReader:
         """Handle the end of a string, whose closing quote is just before the current position."""
         self._in_string = False
         text, inner = self._prefix, self._open[-1]
+        self._prefix = ""
         self.text += self._length
         if self._is_name:
             names = inner.names
@@ -547,6 +558,9 @@ class BodyReader:
                 raise BadCall(detail, _pointer(text, len(self._open)))
             names.add(text)
             self._names += 1
+            if not text.isascii():
+                inner.name_memory += _WIDEST_CHARACTER * len(text)
+                self._name_memory += _WIDEST_CHARACTER * len(text)
             if self._names > MAX_NAMES:
                 raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
             self._enter_field(inner, text)
@@ -613,7 +627,7 @@ class BodyReader:
         folded = self._folded.get(name)
         if folded is None:
             folded = fold(name)
-            if len(self._folded) < _MAX_FOLDED and len(name) <= _MAX_WORD:
+            if len(self._folded) < _MAX_FOLDED and len(name) <= _MAX_WORD and name.isascii():
                 self._folded[name] = folded
         return folded
 

@@ -42,6 +42,7 @@ class HeldBody:
     """
 
     __slots__ = (
+        "_allowance",
         "_decoder",
         "_decoder_bytes",
         "_is_json",
@@ -76,12 +77,16 @@ class HeldBody:
         self._reader = BodyReader(layout, counts_letters=counts_letters)
         self._new_media_ids: list[tuple[MediaId, bytes]] = []
         self._unread: deque[bytes] = deque()
+        self._allowance = _STEP_VALUES * _SPARSE_VALUE_BYTES  # in bytes; see `is_sparse`
         self._offset = 0  # offset in the first unread chunk
 
     def feed(self, data: bytes) -> None:
         """Append the next chunk."""
         _append(self.parts, data)
         self.size += len(data)
+        # A long text must not save up for a burst of values, which would stall other requests.
+        most = (self._reader.values + _STEP_VALUES) * _SPARSE_VALUE_BYTES
+        self._allowance = min(self._allowance, most) + len(data)
         if self._is_json and self.coding is None:
             _append(self._unread, data)
 
@@ -116,8 +121,8 @@ class HeldBody:
 
     @property
     def is_sparse(self) -> bool:
-        """Whether the body has had few values for its size, so that parsing it is quick."""
-        return self._reader.values <= _STEP_VALUES + self.size // _SPARSE_VALUE_BYTES
+        """Whether the body has lately had few values for its size, so that parsing is quick."""
+        return self._reader.values * _SPARSE_VALUE_BYTES <= self._allowance
 
     def parse_step(self) -> None:
         """Parse the next step of the body. Raises BadCall as soon as it is not strict JSON."""
