@@ -15,6 +15,11 @@ def parse_boolean(text: str) -> bool:
     return word in _TRUE
 
 
+def is_on(text: str) -> bool:
+    """Return whether a value that need not be a switch is one, and is on."""
+    return text.strip().lower() in _TRUE
+
+
 def a_label(text: str) -> str:
     """Return a Unicode label of a hostname in Punycode (IDNA 2008). Raises ValueError."""
     import idna  # A bare installation lacks it, and its commands must still load.

@@ -64,6 +64,7 @@ from smartgw.kubernetes.references import Invalid, check_policy, policy_name
 from smartgw.kubernetes.snippets import PROXY_HEADERS
 from smartgw.routing.rules.regex import MAX_LENGTH, MAX_REGEXES, Regex
 from smartgw_hosts.protocol.ids import safe_repr
+from smartgw_hosts.spelling import is_on
 
 SEPARATOR: Final = ". "
 """Separates the problems in the message of a verdict."""
@@ -950,7 +951,7 @@ def _certificate(
     check_size(chain, key)  # before the cache, which keeps its arguments
     if error := _certificate_error(chain, key, hostname, listener):
         raise ValueError(error)
-    force = secret.annotations.get(FORCE_ANNOTATION) == "true"
+    force = is_on(secret.annotations.get(FORCE_ANNOTATION, ""))
     return Certificate(source, listener, (hostname,), chain=chain, key=key, force=force)
 
 

@@ -18,6 +18,7 @@ from smartgw.kubernetes.model import (
 from smartgw.kubernetes.objects import GATEWAY_GROUP, Fields, Key, Manifest, Objects
 from smartgw_hosts.containers.labels import POLICY_LABEL
 from smartgw_hosts.protocol.ids import safe_repr
+from smartgw_hosts.spelling import is_on
 
 
 class Invalid(Exception):
@@ -169,7 +170,7 @@ class References:
             )
         chain = secret.data.get("tls.crt", b"").decode(errors="replace")
         key = secret.data.get("tls.key", b"").decode(errors="replace")
-        force = secret.annotations.get(FORCE_ANNOTATION) == "true"
+        force = is_on(secret.annotations.get(FORCE_ANNOTATION, ""))
         try:
             return Certificate(gateway, None, _certificate_names(chain, key), chain, key, force)
         except ValueError as error:

@@ -11,7 +11,7 @@ from smartgw_hosts.containers.model import BackendTls, Labels
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_path, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header
-from smartgw_hosts.spelling import a_label, parse_boolean
+from smartgw_hosts.spelling import a_label, is_on, parse_boolean
 
 PREFIX: Final = "smartgw."
 APP_LABEL: Final = "smartgw.app"
@@ -88,9 +88,10 @@ def lost_settings(
     labels: Mapping[str, str], parsed: Sequence[Labels], traefik: Set[str]
 ) -> list[Difference]:
     """Return the settings of other proxies that have no effect and are not listed as ignored."""
-    ignored = labels.get(CONSENT_LABEL, "").lower().replace(",", " ").split()
-    if not parsed or ignored == ["true"]:
+    consent = labels.get(CONSENT_LABEL, "")
+    if not parsed or is_on(consent):
         return []
+    ignored = consent.lower().replace(",", " ").split()
     return sorted(
         {each for each in find_differences(labels, parsed, traefik) if each.name not in ignored}
     )

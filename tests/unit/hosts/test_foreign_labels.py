@@ -144,6 +144,7 @@ def test_a_possible_guard_is_refused_until_it_is_listed(text: str, name: str) ->
         warnings(f"{text} {CONSENT_LABEL}=other")
     assert name not in warnings(f"{text} {CONSENT_LABEL}=other,{name}")
     assert warnings(f"{text} {CONSENT_LABEL}=true") == []
+    assert warnings(f"{text} {CONSENT_LABEL}=Yes") == []
 
 
 def test_a_container_with_only_tcp_routers_is_refused() -> None:

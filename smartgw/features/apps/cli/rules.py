@@ -5,6 +5,7 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +17,7 @@ from smartgw.client.files import read_source
 from smartgw.client.output import listing, plural, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
+from smartgw_hosts.text import read_text
 
 if TYPE_CHECKING:
     from smartgw.routing.rules.table import RouteTable
@@ -215,12 +217,14 @@ def _replay(
     uncertain = total = line_number = 0
     try:
         with args.log.open("rb") as log:
-            for text in log:
+            for text in iter(partial(read_text, log, one_line=True), ""):
                 line_number += 1
+                if text.isspace():
+                    continue
                 try:
                     line: Mapping[str, Any] = json.loads(text)
                 except ValueError:
-                    if text.startswith(b"{") and not text.endswith(b"\n"):
+                    if text.startswith("{") and not text.endswith("\n"):
                         break  # The gateway is still writing this entry.
                     raise
                 before = past_outcome(line) if line["app_id"] == args.app else None
