@@ -405,7 +405,7 @@ def _exchange(scenario: Scenario) -> Exchange:
     request = placeholder_request()
     request.method = scenario.method
     client: Any = SimpleNamespace(
-        client_address=SimpleNamespace(peer="192.0.2.1"),
+        client_address=SimpleNamespace(peer="192.0.2.1", listener=None),
         await_head=lambda: None,
         resume_reading=lambda: None,
     )

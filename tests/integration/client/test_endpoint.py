@@ -95,7 +95,7 @@ def test_token_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert "given" not in repr(resolve_endpoint(None, "--token", "given"))
 
 
-@pytest.mark.parametrize("text", ["", "\n", "se cret", "secret\nother", "secret\x00", "x" * 20_000])
+@pytest.mark.parametrize("text", ["", "\n", "se cret", "secret\nother", "secret\x01", "x" * 20_000])
 def test_a_malformed_token_is_not_printed(tmp_path: Path, text: str) -> None:
     """An empty or corrupt token file is reported without printing its contents."""
     file = tmp_path / "token"

@@ -19,7 +19,7 @@ def test_the_suggested_command_quotes_a_wildcard():
     claim = {
         "domain": "*.example.org",
         "zone": "example.org",
-        "status": {"live": False},
+        "status": {"live": False, "reason": "no_record"},
         "records": [record],
     }
     text = "\n".join(_instructions([claim], show_all=False))

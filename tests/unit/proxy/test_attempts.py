@@ -52,7 +52,7 @@ class StalledPool(ConnectionPool):
 class FakeClient:
     """A fake downstream that records the response status."""
 
-    client_address, status = SimpleNamespace(peer="192.0.2.1", scheme=b"http"), 0
+    client_address, status = SimpleNamespace(peer="192.0.2.1", listener=None, scheme=b"http"), 0
 
     def await_head(self) -> None: ...
 
