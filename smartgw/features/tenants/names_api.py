@@ -27,7 +27,7 @@ _NEIGHBORS: Final = 50
 class NamesQuery(Model):
     """The text to look up."""
 
-    kind: Literal["app", "tenant"] = Field(examples=["app"], description="What to look for.")
+    kind: Literal["app", "tenant"] = Field(default="app", description="What to look for.")
     prefix: str = Field(
         default="", max_length=256, examples=["shop"], description="A name or its beginning."
     )
@@ -63,7 +63,7 @@ class NamesApi(Endpoints, tag="tenants"):
         self._tenants_by_kind: dict[str, SortedKeys] = {}
 
     @endpoint("GET", "/api/v3/names", Names, scope=OperationScope.TENANTS, for_apps=True)
-    async def find_names(self, call: ApiRequest, query: NamesQuery) -> Reply:
+    async def list_names(self, call: ApiRequest, query: NamesQuery) -> Reply:
         """Complete and check the name of an app or a tenant.
 
         Case is ignored. A tenant exists if it has a record or owns something.
