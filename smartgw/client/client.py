@@ -320,13 +320,12 @@ def _send_once(
             write_sent = method != "GET"
             connection.request(method, path, data, request_headers)
             response = connection.getresponse()
-            raw_body = response.read(MAX_RESPONSE_BYTES)
-        response_headers = {name.lower(): value for name, value in response.headers.items()}
-        accepted_type = request_headers["Accept"]
-        if (
-            accepted_type != "application/json"
-            and response_headers.get("content-type") == accepted_type
-        ):
+            response_headers = {name.lower(): value for name, value in response.headers.items()}
+            content_type = response_headers.get("content-type")
+            is_download = content_type == request_headers["Accept"] != "application/json"
+            # With a limit, a download that is too long or breaks off could seem to be complete.
+            raw_body = response.read(None if is_download else MAX_RESPONSE_BYTES)
+        if is_download:
             value: Any = raw_body
         else:
             value = json.loads(raw_body) if raw_body else None
@@ -602,9 +601,10 @@ class ApiClient:
         items = [item for page in pages for item in page[key]]
         return {key: items, "age_seconds": pages[-1]["age_seconds"]}
 
-    def may_list(self, path: str) -> bool:
+    def may_list(self, path: str, filters: Mapping[str, str] | None = None) -> bool:
         """Return whether the token has the permission to read a list."""
-        return self.request("GET", f"{path}?limit=1").status != 403
+        query = urlencode({**(filters or {}), "limit": 1})
+        return self.request("GET", f"{path}?{query}").status != 403
 
     def visible_items(self, path: str, key: str) -> list[Any]:
         """Return all items of a list, or none if the token may not read it."""

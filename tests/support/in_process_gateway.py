@@ -1,5 +1,6 @@
 """A whole gateway in the test's process, which makes tests of its wiring fast."""
 
+import asyncio
 import contextlib
 import json
 import logging
@@ -11,6 +12,7 @@ from aiohttp import ClientSession
 from multidict import CIMultiDictProxy
 
 from smartgw.app import SmartGateway
+from smartgw.cli.main import main
 from smartgw.control.core import Core
 from smartgw.settings.model import settings_model
 from tests.support.api import issuer as issuing
@@ -63,6 +65,14 @@ class InProcessGateway:
         assert response.status < 300, (line, response.body)
         await self.core.settle()
         return response.body
+
+    async def run(self, *arguments: str, token: str = "") -> int:
+        """Run a command, by default as the operator, and return its exit code."""
+        token = token or self.core.credentials.operator._token
+        options = ["--endpoint", self.core.settings.listen.internal, "--token", token]
+        code = await asyncio.to_thread(main, [*arguments, *options])
+        await self.core.settle()
+        return code
 
     async def set(self, settings: Mapping[str, object]) -> None:
         """Change shared settings, which are given by their dotted names."""

@@ -33,7 +33,7 @@ def documents_of(book: UsageBook) -> list[bytes]:
 
 
 async def read_day(
-    ledger: UsageLedger, day: date, tenants: list[str] | None = None
+    ledger: UsageLedger, day: date, tenants: list[str] | None = None, *, name: str = ""
 ) -> dict[UsageKey, UsageSums]:
     """Return the sums of all rows that a ledger reads for a report."""
     rows: dict[UsageKey, UsageSums] = {}
@@ -43,5 +43,5 @@ async def read_day(
         for key, sums in zip(keys, map(UsageSums, *map(table.numbers, NUMBERS)), strict=True):
             rows[key] = UsageSums(*map(sum, zip(sums, rows.get(key, UsageSums()), strict=True)))
 
-    await ledger.read(day, tenants, put)
+    await ledger.read(day, put, tenants=tenants, name=name)
     return rows

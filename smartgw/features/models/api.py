@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Iterable
+import logging
+from collections.abc import AsyncIterator, Sequence
 from datetime import date, timedelta
 from functools import partial
 from typing import Annotated, Any, Final, Literal
@@ -11,6 +12,7 @@ from typing import Annotated, Any, Final, Literal
 from aiohttp import web
 from pydantic import AfterValidator, Field, create_model
 
+from smartgw.base.hostnames import canonical_pattern
 from smartgw.control.api.models import Model, checked_by
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -19,7 +21,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.responses import bad_parameter, unavailable
+from smartgw.control.api.responses import ApiError, bad_parameter, unavailable
 from smartgw.control.context import Context
 from smartgw.features.models.service import (
     USAGE_RETENTION_DAYS,
@@ -29,9 +31,11 @@ from smartgw.features.models.service import (
 from smartgw.features.models.spending import SpendingTracker
 from smartgw.features.models.usage import NUMBERS, UsageTable, UsageUnavailable
 from smartgw.features.models.usage_callers import CALLER_COLUMNS, CallerDetails
+from smartgw.features.models.usage_index import INDEXED_COLUMNS
 from smartgw.features.models.usage_report import (
     DIMENSIONS,
     Cell,
+    Group,
     UsageReport,
     csv_line,
     json_row,
@@ -40,9 +44,13 @@ from smartgw.features.models.usage_report import (
 
 DEFAULT_DAYS: Final = 7
 MAX_ROWS: Final = 10_000
-MAX_CSV_ROWS: Final = 100_000
+CSV_PAGE_ROWS: Final = 100_000
+"""A CSV report has no limit, so it is summed and sent in pages of this many rows."""
 CSV: Final = "text/csv; charset=utf-8"
 _DAYS_PER_BATCH: Final = 4
+_CHUNK_LINES: Final = 500
+
+_log = logging.getLogger(__name__)
 
 
 def _validate_day(value: str) -> str:
@@ -56,6 +64,14 @@ def _validate_day(value: str) -> str:
     return value
 
 
+def _as_reported(hostname: str) -> str:
+    """Return a hostname in the spelling of reports. Labels such as `(other)` stay as they are."""
+    try:
+        return canonical_pattern(hostname)
+    except ValueError:
+        return hostname
+
+
 Day = Annotated[str, AfterValidator(_validate_day)]
 # `from` is a Python keyword, so the model is built with `create_model`.
 _FILTERS: Final[dict[str, Any]] = {
@@ -65,7 +81,7 @@ _FILTERS: Final[dict[str, Any]] = {
         Field("", max_length=600, description="Only this caller.", examples=["4f9k2m7q1x8z"]),
     ),
     "hostname": (
-        str,
+        Annotated[str, AfterValidator(_as_reported)],
         Field("", max_length=256, description="Only this hostname or wildcard.", examples=[""]),
     ),
     "model": (str, Field("", max_length=256, description="Only this model.", examples=[""])),
@@ -88,7 +104,7 @@ _FILTERS: Final[dict[str, Any]] = {
     ),
     "format": (
         Literal["json", "csv"],
-        Field("json", description="`csv` returns the rows as `text/csv`.", examples=["json"]),
+        Field("json", description="`csv` streams all rows as `text/csv`.", examples=["json"]),
     ),
 }
 UsageOf = create_model("UsageOf", __base__=Model, __doc__="Selects usage.", **_FILTERS)
@@ -99,7 +115,9 @@ class UsageAmounts(Model):
 
     calls: int = Field(examples=[120], description="Requests, except refusals.")
     refusals: int = Field(
-        examples=[3], description="Requests that the gateway rejected with a 4xx."
+        examples=[3],
+        description="Requests that the gateway rejected with a 4xx, or because the app was "
+        "suspended or the domain paused.",
     )
     units: int = Field(examples=[48200])
     input: int = Field(examples=[31000], description="Input tokens, as reported by hosts.")
@@ -172,7 +190,7 @@ class UsagePage(Model):
     )
     complete: bool = Field(
         description=(
-            f"False if the report was truncated at {MAX_ROWS:,} rows. Narrow the query to see all "
+            f"False if the report was truncated at {MAX_ROWS:,} rows. Use `format=csv` to get all "
             "rows."
         )
     )
@@ -185,7 +203,7 @@ class UsageApi(Endpoints, tag="apps"):
         self._context = context
         self._ledger = ledger
         self._spending = spending
-        # A report can take seconds of CPU time, so tenants' reports run one at a time.
+        # A report can take seconds of CPU time, so tenants' reports take turns.
         self._tenant_report_lock = asyncio.Lock()
 
     @endpoint(
@@ -212,53 +230,91 @@ class UsageApi(Endpoints, tag="apps"):
                 "from: must not be after `to`, and the range must not exceed "
                 f"{USAGE_RETENTION_DAYS} days",
             )
-        as_csv = query.format == "csv"
-        report = UsageReport(read_group_by(query.group_by), MAX_CSV_ROWS if as_csv else MAX_ROWS)
-        async with contextlib.nullcontext() if call.tenants is None else self._tenant_report_lock:
-            await self._fill(report, call, first, last)
-        if as_csv and not report.complete:
-            # CSV cannot indicate truncation, so reject the request instead.
-            raise bad_parameter(
-                "format",
-                f"the report has more than {MAX_CSV_ROWS:,} rows; "
-                "choose fewer days, add a filter or group by fewer fields",
-            )
-        rows = report.rows()
-        columns = (*report.labels, *NUMBERS)
-        if "caller" in report.labels:
-            callers = CallerDetails(self._context.state, self._spending, call.can_access, query.app)
-            rows = (row | await callers.cells(row) async for row in rows)
-            columns += CALLER_COLUMNS
-        if as_csv:
-            return await _csv_response(columns, rows, f"usage-{first}-{last}.csv")
-        return await _json_response(report, rows)
+        days = [first + timedelta(offset) for offset in range((last - first).days + 1)]
+        if query.format == "json":
+            report = await self._report(call, days)
+            return await _json_response(report, self._rows(call, report))
+        # An error in the first page can still get a response of its own.
+        lines = self._csv_lines(call, days, await self._csv_page(call, days, after=()))
+        disposition = f'attachment; filename="usage-{first}-{last}.csv"'
+        return web.Response(
+            body=_chunks(call.request, lines),
+            headers={"Content-Type": CSV, "Content-Disposition": disposition},
+        )
 
-    async def _fill(self, report: UsageReport, call: ApiRequest, first: date, last: date) -> None:
-        """Add the matching rows that the caller may see, a few days at a time to limit memory."""
+    async def _report(self, call: ApiRequest, days: Sequence[date]) -> UsageReport:
+        """Return the first rows, and the total of all."""
+        report = UsageReport(read_group_by(call.query.group_by), MAX_ROWS)
+        for batch in _batches(days):
+            await self._add(report, call, batch)
+        return report
+
+    async def _csv_page(self, call: ApiRequest, days: Sequence[date], after: Group) -> UsageReport:
+        """Return the rows that follow a group. Their total may lack the days of other pages."""
+        report = UsageReport(read_group_by(call.query.group_by), CSV_PAGE_ROWS, after)
+        is_by_day = report.labels[0] == "day"
+        if is_by_day and after:
+            days = [day for day in days if day.isoformat() >= after[0]]
+        for batch in _batches(days):
+            await self._add(report, call, batch)
+            if is_by_day and report.cut_after is not None:
+                break
+        return report
+
+    async def _csv_lines(
+        self, call: ApiRequest, days: Sequence[date], page: UsageReport
+    ) -> AsyncIterator[str]:
+        """Yield the header, the first page and all further pages. Raises ApiError."""
+        caller_columns = CALLER_COLUMNS if "caller" in page.labels else ()
+        yield csv_line((*page.labels, *NUMBERS, *caller_columns))
+        while True:
+            async for row in self._rows(call, page):
+                yield csv_line(row.values())
+            if page.cut_after is None:
+                return
+            page = await self._csv_page(call, days, page.cut_after)
+
+    async def _rows(self, call: ApiRequest, report: UsageReport) -> AsyncIterator[dict[str, Cell]]:
+        state = self._context.state
+        callers = CallerDetails(state, self._spending, call.can_access, call.query.app)
+        has_callers = "caller" in report.labels
+        async for row in report.rows():
+            yield row | await callers.cells(row) if has_callers else row
+
+    async def _add(self, report: UsageReport, call: ApiRequest, days: Sequence[date]) -> None:
+        """Add the matching rows of some days that the caller may see. Raises ApiError."""
         query = call.query
         filters = {
             column: value
             for name, column in DIMENSIONS.items()
             if name != "day" and (value := getattr(query, name))
         }
-        tenants = [query.tenant] if query.tenant else call.tenants
+        read = partial(
+            self._ledger.read,
+            tenants=[query.tenant] if query.tenant else call.tenants,
+            name=next((filters[column] for column in INDEXED_COLUMNS if column in filters), ""),
+        )
 
         def add(day: date, table: UsageTable) -> None:
             for column, value in filters.items():
                 table = table.where(column, value.__eq__)
             if call.tenants is not None:
-                table = table.where("tenant", call.tenants.__contains__)
+                # Rows without a tenant are the platform's, even if a JWT names the tenant "".
+                table = table.where("tenant", lambda tenant: call.can_access(tenant or None))
             report.add(day.isoformat(), table)
 
-        days = [first + timedelta(offset) for offset in range((last - first).days + 1)]
-        try:
-            for start in range(0, len(days), _DAYS_PER_BATCH):
-                batch = days[start : start + _DAYS_PER_BATCH]
-                await asyncio.gather(
-                    *(self._ledger.read(day, tenants, partial(add, day)) for day in batch)
-                )
-        except UsageUnavailable as error:
-            raise unavailable(f"usage is temporarily unavailable ({error}); try again") from None
+        async with contextlib.nullcontext() if call.tenants is None else self._tenant_report_lock:
+            try:
+                await asyncio.gather(*(read(day, partial(add, day)) for day in days))
+            except UsageUnavailable as error:
+                message = f"usage is temporarily unavailable ({error}); try again"
+                raise unavailable(message) from None
+            await report.trim()
+
+
+def _batches(days: Sequence[date]) -> list[Sequence[date]]:
+    """Split a period into a few days at a time, which limits the memory that reading them takes."""
+    return [days[start : start + _DAYS_PER_BATCH] for start in range(0, len(days), _DAYS_PER_BATCH)]
 
 
 async def _json_response(report: UsageReport, rows: AsyncIterator[dict[str, Cell]]) -> web.Response:
@@ -266,15 +322,24 @@ async def _json_response(report: UsageReport, rows: AsyncIterator[dict[str, Cell
     encode = json.JSONEncoder(separators=(",", ":")).encode
     usage = ",".join([encode(json_row(row)) async for row in rows])
     total = encode(json_row(report.total))
-    text = f'{{"usage":[{usage}],"total":{total},"complete":{encode(report.complete)}}}\n'
+    complete = encode(report.cut_after is None)
+    text = f'{{"usage":[{usage}],"total":{total},"complete":{complete}}}\n'
     return web.Response(body=text.encode(), content_type="application/json")
 
 
-async def _csv_response(
-    columns: Iterable[str], rows: AsyncIterator[dict[str, Cell]], filename: str
-) -> web.Response:
-    lines = [csv_line(row.values()) async for row in rows]
-    return web.Response(
-        body="".join((csv_line(columns), *lines)).encode(),
-        headers={"Content-Type": CSV, "Content-Disposition": f'attachment; filename="{filename}"'},
-    )
+async def _chunks(request: web.Request, lines: AsyncIterator[str]) -> AsyncIterator[bytes]:
+    """Join lines into the chunks of a response."""
+    chunk: list[str] = []
+    try:
+        async for line in lines:
+            chunk.append(line)
+            if len(chunk) >= _CHUNK_LINES:
+                yield "".join(chunk).encode()
+                chunk = []
+    except ApiError as error:
+        # CSV has no end marker, so only a broken response keeps a part from passing for the whole.
+        _log.warning("a usage report was interrupted: %s", error)
+        if request.transport is not None:
+            request.transport.abort()
+        return
+    yield "".join(chunk).encode()

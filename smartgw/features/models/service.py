@@ -4,6 +4,7 @@ Each process writes its own keys, so writers never conflict, and a restart overw
 writer is named `CLUSTER.GATEWAY.START`, and `usage.py` describes the two formats:
 
     tables.DAY.SHARD.WRITER.N          a table, for reports
+    names.DAY.SECTION.WRITER.N         an index of the tables, see `usage_index.py`
     DAY.WRITER.copy-N                  a document that repeats rows of the tables, for budgets
     DAY.WRITER.N                       a document that 0.1.0 wrote, for both
     DAY.remote.GATEWAY.TENANT.RUN.N    a document that a remote gateway submitted, for both
@@ -15,14 +16,15 @@ import itertools
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base import slices
 from smartgw.features.models.usage import UsageTable, UsageUnavailable, read_document
-from smartgw.features.models.usage_book import Part, UsageBook, shard_of
+from smartgw.features.models.usage_book import IndexPart, Part, UsageBook, shard_of
+from smartgw.features.models.usage_index import section_of, shards_with
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.jetstream import Bucket, JetStreamError
@@ -47,9 +49,10 @@ _ROWS_PER_SLICE: Final = 64
 _READS_PER_BATCH: Final = 64
 _WRITES_PER_BATCH: Final = 16
 _TABLES: Final = "tables"
+_INDEX: Final = "names"
 _COPY: Final = "copy-"
 _DOCUMENT_PATTERNS: Final = ("*.*.*.*.*", "*.remote.*.*.*.*")
-"""These match no table, because the key of a table has seven segments."""
+"""These match no table or index, because those keys have seven segments."""
 _log = logging.getLogger(__name__)
 
 
@@ -142,32 +145,59 @@ class UsageLedger(BackgroundService):
             yield bucket_lost(self._bucket, reason, "Usage reports lack the usage before the loss.")
 
     async def read(
-        self, day: date, tenants: Collection[str] | None, put: Callable[[UsageTable], None]
+        self,
+        day: date,
+        put: Callable[[UsageTable], None],
+        *,
+        tenants: Collection[str] | None = None,
+        name: str = "",
     ) -> None:
         """Pass a day's usage of all gateways to `put`. Raises UsageUnavailable.
 
+        The filters only save work, so `put` may get other rows too.
+
         Args:
-            tenants: The tenants that are needed, or None for all. `put` may get others too.
+            tenants: The tenants that are needed, or None for all.
+            name: The only app or hostname that is needed, or empty.
         """
-        shards = None if tenants is None else {shard_of(tenant) for tenant in tenants}
         await self._sum()
-        own_tables = self._book.tables(day.isoformat())
-        async for part in slices.sliced(own_tables):
-            if shards is None or part.shard in shards:
-                put(UsageTable.of(part.rows))
-        if self._kv is None:
-            return
         try:
-            keys = await _report_keys(self._kv, day, shards)
-            if own_tables:  # they are newer than what this process has stored
-                keys = [key for key in keys if f".{self._writer_id}." not in key]
-            for start in range(0, len(keys), _READS_PER_BATCH):
-                batch = keys[start : start + _READS_PER_BATCH]
-                async for entry in slices.sliced(await asyncio.gather(*map(self._kv.get, batch))):
-                    if entry is not None and entry.value:
-                        put(_table_of(entry.key, entry.value))
+            shards = None
+            if tenants is not None:
+                shards = {shard_of(tenant) for tenant in tenants}
+            elif name:
+                shards = await self._shards_with(name, day)
+            stored_keys = [] if self._kv is None else await _report_keys(self._kv, day, shards)
+            # The tables in memory are newer than what this process has stored of them.
+            own_tables = {
+                self._key_of(part): part
+                for part in self._book.tables(day.isoformat())
+                if shards is None or part.shard in shards
+            }
+            async for part in slices.sliced(own_tables.values()):
+                put(UsageTable.of(part.rows))
+            other_keys = [key for key in stored_keys if key not in own_tables]
+            async for key, value in self._values(other_keys):
+                put(_table_of(key, value))
         except (NatsUnavailable, JetStreamError, ValueError) as error:
             raise UsageUnavailable(str(error)) from None
+
+    async def _shards_with(self, name: str, day: date) -> set[int]:
+        section = section_of(name)
+        indexes = [part.encode() for part in self._book.index(day.isoformat(), section)]
+        if self._kv is not None:
+            keys = await self._kv.keys(f"{_INDEX}.{day}.{section}.>") or []
+            indexes += [value async for _, value in self._values(keys)]
+        return shards_with(name, indexes)
+
+    async def _values(self, keys: Sequence[str]) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the keys that still have a value, with that value."""
+        for start in range(0, len(keys), _READS_PER_BATCH):
+            assert self._kv is not None
+            batch = keys[start : start + _READS_PER_BATCH]
+            async for entry in slices.sliced(await asyncio.gather(*map(self._kv.get, batch))):
+                if entry is not None and entry.value:
+                    yield entry.key, entry.value
 
     async def follow(self, first: date, cursor: str, put: Callable[[str, bytes], None]) -> str:
         """Pass the documents written since `cursor` to `put`, and return the next cursor.
@@ -302,7 +332,8 @@ class UsageLedger(BackgroundService):
     def _key_of(self, part: Part) -> str:
         if part.shard is None:
             return f"{part.day}.{self._writer_id}.{_COPY}{part.number}"
-        return f"{_TABLES}.{part.day}.{part.shard}.{self._writer_id}.{part.number}"
+        series = _INDEX if isinstance(part, IndexPart) else _TABLES
+        return f"{series}.{part.day}.{part.shard}.{self._writer_id}.{part.number}"
 
     async def _ensure_bucket(self, kv: KeyValue) -> None:
         if not self._bucket_exists:

@@ -3,6 +3,7 @@
 import json
 import zlib
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from operator import add
 from typing import Final
 
@@ -15,6 +16,12 @@ from smartgw.features.models.usage import (
     UsageSums,
     UsageTable,
     write_document,
+)
+from smartgw.features.models.usage_index import (
+    INDEXED_COLUMNS,
+    encode_index,
+    index_entry,
+    section_of,
 )
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UsageLabels
 
@@ -60,6 +67,17 @@ class Part:
         return UsageTable.of(self.rows).encode()
 
 
+class IndexPart(Part):
+    """Entries of the index that are stored together. `shard` is their section."""
+
+    def __init__(self, day: str, section: int, number: int) -> None:
+        super().__init__(day, section, number)
+        self.entries = bytearray()
+
+    def encode(self) -> bytes:
+        return encode_index(bytes(self.entries))
+
+
 class _Row:
     """The running totals of a key, and the parts that contain them."""
 
@@ -73,12 +91,14 @@ class _Row:
 
 
 class _Day:
-    """The rows of one day, shared among tenants."""
+    """The rows of one day, shared among tenants. Its parts are numbered from `first_number`."""
 
-    def __init__(self, day: str) -> None:
+    def __init__(self, day: str, first_number: int) -> None:
         self.rows: dict[UsageLabels, _Row] = {}
         self.parts: dict[int | None, list[Part]] = {}
+        self.index: dict[int, list[IndexPart]] = {}
         self._day = day
+        self._first_number = first_number
         self._pairs: set[UsageKey] = set()
         self._model_rows: set[UsageKey] = set()
         self._anonymous = TableQuota(MAX_CONFIGURED_ROWS, _GUARANTEED_ROWS)
@@ -111,11 +131,25 @@ class _Day:
         size = len(json.dumps(row.key)) + _NUMBER_BYTES
         parts = self.parts.setdefault(shard, [])
         if not parts or parts[-1].size + size > MAX_DOCUMENT_BYTES:
-            parts.append(Part(self._day, shard, len(parts)))
+            parts.append(Part(self._day, shard, self._first_number + len(parts)))
         part = parts[-1]
         part.rows.append((row.key, row.numbers))
         part.size += size
         return part
+
+    def add_to_index(self, key: UsageKey, shard: int) -> Iterator[IndexPart]:
+        """Note that a shard has a key's names, and yield the parts that this changes."""
+        for column in INDEXED_COLUMNS:
+            name = getattr(key, column)
+            section = section_of(name)
+            entry = index_entry(name, shard)
+            parts = self.index.setdefault(section, [])
+            if any(entry in part.entries for part in parts):
+                continue
+            if not parts or len(parts[-1].entries) + len(entry) > MAX_DOCUMENT_BYTES:
+                parts.append(IndexPart(self._day, section, self._first_number + len(parts)))
+            parts[-1].entries += entry
+            yield parts[-1]
 
     def _pair(self, key: UsageKey) -> UsageKey:
         """Return the (app, caller) key to count under, aggregated if a quota is exceeded."""
@@ -154,6 +188,8 @@ class UsageBook:
         self.changed: set[Part] = set()
         self._is_remote = is_remote
         self._days: dict[str, _Day] = {}
+        self._next_numbers: dict[str, int] = {}
+        """By dropped day, so that new parts replace no stored ones if the clock is set back."""
 
     def add(self, day: str, labels: UsageLabels, numbers: Sequence[int]) -> None:
         """Add numbers, in the order of `UsageSums`, to a row of a day."""
@@ -163,7 +199,10 @@ class UsageBook:
         row.numbers[:] = map(add, row.numbers, numbers)
         row.numbers[-1] = denied
         if row.table is None:
-            row.table = rows.place(row, shard_of(row.key.tenant))
+            shard = shard_of(row.key.tenant)
+            row.table = rows.place(row, shard)
+            if not self._is_remote:
+                self.changed.update(rows.add_to_index(row.key, shard))
         if not self._is_remote:
             self.changed.add(row.table)
         is_spending = row.key.caller != ANONYMOUS or row.numbers[_UNITS]
@@ -174,12 +213,16 @@ class UsageBook:
 
     def tables(self, day: str) -> list[Part]:
         """Return the parts that together hold each row of a day once."""
-        return [part for part in self._parts(day) if part.shard is not None]
+        series = self._days[day].parts if day in self._days else {}
+        return [part for shard, parts in series.items() if shard is not None for part in parts]
+
+    def index(self, day: str, section: int) -> list[IndexPart]:
+        """Return a section of the index of a day's `tables`."""
+        return list(self._days[day].index.get(section, ())) if day in self._days else []
 
     def take_changed(self) -> Iterator[Part]:
         """Yield the changed parts, oldest day first. Add a part back if it cannot be stored."""
-        # Documents come first, because budgets wait for them.
-        for part in sorted(self.changed, key=lambda part: (part.day, part.shard is not None)):
+        for part in sorted(self.changed, key=_write_order):
             self.changed.discard(part)
             yield part
 
@@ -191,16 +234,26 @@ class UsageBook:
         """Drop the days before `today` that have already been stored."""
         unsaved = {part.day for part in self.changed}
         for day in [day for day in self._days if day < today and day not in unsaved]:
-            del self._days[day]
+            self._drop(day)
 
     def _parts(self, day: str) -> list[Part]:
-        series = self._days[day].parts.values() if day in self._days else ()
-        return [part for parts in series for part in parts]
+        if (rows := self._days.get(day)) is None:
+            return []
+        return [*chain(*rows.parts.values()), *chain(*rows.index.values())]
 
     def _start_day(self, day: str) -> _Day:
         if len(self._days) >= MAX_DAYS:
-            oldest = min(self._days)
-            self.changed.difference_update(self._parts(oldest))
-            del self._days[oldest]
-        self._days[day] = _Day(day)
+            self._drop(min(self._days))
+        self._days[day] = _Day(day, self._next_numbers.get(day, 0))
         return self._days[day]
+
+    def _drop(self, day: str) -> None:
+        parts = self._parts(day)
+        self._next_numbers[day] = max(part.number for part in parts) + 1
+        self.changed.difference_update(parts)
+        del self._days[day]
+
+
+def _write_order(part: Part) -> tuple[str, bool, bool]:
+    """Put documents first, because budgets wait for them, and the index before its tables."""
+    return part.day, part.shard is not None, not isinstance(part, IndexPart)

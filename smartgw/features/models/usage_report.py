@@ -24,6 +24,8 @@ _FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d
 """The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
 
 Cell = str | int | Decimal | None
+Group = tuple[str, ...]
+"""The labels of a row."""
 
 
 def read_group_by(text: str) -> tuple[str, ...]:
@@ -34,42 +36,51 @@ def read_group_by(text: str) -> tuple[str, ...]:
     return names
 
 
-class _Positions(dict[tuple[str, ...], int]):
-    """Numbers the groups from 1. All groups beyond the limit share the position 0."""
+class _Positions(dict[Group, int]):
+    """Numbers the groups of a report from 1. All groups outside of its range share the position 0.
 
-    def __init__(self, limit: int) -> None:
+    Attributes:
+        last: The last group of the range, or None while it has no end.
+        used: The highest position that has been given out.
+    """
+
+    def __init__(self, after: Group) -> None:
         super().__init__()
-        self.is_complete = True
-        self._limit = limit
+        self.last: Group | None = None
+        self.used = 0
+        self._after = after
 
-    def __missing__(self, group: tuple[str, ...]) -> int:
-        if len(self) >= self._limit:
-            self.is_complete = False
+    def __missing__(self, group: Group) -> int:
+        if group <= self._after or (self.last is not None and group > self.last):
             return 0
-        position = self[group] = len(self) + 1
-        return position
+        self.used += 1
+        self[group] = self.used
+        return self.used
 
 
 class UsageReport:
     """Sums of usage, grouped by some of the `DIMENSIONS`.
 
+    To bound its memory, a report keeps only the first `max_rows` groups that sort after `after`.
+
     Attributes:
         labels: the names of the cells that identify a row.
     """
 
-    def __init__(self, group_by: Sequence[str], max_rows: int) -> None:
+    def __init__(self, group_by: Sequence[str], max_rows: int, after: Group = ()) -> None:
         self.labels = tuple(DIMENSIONS[name] for name in group_by)
-        self._positions = _Positions(max_rows)
+        self._max_rows = max_rows
+        self._positions = _Positions(after)
         self._sums = {name: [0] for name in NUMBERS}
 
     @property
-    def complete(self) -> bool:
-        """False if there were more than `max_rows` groups, and later ones are missing."""
-        return self._positions.is_complete
+    def cut_after(self) -> Group | None:
+        """The last group if `trim` has dropped later ones, or None if the report is complete."""
+        return self._positions.last
 
     @property
     def total(self) -> dict[str, Cell]:
-        """The sum of all usage that was added, including that of missing groups."""
+        """The sum of all usage that was added, including that of the groups that are left out."""
         return _amounts(map(sum, self._sums.values()))
 
     def add(self, day: str, table: UsageTable) -> None:
@@ -79,10 +90,26 @@ class UsageReport:
         ]
         positions = list(map(self._positions.__getitem__, zip(*labels, strict=True)))
         for name, sums in self._sums.items():
-            sums += [0] * (len(self._positions) + 1 - len(sums))
+            sums += [0] * (self._positions.used + 1 - len(sums))
             if name in table.columns:
                 for position, number in zip(positions, table.numbers(name), strict=True):
                     sums[position] += number
+
+    async def trim(self) -> None:
+        """Drop the groups beyond `max_rows`. Call this regularly, and after the last `add`."""
+        positions = self._positions
+        if len(positions) <= self._max_rows:
+            return
+        kept = (await slices.sort(positions, key=tuple))[: self._max_rows]
+        before = [positions[group] async for group in slices.sliced(kept)]
+        async for name, sums in slices.sliced(self._sums.items()):
+            kept_sums = list(map(sums.__getitem__, before))
+            self._sums[name] = [sum(sums) - sum(kept_sums), *kept_sums]
+        positions.clear()
+        async for position, group in slices.sliced(enumerate(kept, 1)):
+            positions[group] = position
+        positions.used = len(kept)
+        positions.last = kept[-1]
 
     async def rows(self) -> AsyncIterator[dict[str, Cell]]:
         """Yield the groups in sorted order."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import zlib
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from random import Random
@@ -92,7 +93,8 @@ def test_documents_in_unknown_formats_are_rejected() -> None:
 def test_the_stored_forms() -> None:
     """The `rows` of a document are as 0.1.0 reads them."""
     public = KEY._replace(caller=ANONYMOUS, model="")
-    document, table = book_of([*CALLS, metered(public, calls=2, bytes_sent=5)]).take_changed()
+    book = book_of([*CALLS, metered(public, calls=2, bytes_sent=5)])
+    document, *index, table = book.take_changed()
     assert json.loads(document.encode()) == {
         "v": 1,
         "rows": [["chat", "key1", "llama", "acme", "", 2, 1, 90, 60, 0, 30, 1, 700]],
@@ -100,6 +102,10 @@ def test_the_stored_forms() -> None:
     }
     assert [*read_document(document.encode())] == [(KEY, SUMS)]
     assert table.shard == 62
+    assert {part.shard: zlib.decompress(part.encode()) for part in index} == {
+        10: b"659df2:62 ",
+        1: b"8d0b49:62 ",
+    }
     columns = UsageTable.decode(table.encode()).columns
     assert (columns["caller"], columns["calls"]) == (["key1", ANONYMOUS], 2)
     assert "cached" not in columns
@@ -115,7 +121,8 @@ def test_a_full_document_of_an_older_remote_gateway_is_accepted() -> None:
 def test_only_the_changed_parts_are_written_again() -> None:
     keys = [UsageKey("shop", ANONYMOUS, tenant=f"t{number}") for number in range(500)]
     book = book_of(metered(key, calls=1) for key in keys)
-    assert len(list(book.take_changed())) == usage_book.SHARDS
+    index_parts = 2  # those of the app and of its empty hostname
+    assert len(list(book.take_changed())) == usage_book.SHARDS + index_parts
     assert not list(book.take_changed())
     book.add(DAY, *metered(keys[0], calls=1))
     assert len(list(book.take_changed())) == 1
@@ -178,6 +185,35 @@ async def test_one_tenants_report_reads_only_its_shard() -> None:
         rows = await read_day(second, today(), ["t7"])
         assert rows[UsageKey("shop", ANONYMOUS, tenant="t7")].calls == 7
         assert len(rows) < 20
+
+
+async def test_the_report_of_a_name_reads_only_the_shards_that_have_it() -> None:
+    """This includes an earlier tenant of the name, and usage that is not stored yet."""
+    keys = [
+        UsageKey(f"app{number}", ANONYMOUS, tenant=f"t{number}", hostname=f"h{number}.example")
+        for number in range(640)
+    ]
+    later = keys[7]._replace(tenant="successor")
+    async with two_ledgers() as (first, second):
+        first.start()
+        first.add(metered(key, calls=1) for key in keys)
+        await first.stop()
+        second.add([metered(later, calls=1)])
+        for name in ("app7", "h7.example"):
+            rows = await read_day(second, today(), name=name)
+            assert {keys[7], later} <= rows.keys()
+            assert len({usage_book.shard_of(key.tenant) for key in rows}) == 2
+        assert await read_day(second, today(), name="unused") == {}
+
+
+async def test_a_clock_that_is_set_back_does_not_replace_a_stored_day() -> None:
+    async with two_ledgers() as (ledger, other):
+        for _ in range(2):
+            ledger._book.forget((today() + timedelta(1)).isoformat())
+            ledger.add(CALLS)
+            await ledger._write()
+        for reader in (ledger, other):
+            assert (await read_day(reader, today(), name="chat"))[KEY].calls == 2 * SUMS.calls
 
 
 async def test_a_day_can_have_more_keys_than_fit_in_a_message() -> None:

@@ -125,7 +125,7 @@ function lastDays(length) {
 async function load(route) {
   const days = lastDays(Number(chosen(route.query.days, PERIODS)));
   const { app } = route.params;
-  // With a tenant, the gateway does not have to read the usage of all others.
+  // The app's name may have belonged to another tenant before.
   const tenant = app && (await getOrNull(path`apps/${app}`))?.tenant;
   const filters = { app, tenant: tenant || undefined, from: days[0], to: days[days.length - 1] };
   const daily = await get("usage", { ...filters, group_by: "day" });
