@@ -16,6 +16,8 @@ from smartgw.transport.exchange import Exchange, PricedCall, Sent
 _AUTH_FAILURES: Final = frozenset(
     (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.NOT_ALLOWED)
 )
+_SWITCHED_OFF: Final = frozenset((Reason.APP_SUSPENDED, Reason.DOMAIN_PAUSED))
+"""These get a 503, but they are refusals, because nobody should pay for a site that is off."""
 _MAX_CACHED_HOSTNAMES: Final = 2_048
 """Clients choose the hostnames that match a wildcard, so the cache needs a limit."""
 
@@ -239,9 +241,9 @@ class UsageMeter:
 
 
 def _is_refused(exchange: Exchange) -> bool:
-    """Return whether this gateway or a peer has rejected a request with a 4xx."""
+    """Return whether this gateway or a peer has rejected a request on purpose."""
     if not 400 <= exchange.status < 500:
-        return False
+        return exchange.status == 503 and exchange.reason in _SWITCHED_OFF
     if exchange.reason is None:
         return exchange.attempts is not None and exchange.attempts.rejected_by_peer
     # An upload that breaks off gets a 4xx too, but only after it has used the app. A model call may
