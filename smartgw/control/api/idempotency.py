@@ -33,6 +33,7 @@ from smartgw.control.api.operations import ApiRequest, Reply
 from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import ApiError, bad_parameter
 from smartgw.control.api.services import ApiServices
+from smartgw.proxy.auth.jwt import Role
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.buckets import BucketKind
@@ -53,6 +54,7 @@ ABANDONED_SECONDS = 10.0
 """How long a repeat watches an unchanged entry before it concludes that the gateway is gone."""
 MAX_TENANT_BYTES = 8 << 20
 """What one gateway stores for a tenant in a day, so that no customer can fill the disk."""
+_SESSIONS: Final = frozenset(["(sessions)"])
 _MAX_WAIT_SECONDS: Final = 25.0
 _POLL_SECONDS: Final = 0.1
 _MAX_CHECKED_WRITES: Final = 2_000
@@ -86,6 +88,14 @@ def _scoped(call: ApiRequest, key: str) -> str:
     caller = call.service
     identity = (caller.role, caller.issuer, caller.subject, caller.session_id, caller.tokens[:1])
     return _digest(identity, call.tenants, key)
+
+
+def _account(call: ApiRequest) -> frozenset[str] | None:
+    """Return whose allowance a response counts against, or None for the platform.
+
+    Anyone who can sign up at an issuer has a session, so all sessions share one allowance.
+    """
+    return _SESSIONS if call.service.role is Role.SESSION else call.tenants
 
 
 def _encryptor(call: ApiRequest, key: str, settings: Settings) -> Encryptor:
@@ -243,8 +253,8 @@ class IdempotentWrites:
         finally:
             # The caller gets the response even if NATS is too slow to store it.
             await asyncio.wait([holding], timeout=RENEWAL_SECONDS)
-            if call.tenants is not None:
-                self._stored_bytes[call.tenants] += store.size
+            if (account := _account(call)) is not None:
+                self._stored_bytes[account] += store.size
 
     async def _take(self, call: ApiRequest, store: AttemptStore) -> _Lease | Result:
         """Take a key, or return the result of the request that had it."""
@@ -258,7 +268,7 @@ class IdempotentWrites:
             # The other methods are safe to repeat by themselves.
             if earlier is not None and may_have_written and call.request.method == "POST":
                 await self._refuse_if_written(earlier)
-            self._check_allowance(call.tenants)
+            self._check_allowance(_account(call))
             attempt = Attempt(
                 state="running",
                 fingerprint=fingerprint,
@@ -305,13 +315,14 @@ class IdempotentWrites:
                     "before its response was saved"
                 )
 
-    def _check_allowance(self, tenants: frozenset[str] | None) -> None:
+    def _check_allowance(self, account: frozenset[str] | None) -> None:
         now = time.monotonic()
         if now >= self._day_ends:
             self._day_ends = now + RETENTION_SECONDS
             self._stored_bytes.clear()
-        if tenants is not None and self._stored_bytes[tenants] >= MAX_TENANT_BYTES:
-            message = f"your tenant has stored too many responses today; omit the {HEADER}"
+        if account is not None and self._stored_bytes[account] >= MAX_TENANT_BYTES:
+            who = "sessions have" if account is _SESSIONS else "your tenant has"
+            message = f"{who} stored too many responses today; omit the {HEADER}"
             headers = {"Retry-After": str(int(self._day_ends - now) + 1)}
             raise ApiError(429, "rate_limited", message, headers=headers)
 

@@ -180,3 +180,24 @@ async def test_a_tenant_cannot_store_responses_without_limit(platform, monkeypat
 @pytest.mark.parametrize("key", ["", "k" * 256, "schlüssel"])
 async def test_an_invalid_key_is_refused(platform, key):
     assert reason(await platform.send(JOIN, {}, key=key)) == (400, "bad_parameter")
+
+
+async def test_a_revoked_token_and_its_namesake_get_no_stored_secret(platform):
+    token = await platform.new_token(name="reused")
+    secret = (await platform.send(JOIN, {}, token=token)).body["join"]
+    await platform.first.ok("DELETE tokens/reused")
+    assert (await platform.send(JOIN, {}, token=token)).status == 401
+    namesake = await platform.new_token(name="reused")
+    assert (await platform.send(JOIN, {}, token=namesake)).body["join"] != secret
+
+
+async def test_a_response_is_replayed_after_a_restart():
+    request = {"headers": {"Idempotency-Key": "k"}, "body": {"name": "c1", "tenant": "c1"}}
+    with Nats(jetstream=True) as nats:
+        async with in_process_gateway({}, server=nats) as gateway:
+            token = (await gateway.ok("POST tokens", {"name": "backend"}))["token"]
+            first = await gateway.request("POST /api/v3/tokens", token=token, **request)
+        async with in_process_gateway({}, server=nats) as gateway:
+            repeat = await gateway.request("POST /api/v3/tokens", token=token, **request)
+    assert (repeat.status, repeat.body["token"]) == (201, first.body["token"])
+    assert repeat.headers[idempotency.REPLAYED_HEADER] == "true"

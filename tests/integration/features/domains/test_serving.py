@@ -1,5 +1,6 @@
 """Tests pausing and redirecting custom domains through a whole gateway."""
 
+import asyncio
 import itertools
 from dataclasses import replace
 
@@ -213,3 +214,57 @@ async def test_a_redirect_stays_in_its_app_and_ends(gateway):
     ):
         response = await gateway.call(f"PUT {second.path}", {"redirect_to": target})
         assert response.status == status, target
+
+
+async def test_the_commands_pause_resume_and_redirect(gateway, capsys):
+    domain, target = await live_domain(gateway), await live_domain(gateway)
+    assert await gateway.run("domains", "pause", domain.name.upper(), target.name) == 0
+    assert (await domain.visit(), await target.visit()) == (PAUSED, PAUSED)
+    assert await gateway.run("domains", "redirect", domain.name, "--to", target.name) == 0
+    assert await domain.visit() == PAUSED
+    assert await gateway.run("domains", "resume", domain.name, target.name) == 0
+    assert await location(domain, "/a?b") == f"https://{target.name}/a?b"
+    assert await gateway.run("domains", "redirect", target.name, "--to", domain.name) == 1
+    assert "would form a loop" in capsys.readouterr().err
+    assert await gateway.run("domains", "redirect", domain.name, "--off") == 0
+    assert await domain.visit() == SERVED
+    assert await gateway.run("domains", "delete", domain.name) == 0
+    assert await gateway.run("domains", "resume", domain.name, "--app", "shop") == 1
+    assert domain.claim.has_ended
+
+
+async def test_visits_to_a_paused_domain_or_suspended_app_are_not_billed(gateway):
+    domain = await live_domain(gateway)
+
+    async def usage(refusals):
+        """Return the calls and bytes, once this many refusals have been counted."""
+        async with asyncio.timeout(20):
+            while True:
+                total = (await gateway.ok(f"GET usage?hostname={domain.name}"))["total"]
+                if total["calls"] + total["refusals"] >= refusals:
+                    return total["calls"], total["bytes_sent"]
+                await asyncio.sleep(0.05)
+
+    await domain.put(mapped=False)
+    assert await domain.visit() == PAUSED
+    await domain.put(mapped=True)
+    await gateway.ok("PATCH apps/shop", {"state": "suspended"})
+    try:
+        assert await domain.visit() == (503, "app_suspended")
+    finally:
+        await gateway.ok("PATCH apps/shop", {"state": "active"})
+    assert await usage(refusals=2) == (0, 0)
+
+
+async def test_sessions_cannot_store_idempotent_responses_without_limit(gateway, monkeypatch):
+    monkeypatch.setattr("smartgw.control.api.idempotency.MAX_TENANT_BYTES", 1)
+    statuses = []
+    for name in ("first", "second"):
+        response = await gateway.request(
+            f"PUT /api/v3/apps/blog/domains/{name}.example.com",
+            token=issuing.token("session", sub=name),
+            headers={"Idempotency-Key": name},
+            body={"mapped": False},
+        )
+        statuses.append(response.status)
+    assert statuses == [201, 429]
