@@ -8,10 +8,23 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from smartgw.base.errors import Reason
+
 ABANDONED: Final = "abandoned"
 """The reason of a request whose client waited for a response, and gave up."""
 APP_ERROR: Final = "app_error"
 """The reason of a request that the app answered with a 5xx status."""
+CAUSED_BY_URL: Final = frozenset(
+    (
+        ABANDONED,
+        APP_ERROR,
+        Reason.PEER_TIMEOUT,
+        Reason.UPSTREAM_MALFORMED,
+        Reason.UPSTREAM_RESET,
+        Reason.UPSTREAM_TIMEOUT,
+    )
+)
+"""The failures that a working app can have for one of its URLs."""
 NEVER: Final = 1e9
 """The age of something that has not happened."""
 _MAX_PATHS: Final = 8
@@ -20,6 +33,9 @@ _MAX_PATHS: Final = 8
 def path_digest(target: bytes) -> int:
     """Return a small number that stands for the path of a request target."""
     return zlib.crc32(target.partition(b"?")[0]) & 0xFFFF
+
+
+HOME_PAGE: Final = path_digest(b"/")
 
 
 @dataclass

@@ -32,7 +32,14 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import StatusUpstream
 from smartgw.state.config_state import ConfigState
 from smartgw.state.quorum import FIX_MUST_WAIT, FOR_TENANTS
-from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, RequestGroup, path_digest
+from smartgw.telemetry.app_outcomes import (
+    ABANDONED,
+    APP_ERROR,
+    CAUSED_BY_URL,
+    HOME_PAGE,
+    Outcomes,
+    RequestGroup,
+)
 from smartgw.telemetry.status_reasons import AppReason
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
@@ -52,18 +59,6 @@ _SILENT_SECONDS: Final = 30.0
 _ABANDONED_SECONDS: Final = 45.0
 _COUNTING_SECONDS: Final = 3.0
 """How long a request can take to be counted."""
-_HOME_PAGE: Final = path_digest(b"/")
-_CAUSED_BY_URL: Final = frozenset(
-    (
-        ABANDONED,
-        APP_ERROR,
-        Reason.PEER_TIMEOUT,
-        Reason.UPSTREAM_MALFORMED,
-        Reason.UPSTREAM_RESET,
-        Reason.UPSTREAM_TIMEOUT,
-    )
-)
-"""The failures that a working app can have for one of its URLs."""
 _FAILURES: Final = {
     ABANDONED: "the client gave up before any response",
     APP_ERROR: "the app returned a 5xx status",
@@ -336,12 +331,12 @@ def _verdict(
         return LiveState.LIVE, None
     is_silent = served.newest - failed.newest >= _SILENT_SECONDS
     other_urls_work = not served.paths <= failed.paths
-    if len(failed.paths) == 1 and _CAUSED_BY_URL.issuperset(reasons):
+    if len(failed.paths) == 1 and CAUSED_BY_URL.issuperset(reasons):
         is_same_url = failed.paths <= served.paths
         if set(reasons) == {ABANDONED} and is_same_url and failed.seconds < served.seconds:
             return LiveState.LIVE, None  # the clients did not wait as long as a response takes
         # While its home page fails, nobody gets to an app's other URLs.
-        if other_urls_work and not (is_silent and _HOME_PAGE in failed.paths):
+        if other_urls_work and not (is_silent and HOME_PAGE in failed.paths):
             # A URL that also succeeds is in real use, and may be all that an API has.
             matters = rate >= _DOWN_RATE or is_same_url
             return (LiveState.DEGRADED, URL_FAILING) if matters else (LiveState.LIVE, None)

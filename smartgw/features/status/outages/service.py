@@ -34,7 +34,6 @@ from smartgw.features.status.outages.store import (
 from smartgw.features.status.outages.tracker import APP_REASONS, OutageTracker, Subject
 from smartgw.features.tenants.records import DELETED_TENANTS
 from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.telemetry.app_outcomes import ABANDONED
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import cancel_and_wait
@@ -160,12 +159,9 @@ class OutageRecording:
             if (tenant := self._has_run.get(app_id)) is None:
                 continue
             served = outcomes.served.count
-            failed = errors = 0
-            for reason, group in outcomes.failed.items():
-                failed += group.count
-                errors += 0 if reason == ABANDONED else group.count
+            failed = sum(group.count for group in outcomes.failed.values())
             tracker.count(app_id, served, failed, now)
-            tracker.count_errors(app_id, tenant, served, errors, now)
+            tracker.count_errors(app_id, tenant, outcomes, now)
             self._has_served |= served > 0
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:

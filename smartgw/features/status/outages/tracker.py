@@ -6,6 +6,7 @@ from typing import Final, cast, get_args
 
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status
 from smartgw.features.status.outages.records import SUSPENSIONS, Outage, OutageState, worse
+from smartgw.telemetry.app_outcomes import ABANDONED, CAUSED_BY_URL, HOME_PAGE, Outcomes
 from smartgw.telemetry.status_reasons import AppReason, OwnershipReason, RoutingReason
 
 MIN_SECONDS: Final = 2.0
@@ -55,6 +56,7 @@ class _Tracked:
         is_provisional: The subject may only be starting.
         is_stored: The outage has turned out to be real.
         due: The earliest time at which a change is stored.
+        only_url: The digest of the one path that has failed, while others may work.
     """
 
     outage: Outage
@@ -62,6 +64,7 @@ class _Tracked:
     last_failure: float = 0.0
     is_stored: bool = False
     due: float = 0.0
+    only_url: int | None = None
 
 
 class OutageTracker:
@@ -80,6 +83,8 @@ class OutageTracker:
         self._failures: dict[str, _Failures] = {}
         self._only_errors: dict[str, _Tracked] = {}
         """The apps whose latest requests have all failed, although their status is live."""
+        self._served_paths: dict[str, tuple[int, ...]] = {}
+        """The digests of the paths that each app served last."""
         self._changed: dict[_Tracked, None] = {}
 
     def observe(
@@ -133,26 +138,34 @@ class OutageTracker:
             failures.last = now
             failures.count += failed
 
-    def count_errors(self, app_id: str, tenant: str, served: int, errors: int, now: float) -> None:
+    def count_errors(self, app_id: str, tenant: str, outcomes: Outcomes, now: float) -> None:
         """Find the outages of an app with too few requests for its status to show them.
 
-        Nothing is known between its requests, so such an outage ends with the latest error.
-
-        Args:
-            errors: The failed requests, except those that their clients abandoned.
+        Nothing is known between its requests, so such an outage ends with the latest error. Anyone
+        can abandon requests or keep requesting one broken URL, so neither makes an outage.
         """
+        served = outcomes.served.count
+        if served:
+            self._served_paths[app_id] = tuple(outcomes.served.paths)
+        errors = sum(item.count for reason, item in outcomes.failed.items() if reason != ABANDONED)
         if served or "" in self._ongoing.get(app_id, ()) or app_id in self._just_ended:
             self._only_errors.pop(app_id, None)
         elif errors:
             tracked = self._only_errors.get(app_id)
+            url = _only_failing_url(outcomes)
             if tracked is None or now - tracked.last_failure > _QUIET_SECONDS:
                 message = f'Every request to "{app_id}" failed with a server error.'
                 outage = Outage(app_id, "", tenant, now, now, "down", _REQUESTS_FAILING, message)
                 tracked = self._only_errors[app_id] = _Tracked(outage, is_provisional=False)
+                other_urls_work = any(path != url for path in self._served_paths.get(app_id, ()))
+                tracked.only_url = url if other_urls_work else None
+            if url != tracked.only_url:
+                tracked.only_url = None
             tracked.last_failure = now
             outage = tracked.outage._replace(end=now, failed=tracked.outage.failed + errors)
             tracked.outage = outage
-            if outage.failed >= _MIN_FAILURES and now - outage.start >= _BURST_SECONDS:
+            is_lasting = outage.failed >= _MIN_FAILURES and now - outage.start >= _BURST_SECONDS
+            if is_lasting and tracked.only_url is None:
                 self._failures.pop(app_id, None)  # so that no later outage counts them again
                 self._changed[tracked] = None
 
@@ -163,6 +176,7 @@ class OutageTracker:
         self._just_ended.pop(app_id, None)
         self._failures.pop(app_id, None)
         self._only_errors.pop(app_id, None)
+        self._served_paths.pop(app_id, None)
 
     def changes(self, now: float, *, at_once: bool = False) -> Iterator[Outage | None]:
         """Yield the outages to store, and None for each that has to wait.
@@ -227,6 +241,13 @@ class OutageTracker:
         was_only_starting = tracked.is_provisional and not tracked.is_stored
         if not outage.name and not was_only_starting:
             self._just_ended[outage.app_id] = tracked
+
+
+def _only_failing_url(outcomes: Outcomes) -> int | None:
+    """Return the digest of the one path that fails, or None if the whole app may be at fault."""
+    paths = {path for requests in outcomes.failed.values() for path in requests.paths}
+    is_one_url = len(paths) == 1 and CAUSED_BY_URL.issuperset(outcomes.failed)
+    return paths.pop() if is_one_url and HOME_PAGE not in paths else None
 
 
 def _app_state(status: Status | None, *, has_run: bool) -> OutageState | None:

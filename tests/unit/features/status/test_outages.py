@@ -21,6 +21,7 @@ from smartgw.features.status.outages.records import (
 )
 from smartgw.features.status.outages.store import MAX_PER_SUBJECT, Batch, OutageStore, is_temporary
 from smartgw.features.status.outages.tracker import STARTUP_SECONDS, OutageTracker
+from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, RequestGroup, path_digest
 
 LIVE = Status(state=LiveState.LIVE, message="", since=0)
 DOMAIN = "shop.example.com"
@@ -45,14 +46,26 @@ class Story:
         self._name = name
         self._status: Status | None = None
 
-    def stays(self, after: Status, seconds: float, *, failed: int = 0, served: int = 0) -> "Story":
+    def stays(
+        self,
+        after: Status,
+        seconds: float,
+        *,
+        failed: int = 0,
+        served: int = 0,
+        path: bytes = b"/",
+        reason: str = APP_ERROR,
+    ) -> "Story":
+        paths = {path_digest(path)}
+        failures = {reason: RequestGroup(failed, paths)} if failed else {}
+        outcomes = Outcomes(RequestGroup(served, paths), failures)
         subject = "shop", self._name
         self.tracker.observe(subject, "acme", self._status, after, self.now, has_run=True)
         self._status = after
         for _ in range(int(seconds)):
             self.now += 1
             self.tracker.count("shop", served, failed, self.now)
-            self.tracker.count_errors("shop", "acme", served, failed, self.now)
+            self.tracker.count_errors("shop", "acme", outcomes, self.now)
             for item in filter(None, self.tracker.changes(self.now)):
                 self.stored[item.key] = item
                 self.writes += 1
@@ -85,6 +98,26 @@ def test_a_quiet_app_is_down_if_all_its_requests_fail(served: int, expected: lis
     for _ in range(7):
         story.stays(LIVE, 1, failed=1).stays(LIVE, 1, served=served).stays(LIVE, 98)
     assert story.summary == expected
+
+
+@pytest.mark.parametrize(
+    ("paths", "reason", "is_outage"),
+    [
+        ([b"/broken"], APP_ERROR, False),
+        ([b"/", b"/cart"], ABANDONED, False),
+        ([b"/"], APP_ERROR, True),
+        ([b"/api"], APP_ERROR, True),
+        ([b"/broken", b"/cart"], APP_ERROR, True),
+        ([b"/cart"], "no_upstream", True),
+    ],
+)
+def test_one_broken_url_is_no_outage_of_a_quiet_app(
+    paths: list[bytes], reason: str, is_outage: bool
+) -> None:
+    story = Story().stays(LIVE, 1, served=1, path=b"/api")
+    for path in paths * 7:
+        story.stays(LIVE, 1, failed=1, path=path, reason=reason).stays(LIVE, 30)
+    assert bool(story.summary) is is_outage
 
 
 def test_a_suspension_is_an_outage_of_its_own() -> None:
