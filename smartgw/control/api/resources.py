@@ -7,7 +7,7 @@ It is applied atomically, or rejected with 409, 412 or 503.
 import asyncio
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -425,6 +425,7 @@ class Resource:
         shown: Returns the JSON of a record. By default these are the stored fields.
         checks: Validates path parameters by name, raising ValueError. The default is `check_id`.
         query: The query of the list. See `Records.page` for filters.
+        page: Answers the list, if its filters are not attributes of the records.
         scope: `OperationScope.TENANTS` gives tenants access to their own records (`Kind.tenants`).
         docs: The OpenAPI summary and description of "list", "read", "put" and "delete".
     """
@@ -441,6 +442,7 @@ class Resource:
     shown: RecordSerializer = lambda _, record: kind_for(record).write(record)
     checks: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
     query: type[Page] = Page
+    page: Callable[[Records, ConfigState, ApiRequest], Awaitable[Reply]] | None = None
     scope: OperationScope = OperationScope.PLATFORM
     docs: Mapping[str, tuple[str, str]] = field(default_factory=dict)
 
@@ -452,6 +454,11 @@ class Resource:
     def routes(self, context: ApiServices) -> tuple[BoundOperation, ...]:
         """Return the four operations with their handlers."""
         records = Records(context, self.kind, self.name, self.shown)
+
+        async def page(call: ApiRequest) -> Reply:
+            if self.page is None:
+                return await records.page(call, self.plural)
+            return await self.page(records, loaded_store(context).state, call)
 
         async def read(call: ApiRequest) -> Reply:
             ids = [*self._ids(call).values()]
@@ -477,7 +484,7 @@ class Resource:
         replaced = ResponseSpec(200, "Replaced, or unchanged.", self.model)
         created = ResponseSpec(201, "Created.", self.model)
         return (
-            (self._operation("list", "GET", listed), partial(records.page, members=self.plural)),
+            (self._operation("list", "GET", listed), page),
             (self._operation("read", "GET", found), read),
             (self._operation("put", "PUT", replaced, created), put),
             (self._operation("delete", "DELETE", DELETED), delete),

@@ -337,7 +337,11 @@ class TokensApi(Endpoints, tag="tokens"):
                 and can_manage(call.service, token)
             )
 
-        reply = await self._records.page(call, "tokens", matches)
+        among = None
+        if query.app is not None:
+            state = self._context.state
+            among = state.find_keys(API_TOKENS, ACTS_FOR, app_tenant(state, query.app) or "")
+        reply = await self._records.page(call, "tokens", matches, among)
         await self._context.credential_use.update_rows(reply.body["tokens"])
         return reply
 

@@ -5,7 +5,6 @@ import re
 import sys
 from collections.abc import Mapping
 from typing import Final
-from urllib.parse import urlencode
 
 from smartgw.base.permissions import Permission
 from smartgw.client.client import ApiClient, action, connect, print_list
@@ -83,12 +82,7 @@ def _kinds(api: ApiClient, chosen: str | None, filters: Mapping[str, str]) -> li
     """Return the chosen kind of token, or else the kinds that the caller may manage."""
     if chosen:
         return [chosen]
-    query = urlencode({**filters, "limit": 1})
-    allowed = [
-        kind
-        for kind, tokens in _KINDS.items()
-        if api.request("GET", f"{tokens.path}?{query}").status != 403
-    ]
+    allowed = [kind for kind, tokens in _KINDS.items() if api.may_list(tokens.path, filters)]
     return allowed or ["join"]  # revoking a join token needs only the write permission
 
 

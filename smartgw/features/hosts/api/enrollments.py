@@ -6,17 +6,21 @@ from functools import partial
 from typing import Any
 
 from smartgw.control.api import models
-from smartgw.control.api.resources import Resource
+from smartgw.control.api.operations import ApiRequest, Reply
+from smartgw.control.api.resources import Records, Resource
 from smartgw.control.api.responses import rfc3339
+from smartgw.features.apps.queries import of_tenant_apps
 from smartgw.features.hosts.api.models import (
     EnrollmentListQuery,
     EnrollmentResource,
     EnrollmentWrite,
 )
 from smartgw.features.hosts.going_back import enrollment_to_store
-from smartgw.features.hosts.records import ENROLLMENTS, enrollment_key
+from smartgw.features.hosts.records import BY_WILDCARD_TENANT, ENROLLMENTS, enrollment_key
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import authorship
+from smartgw.state.kinds import key_of
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_id
@@ -48,6 +52,27 @@ def _enrollment_json(desired: ConfigState, enrollment: Enrollment) -> dict[str, 
     }
 
 
+async def _page(records: Records, state: ConfigState, call: ApiRequest) -> Reply:
+    query: EnrollmentListQuery = call.query
+    keys = None
+    if query.tenant is not None:
+        keys = {
+            *map(key_of, of_tenant_apps(state, Enrollment, query.tenant)),
+            *state.find_keys(ENROLLMENTS, BY_WILDCARD_TENANT, query.tenant),
+        }
+    elif query.app is not None:
+        keys = set(state.find_keys(ENROLLMENTS, BY_APP, query.app))
+
+    def matches(enrollment: Enrollment) -> bool:
+        return (
+            query.cluster in (None, enrollment.cluster)
+            and query.app in (None, *enrollment.apps)
+            and (keys is None or key_of(enrollment) in keys)
+        )
+
+    return await records.page(call, "enrollments", matches, keys)
+
+
 _check_cluster = partial(check_id, "cluster id")
 
 ENROLLMENTS_API = Resource(
@@ -65,6 +90,7 @@ ENROLLMENTS_API = Resource(
     shown=_enrollment_json,
     checks={"cluster": _check_cluster, "host_id": partial(check_id, "host id")},
     query=EnrollmentListQuery,
+    page=_page,
     docs={
         "list": (
             "List enrollments",

@@ -5,6 +5,7 @@ from typing import Literal
 from pydantic import Field
 
 from smartgw.control.api.models import (
+    AppId,
     Id,
     Model,
     Page,
@@ -140,4 +141,15 @@ class EnrollmentListQuery(Page):
 
     cluster: Id | None = Field(
         default=None, description="Only hosts of this cluster.", examples=["eu-1"]
+    )
+    tenant: Id | None = Field(
+        default=None,
+        description="Only enrollments that name one of this tenant's apps, or the tenant itself, "
+        "as in `shop-*@acme`.",
+        examples=[None],
+    )
+    app: AppId | None = Field(
+        default=None,
+        description="Only enrollments that name this app without a wildcard.",
+        examples=[None],
     )

@@ -3,13 +3,18 @@
 import pytest
 import pytest_asyncio
 
+from smartgw_hosts.protocol.identity import Identity
 from tests.support.in_process_gateway import in_process_gateway
 from tests.support.machine_setup import seed_file
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-APP_LISTS = ["apps", "domains", "keys", "join-tokens", "tokens", "changes"]
+APP_LISTS = ["apps", "domains", "keys", "join-tokens", "tokens", "changes", "enrollments"]
 LISTS = [*APP_LISTS, "secrets", "policies", "webhooks", "tenants"]
+
+
+def host_key(name):
+    return Identity.from_seed(name.encode().ljust(32)).public_key.text
 
 
 async def _never(*_, **__):
@@ -33,6 +38,7 @@ async def gateway(tmp_path_factory):
                     (f"POST apps/{name}/join-tokens", {}),
                     ("POST keys", {"apps": [name], "tenant": name}),
                     ("POST tokens", {"name": name, "apps": [name]}),
+                    (f"PUT enrollments/east/{name}", {"key": host_key(name), "apps": [name]}),
                     (f"PUT secrets/s?tenant={name}", {"value": "x"}),
                     (
                         f"PUT policies/p?tenant={name}",
@@ -56,6 +62,18 @@ async def test_a_list_has_only_the_selected_customer(gateway, query):
     body = str(await gateway.ok(f"GET {query}acme"))
     assert "acme" in body
     assert "rival" not in body
+
+
+async def test_enrollments_with_a_wildcard_belong_to_the_tenant_that_it_names(gateway):
+    await gateway.ok("PUT enrollments/east/pool", {"key": host_key("pool"), "apps": ["web-*@acme"]})
+    for query, hosts in (
+        ("tenant=acme", ["acme", "pool"]),
+        ("tenant=acme&app=acme", ["acme"]),
+        ("tenant=acme&app=rival", []),
+        ("tenant=acme&cluster=west", []),
+    ):
+        listed = (await gateway.ok(f"GET enrollments?{query}"))["enrollments"]
+        assert [item["host_id"] for item in listed] == hosts
 
 
 @pytest.mark.parametrize("name", ["hosts", "requests", "certificates", "budget-groups"])

@@ -5,6 +5,7 @@ import time
 import pytest
 import pytest_asyncio
 
+from smartgw.control.api.models import WARNINGS_HEADER
 from smartgw.features.credentials.tokens import api
 from tests.support.in_process_gateway import in_process_gateway
 
@@ -89,3 +90,30 @@ async def test_only_the_platform_chooses_the_prefix_of_host_ids(gateway):
     token = await create(gateway, "deployer", tenant="acme")
     response = await gateway.call("POST apps/shop/join-tokens", {"prefix": "db"}, token=token)
     assert (response.status, response.body["error"]["pointer"]) == (400, "/prefix")
+
+
+async def test_the_commands_work_with_a_backends_token(gateway, backend, capsys):
+    async def run(*arguments):
+        assert await gateway.run("tokens", *arguments, token=backend) == 0
+        return capsys.readouterr().out
+
+    await run("create", "c1-api", "--tenant", "c1")
+    await run("create", "shop-api", "--app", "shop")
+    for selection, name, other in (
+        (("--tenant", "c1"), "c1-api", "shop-api"),
+        (("--app", "shop"), "shop-api", "c1-api"),
+    ):
+        listed = await run("list", *selection)
+        assert name in listed
+        assert other not in listed
+    await run("revoke", "c1-api")
+    assert "c1-api" not in await run("list", "--tenant", "c1")
+
+
+async def test_revoking_a_backend_ends_its_unused_tokens_and_names_the_others(gateway):
+    backend = await create(gateway, "leaked")
+    used, unused = [await create(gateway, name, backend, tenant="c2") for name in ("live", "spare")]
+    assert (await gateway.call("GET whoami", token=used)).status == 200
+    warnings = (await gateway.call("DELETE tokens/leaked")).headers[WARNINGS_HEADER]
+    assert "token live, created by token:leaked, is in use and stays valid" in warnings
+    assert (await gateway.call("GET whoami", token=unused)).status == 401
