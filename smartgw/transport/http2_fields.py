@@ -5,6 +5,7 @@ Requests go through the strict HTTP/1 parser, so both versions follow the same r
 
 import base64
 import os
+from http import HTTPStatus
 from typing import Any, Final, cast
 
 from smartgw.transport.headers import add_framing, websocket_accept
@@ -56,6 +57,11 @@ _SPACE: Final = 0x20
 _COLON: Final = 0x3A
 _BODYLESS_STATUSES: Final = frozenset((b"204", b"304"))
 _STATUS: Final[dict[int, Any]] = {code: (b":status", b"%d" % code) for code in range(100, 600)}
+_STATUS_LINES: Final[dict[bytes, bytes]] = {
+    b"%d" % known.value: b"HTTP/1.1 %d %b" % (known.value, known.phrase.encode())
+    for known in HTTPStatus
+}
+"""HTTP/2 has no reason phrases, but some HTTP/1.1 clients reject a response without one."""
 
 
 class _UncachedHeader:
@@ -249,7 +255,7 @@ def read_response(
             lines.append(b"Transfer-Encoding: chunked")
         elif request_method != b"HEAD" and status not in _BODYLESS_STATUSES:
             lines.append(b"Content-Length: 0")
-    first = b"HTTP/1.1 " + status
+    first = _STATUS_LINES.get(status) or b"HTTP/1.1 %b Unknown" % status
     size = _head_size(first, lines)
     try:
         response = parse_response_lines(first, lines, size, names, bounds, request_method)

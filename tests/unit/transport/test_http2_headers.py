@@ -101,3 +101,12 @@ def test_only_never_indexed_request_headers_are_marked(names: list[bytes]) -> No
 def test_values_are_sent_without_surrounding_whitespace(name: bytes, text: bytes) -> None:
     """HTTP/2 forbids whitespace around a value (RFC 9113 8.2.1)."""
     assert http2_fields.plain_fields([name + b":" + text]) == [(name.lower(), b"a b")]
+
+
+@pytest.mark.parametrize(
+    ("status", "phrase"), [(b"200", b" OK"), (b"103", b" Early Hints"), (b"299", b" Unknown")]
+)
+def test_a_response_gets_a_reason_phrase_for_http1_clients(status: bytes, phrase: bytes) -> None:
+    fields = ((b":status", status),)
+    head = http2_fields.read_response(fields, True, headers.response_names(), HeadLimits(), b"GET")
+    assert head.phrase == phrase
