@@ -48,6 +48,7 @@ from smartgw.proxy.auth.jwt import (
     peek_claims,
     verify_token,
 )
+from smartgw.proxy.auth.verified_tokens import find_verified, trusted_issuer, verify_and_cache
 from smartgw.settings.sections.auth import AuthConfig
 from smartgw.settings.values import is_keys_url
 from smartgw.telemetry.problem import Finding, Severity
@@ -394,6 +395,7 @@ class Credentials:
         self._log = RateLimitedLogger(60.0, _log)
         self.auth = auth
         self._sources: dict[str, IssuerKeys] = {}
+        self._issuers: dict[str, Issuer] = {}
         self._stopping: set[asyncio.Task[None]] = set()
         self._started = False
 
@@ -541,18 +543,7 @@ class Credentials:
         return None if match is None else self.verify_api_token(match[1])
 
     def _verify(self, token: str | CredentialRefusal) -> Caller | CredentialRefusal:
-        issuers = {
-            config.issuer: Issuer(
-                config.issuer,
-                config.audience,
-                frozenset(Role(role) for role in config.roles),
-                self._sources[config.issuer].keys,
-                granted=frozenset(map(Permission, config.permissions)),
-            )
-            for config in self.auth.issuer
-            if config.issuer in self._sources
-        }
-        verdict = verify_token(token, issuers, now=time.time(), skew=self.auth.max_clock_skew)
+        verdict = self._token_caller(token)
         if isinstance(verdict, Caller) and verdict.role is Role.CALLER:
             return CredentialRefusal.ROLE_NOT_GRANTED  # This role may only call apps.
         if isinstance(verdict, Caller) and verdict.permissions.tenants:
@@ -561,6 +552,20 @@ class Credentials:
                 return CredentialRefusal.DELETED_TENANT
             return replace(verdict, permissions=replace(verdict.permissions, tenants=tenants))
         return verdict
+
+    def _token_caller(self, token: str | CredentialRefusal) -> Caller | CredentialRefusal:
+        """Return who a JWT identifies. Its signature is checked only if it is not in the cache."""
+        issuers, skew = self._issuers, self.auth.max_clock_skew
+        for name, issuer in issuers.items():
+            if (keys := self._sources[name].keys) is not issuer.keys:
+                issuers[name] = replace(issuer, keys=keys)
+        if isinstance(token, CredentialRefusal):
+            return verify_token(token, issuers, now=time.time(), skew=skew)
+        cached = find_verified(token.encode(), issuers, skew)
+        if cached is not None and time.time() < cached.caller.ends:
+            return cached.caller
+        verdict = verify_and_cache(token, issuers, skew)
+        return verdict if isinstance(verdict, CredentialRefusal) else verdict.caller
 
     async def _renew(self, token: str) -> bool:
         claims = peek_claims(token)
@@ -593,4 +598,7 @@ class Credentials:
                 )
                 source.start()
             self._sources[config.issuer] = source
+        self._issuers = {
+            config.issuer: trusted_issuer(config, NO_KEYS) for config in self.auth.issuer
+        }
         return list(before.values())

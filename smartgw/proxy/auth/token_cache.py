@@ -1,31 +1,33 @@
 """Verifies app callers' tokens and keeps issuer keys up to date.
 
-Each token is verified once and then cached by its hash until it expires.
+Each token is verified once and then found in `verified_tokens.py` until it expires.
 """
 
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from hashlib import sha256
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from smartgw.base.errors import Reason
 from smartgw.base.jwks import NO_KEYS, InvalidKeySet, parse_keys
 from smartgw.proxy.auth.jwt import (
-    Caller,
     CredentialRefusal,
     Issuer,
-    Role,
     authorize_consumer,
     peek_claims,
     to_caller_refusal,
     to_consumer,
-    verify_token,
+)
+from smartgw.proxy.auth.verified_tokens import (
+    VerifiedToken,
+    find_verified,
+    trusted_issuer,
+    verify_and_cache,
 )
 from smartgw.routing.access_config import AppAccessConfig
-from smartgw.routing.consumer import CallerRefusal, Consumer, ValidCredential
+from smartgw.routing.consumer import CallerRefusal, ValidCredential
 from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
-from smartgw_hosts.cache import KIB, MIB, Cache
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 if TYPE_CHECKING:
@@ -36,8 +38,6 @@ REFRESH_AFTER_SECONDS: Final = 5.0
 STALE_AFTER_SECONDS: Final = 30.0
 """Age at which requests wait for a refresh, because a key may have been revoked."""
 FETCH_TIMEOUT_SECONDS: Final = 3.0
-_ROLE_BYTES: Final = 100
-"""The memory of a role's string object and of its slot in a set, without the text."""
 _UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
 
 AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
@@ -73,29 +73,14 @@ class _CachedIssuer:
         self.waiting: list[tuple[str | None, Callable[[bool], None]]] = []
 
 
-class _VerifiedToken:
-    """A verified token, with its authorization result cached for the last config used."""
-
-    __slots__ = ("access", "caller", "consumer", "credential", "optional")
-
-    def __init__(self, caller: Caller, credential: ValidCredential) -> None:
-        self.caller = caller
-        self.credential = credential
-        self.access: AppAccessConfig | None = None
-        self.optional = False
-        self.consumer: Consumer | CallerRefusal | None = None
-
-
 class AppTokens:
-    """A per-process cache of issuer keys and verified tokens."""
+    """Identifies app callers by their tokens, with a per-process cache of issuer keys."""
 
     def __init__(self, handler: ExchangeHandler, source: IssuerSource) -> None:
         self._handler = handler
         self._source = source
         self._issuers: dict[str, _CachedIssuer] = {}
-        self._verified: Cache[bytes, _VerifiedToken] = Cache(8 * MIB)
-        # Saves hashing the valid tokens that clients send repeatedly.
-        self._digests: Cache[bytes, bytes] = Cache(512 * KIB)
+        self._trusted: dict[str, Issuer] = {}
         self._skew = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -104,20 +89,12 @@ class AppTokens:
         previous = self._issuers
         self._issuers = {}
         self._skew = skew
-        self._verified.clear()
         for config in issuers:
-            entry = _CachedIssuer(
-                Issuer(
-                    name=config.issuer,
-                    audience=config.audience,
-                    roles=frozenset(map(Role, config.roles)),
-                    keys=NO_KEYS,
-                    role_claim=config.role_claim,
-                )
-            )
+            entry = _CachedIssuer(trusted_issuer(config, NO_KEYS))
             if config.issuer in previous:
                 self._apply_keys(entry, previous[config.issuer].content)
             self._issuers[config.issuer] = entry
+        self._index_issuers()
 
     async def stop(self) -> None:
         """Cancel all pending key fetches."""
@@ -134,25 +111,18 @@ class AppTokens:
     ) -> CallerRefusal | FilterAction | None:
         """See `Authenticator.identify`."""
         now = time.monotonic()
-        known_digest = self._digests.entries.get(credential)
-        digest = known_digest or sha256(credential).digest()
-        verified = self._verified.entries.get(digest)
+        verified = find_verified(credential, self._trusted, self._skew)
         if verified is not None:
-            if known_digest is None:
-                self._digests.put(credential, digest, len(credential) + len(digest))
             issuer = self._issuers[verified.caller.issuer]
             if now < issuer.fetched_at + STALE_AFTER_SECONDS:
                 self._refresh(issuer, now)
                 return self._authorize(exchange, verified, access, optional=optional)
-        return self._verify(
-            exchange, credential.decode("ascii"), digest, access, callback, optional
-        )
+        return self._verify(exchange, credential.decode("ascii"), access, callback, optional)
 
     def _verify(
         self,
         exchange: Exchange,
         token: str,
-        digest: bytes,
         access: AppAccessConfig,
         callback: AuthCallback,
         optional: bool,
@@ -168,19 +138,25 @@ class AppTokens:
         if cached_issuer is None or isinstance(unverified, CredentialRefusal):
             # Verify anyway, so that response timing reveals nothing.
             return self._authorize(
-                exchange, self._verify_and_cache(token, digest), access, optional=optional
+                exchange,
+                verify_and_cache(token, self._trusted, self._skew),
+                access,
+                optional=optional,
             )
         has_key = cached_issuer.issuer.keys.find(unverified.kid) is not None
         if has_key and now < cached_issuer.fetched_at + STALE_AFTER_SECONDS:
             self._refresh(cached_issuer, now)
             return self._authorize(
-                exchange, self._verify_and_cache(token, digest), access, optional=optional
+                exchange,
+                verify_and_cache(token, self._trusted, self._skew),
+                access,
+                optional=optional,
             )
 
         def on_keys(up_to_date: bool) -> None:
             if exchange.stopped:
                 return
-            verdict = self._verify_and_cache(token, digest)
+            verdict = verify_and_cache(token, self._trusted, self._skew)
             refusal: CallerRefusal | None = _UNAVAILABLE
             if up_to_date or verdict is not CredentialRefusal.UNKNOWN_KEY:
                 refusal = self._authorize(exchange, verdict, access, optional=optional)
@@ -193,7 +169,7 @@ class AppTokens:
     def _authorize(
         self,
         exchange: Exchange,
-        verdict: _VerifiedToken | CredentialRefusal,
+        verdict: VerifiedToken | CredentialRefusal,
         access: AppAccessConfig,
         *,
         optional: bool,
@@ -218,22 +194,6 @@ class AppTokens:
         exchange.consumer = consumer
         exchange.credential = verdict.credential
         return None
-
-    def _verify_and_cache(self, token: str, digest: bytes) -> _VerifiedToken | CredentialRefusal:
-        issuers = {name: cached_issuer.issuer for name, cached_issuer in self._issuers.items()}
-        caller = verify_token(token, issuers, now=time.time(), skew=self._skew)
-        if isinstance(caller, CredentialRefusal):
-            return caller
-        unverified = peek_claims(token)
-        assert not isinstance(unverified, CredentialRefusal)
-        signer = issuers[caller.issuer].keys.find(unverified.kid)
-        assert signer is not None
-        credential = ValidCredential(
-            caller.ends, issuer=caller.issuer, kid=unverified.kid, signer=signer.material
-        )
-        verified = _VerifiedToken(caller, credential)
-        self._verified.put(digest, verified, 500 + len(token) + _ROLE_BYTES * len(caller.roles))
-        return verified
 
     # ---- issuer keys ----
 
@@ -313,7 +273,9 @@ class AppTokens:
             keys = parse_keys(content)
         except InvalidKeySet:  # already reported by the process that fetched them
             return
-        old = cached_issuer.issuer
-        cached_issuer.issuer = Issuer(old.name, old.audience, old.roles, keys, old.role_claim)
+        cached_issuer.issuer = replace(cached_issuer.issuer, keys=keys)
         cached_issuer.content = content
-        self._verified.clear()
+        self._index_issuers()
+
+    def _index_issuers(self) -> None:
+        self._trusted = {name: cached.issuer for name, cached in self._issuers.items()}

@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from smartgw.base.jwks import MAX_JWKS_BYTES
+from smartgw.base.jwks import MAX_JWKS_BYTES, parse_keys
 from smartgw.control.api.authentication import MIN_RELOAD_SECONDS, Credentials, IssuerKeys, Operator
 from smartgw.proxy.auth.jwt import CredentialRefusal, Role
+from smartgw.proxy.auth.verified_tokens import trusted_issuer, verify_and_cache
 from smartgw.settings.sections.auth import AuthConfig
 from tests.support.api import issuer as issuing
 from tests.support.api.server import serving
@@ -299,3 +300,47 @@ async def test_only_an_unknown_key_announces_a_reload() -> None:
                 before_reload=partial(reloads.append, kid),
             )
     assert reloads == ["k2"]
+
+
+async def test_a_token_is_verified_once_for_apps_and_the_api(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    auth, token = issuing.auth(), issuing.token("session", sid="cached")
+    keys = parse_keys(issuing.key_set("k1"))
+    for_apps = {issuing.NAME: trusted_issuer(auth.issuer[0], keys)}
+    verify_and_cache(token, for_apps, auth.max_clock_skew)
+    monkeypatch.delattr("smartgw.proxy.auth.jwt._verify_signature")
+    async with credentials(auth) as verifier:
+        assert await verifier.caller([f"Bearer {token}"]) is not None
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"jwks": issuing.key_set("k2").decode()},
+        {"jwks": issuing.key_set("k2").decode().replace('"k2"', '"k1"')},
+        {"audience": "another"},
+        {"roles": ["session"]},
+        {"issuer": "https://another.example"},
+    ],
+    ids=["removed key", "replaced key", "audience", "roles", "issuer"],
+)
+async def test_a_cached_token_ends_with_the_trust_in_it(change: dict[str, object]) -> None:
+    header = [f"Bearer {issuing.token()}"]
+    issuer = issuing.auth().issuer[0].model_dump(exclude_unset=True)
+    async with credentials(issuing.auth()) as verifier:
+        assert await verifier.caller(header) is not None
+        verifier.configure(AuthConfig.model_validate({"issuer": [issuer | change]}))
+        assert await verifier.caller(header) is None
+
+
+async def test_a_cached_token_expires_on_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    header = [f"Bearer {issuing.token()}"]
+    async with credentials(issuing.auth()) as verifier:
+        caller = await verifier.caller(header)
+        assert caller is not None
+        monkeypatch.setattr("time.time", lambda: caller.ends - 0.001)
+        assert await verifier.caller(header) == caller
+        monkeypatch.setattr("time.time", lambda: caller.ends)
+        assert await verifier.caller(header) is None
+        assert verifier.refused[CredentialRefusal.EXPIRED] == 1
