@@ -13,6 +13,7 @@ from smartgw.base.secrets import SECRETS
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
+from smartgw.control.api.direct import DirectQueries
 from smartgw.control.api.operations import Admission
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
@@ -224,6 +225,8 @@ class Core(Context):
             challenge=self._challenge,
             as_json=self._as_json,
         )
+        self._direct_queries = DirectQueries(plane.local.proxy, self.api_listeners.call_public)
+        plane.local.proxy.targets.answer_directly = self._direct_queries.take
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
@@ -323,6 +326,7 @@ class Core(Context):
         await self.nats_client.stop()
         if self._has_plane:
             await self.data_plane.local.stop()
+            await self._direct_queries.stop()
         if self.handover.limit_table is not None:
             os.close(self.handover.limit_table)
             self.handover.limit_table = None

@@ -32,7 +32,7 @@ from smartgw.routing.clusters.placement import is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
-from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler
+from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pool import Pools
 from smartgw_hosts.http.heads import RequestHead
@@ -57,6 +57,8 @@ class Targets(TargetSource):
         snapshot: the routing table for new requests.
         view: the cluster view for new requests.
         own_vhost: the virtual host of the gateway's API, or None if it is disabled.
+        answer_directly: starts answering a request for that API without a connection, and returns
+            whether it has. None in a process that does not run the API.
         base_domains: the base domains, in configuration order.
         fence: stops the writes of apps whose owner is in doubt.
         selectors: indexed by `VirtualHost.selector`.
@@ -86,6 +88,7 @@ class Targets(TargetSource):
         self.snapshot = Snapshot()
         self.view = ClusterView(Mode.NONE, cluster)
         self.own_vhost: VirtualHost | None = None
+        self.answer_directly: Callable[[Exchange], bool] | None = None
         self.base_domains: tuple[bytes, ...] = ()
         self.fence = WriteFence(handler, self.pools.loop.time, self._hold)
         self.sticky = StickySelector(self, pools)
@@ -104,7 +107,13 @@ class Targets(TargetSource):
             # The gateway's own API has no routes or owner, and its requests are not retried.
             exchange.target = vhost
             exchange.stop_buffering()
-            self.router.dispatch(exchange)
+            if self.answer_directly is not None and self.answer_directly(exchange):
+                # Logs and counts show it like any other request that the API has received.
+                exchange.pool = self.pools.pool_for(vhost.hosts[0])
+                exchange.pool.outstanding += 1
+                exchange.sent = Sent.FULL
+            else:
+                self.router.dispatch(exchange)
             return
         config = vhost.config
         routed = exchange.routed

@@ -12,6 +12,7 @@ empty non-terminals.
 """
 
 import heapq
+import string
 import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ import dns.rdatatype
 ROOT = b"\0"
 ASTERISK = b"\x01*"
 MAX_NAME_BYTES = 255  # octets of a name, RFC 1035 2.3.4
+_PLAIN_BYTES = f"{string.ascii_letters}{string.digits}-_*".encode()
 
 
 def wire_of(name: dns.name.Name) -> bytes:
@@ -48,7 +50,13 @@ def name_of(wire: bytes) -> dns.name.Name:
 
 def text_of(wire: bytes) -> str:
     """Return the absolute name in presentation format, escaped as in RFC 1035 5.1."""
-    return name_of(wire).to_text()
+    labels, at = [], 0
+    while length := wire[at]:
+        labels.append(wire[at + 1 : at + 1 + length])
+        at += length + 1
+    if b"".join(labels).translate(None, _PLAIN_BYTES):
+        return name_of(wire).to_text()  # ten times slower, and needed only for escapes
+    return b".".join(labels).decode() + "."
 
 
 def parent(wire: bytes) -> bytes:

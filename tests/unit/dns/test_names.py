@@ -17,6 +17,7 @@ def test_wire_format_matches_dnspython(first: dns.name.Name, second: dns.name.Na
     wire = wire_of(first)
     assert wire == first.to_wire()
     assert name_of(wire).labels == first.labels
+    assert text_of(wire) == first.to_text()
     assert dns.name.from_text(text_of(wire)).labels == first.labels
     assert (wire_of(first).lower() == wire_of(second).lower()) == (first == second)
     assert within(wire_of(first).lower(), wire_of(second).lower()) == first.is_subdomain(second)

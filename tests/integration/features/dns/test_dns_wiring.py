@@ -17,6 +17,7 @@ import pytest_asyncio
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.settings.values import split_host_port
+from smartgw.transport.exchange import Exchange
 from tests.support.api import issuer as issuing
 from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_loopback
 from tests.support.features import find_feature
@@ -145,3 +146,40 @@ async def test_lookups_use_the_current_resolvers_and_ask_no_private_name_server(
             assert client.resolvers == [resolver.address]
             assert (await client.query("shop.example.net", "TXT", "example.net")).servers == {}
     assert "ns.example. IN A" in resolver.queries
+
+
+@pytest.mark.parametrize(
+    ("role", "query", "scheme", "status"),
+    [
+        ("session", "name=a.example.org", "https", 200),
+        ("service", "name=a.example.org&type=TXT", "https", 200),
+        ("session", "name=a..b", "https", 400),
+        ("session", "name=a&other=1", "https", 400),
+        ("caller", "name=a", "https", 401),
+        ("session", "name=a", "http", 403),
+    ],
+)
+async def test_a_query_is_answered_alike_in_the_process_and_over_the_socket(
+    gateway: InProcessGateway, role: str, query: str, scheme: str, status: int
+) -> None:
+    """Workers have only the socket."""
+    proxy = gateway.core.data_plane.local.proxy
+    token, headers = issuing.token(role), {"X-Forwarded-Proto": scheme, "X-Request-Id": "r1"}
+    direct = proxy.targets.answer_directly
+    assert direct is not None
+    taken: list[bool] = []
+
+    def take(exchange: Exchange) -> bool:
+        taken.append(not taken and direct(exchange))
+        return taken[-1]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(proxy.targets, "answer_directly", take)
+        line = f"GET /api/v3/dns/resolve?{query}"
+        first, second = [
+            await gateway.request(line, token=token, headers=headers) for _ in range(2)
+        ]
+    assert taken == [True, False]
+    assert (first.status, first.body) == (second.status, second.body)
+    assert first.status == status
+    assert sorted(first.headers) == sorted(second.headers)
