@@ -117,7 +117,7 @@ class Filters:
         self.callers = Authenticator(
             handler, self._configuration, recheck_for, issuers, on_key_used
         )
-        self.plugins = PluginRunner(handler, targets.pools.dialer, lambda: self.limits.meter.store)
+        self.plugins = PluginRunner(handler, targets.pools, lambda: self.limits.meter.store)
         self.destinations = DestinationGuards(
             handler,
             targets,

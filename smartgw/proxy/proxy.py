@@ -24,6 +24,7 @@ move of the app to another cluster waits for it.
 import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base.capacity import CapacityLimit
@@ -32,6 +33,7 @@ from smartgw.base.header_names import without_names
 from smartgw.proxy import grpc_errors, scoring
 from smartgw.proxy.api_responses import ApiResponses
 from smartgw.proxy.auth.filter import Recheck
+from smartgw.proxy.encoded_bodies import EncodedBodies
 from smartgw.proxy.error_format import overload_response
 from smartgw.proxy.filters import Filters
 from smartgw.proxy.limits.filter import RATE_LIMIT_EXEMPT_REASONS
@@ -60,7 +62,7 @@ from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.retries import NO_HOST, OUTCOMES
 from smartgw.routing.credentials import SUBPROTOCOLS
 from smartgw.routing.host_score import HostFault
-from smartgw.routing.rules.routed import Encoder, PluginResponse, Routed
+from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.telemetry.app_refusal import decode_refusal
 from smartgw.telemetry.counters import Counters
 from smartgw.transport import headers
@@ -150,6 +152,7 @@ class Proxy(ExchangeHandler):
         self.open_tunnel: Callable[[Exchange], None] = self._refuse_tunnel
         self.answer_probe: Callable[[Exchange, bool], bytes | None] | None = None
         self._api_responses = ApiResponses(self)
+        self._encoded_bodies = EncodedBodies(self, pools.loop)
         pools.handler = self
         self._apply_settings(settings)
 
@@ -543,31 +546,31 @@ class Proxy(ExchangeHandler):
             exchange.is_open_ended = head.length < 0 and not is_attachment(head.lines)
         self._headers.add(exchange, head)
         lines = head.lines
-        if exchange.routed is not None and exchange.routed.encoder is not None:
-            payload = self._encode_first_chunk(
-                exchange, exchange.routed.encoder, head, payload, done
-            )
+        routed = exchange.routed
+        postponed = b""
+        if routed is not None and routed.encoder is not None:
+            encoded = self._encoded_bodies.encode_now(routed.encoder, payload)
+            if encoded is None:
+                postponed, payload = payload, b""
+            elif done:
+                payload = encoded + routed.encoder.end()
+                head.length = len(payload)
+                lines.append(b"Content-Length: %d" % head.length)
+            else:
+                payload = encoded
+            exchange.sent_bytes = len(payload)
         if head.status == 426 and head.upgrade:
             # The client needs these headers to know what to upgrade to (RFC 9110 15.5.22).
             lines += [b"Connection: Upgrade", b"Upgrade: " + b", ".join(head.upgrade)]
         exchange.downstream.send_head(
-            exchange, head.status, head.phrase, lines, head.length, payload, done
+            exchange, head.status, head.phrase, lines, head.length, payload, done and not postponed
         )
-        if done:
+        if postponed and routed is not None:
+            self._encoded_bodies.send(exchange, routed, postponed)
+            if done:
+                self._encoded_bodies.end(exchange, routed, partial(self._send_end, trailers=[]))
+        elif done:
             self._finish_reply(exchange)
-
-    def _encode_first_chunk(
-        self, exchange: Exchange, encoder: Encoder, head: ResponseHead, payload: bytes, done: bool
-    ) -> bytes:
-        """Encode the first chunk of a body, and set Content-Length if the body is complete."""
-        if payload:
-            payload = encoder.feed(payload)
-        if done:
-            payload += encoder.end()
-            head.length = len(payload)
-            head.lines.append(b"Content-Length: %d" % head.length)
-        exchange.sent_bytes = len(payload)
-        return payload
 
     def reply_body(self, exchange: Exchange, payload: bytes) -> None:
         """Send the client more of the response body."""
@@ -581,7 +584,8 @@ class Proxy(ExchangeHandler):
             if not payload:
                 return
         if routed is not None and routed.encoder is not None:
-            payload = routed.encoder.feed(payload)
+            self._encoded_bodies.send(exchange, routed, payload)
+            return
         exchange.sent_bytes += len(payload)
         exchange.downstream.send_body(payload)
 
@@ -606,10 +610,6 @@ class Proxy(ExchangeHandler):
                 return  # the call's handler has held the response back
             if rest:
                 self.reply_body(exchange, rest)
-        if routed is not None and routed.encoder is not None:
-            payload = routed.encoder.end()
-            exchange.sent_bytes += len(payload)
-            exchange.downstream.send_body(payload)
         if trailers:
             if headers.wants_trailers(exchange.request):
                 trailers = headers.passing_trailers(trailers, self._response_names, nominated)
@@ -618,6 +618,12 @@ class Proxy(ExchangeHandler):
             if routed is not None:
                 # A trailer must not bring back a header that a plugin has removed or replaced.
                 trailers = without_names(trailers, routed.guarded_in_response)
+        if routed is not None and routed.encoder is not None:
+            self._encoded_bodies.end(exchange, routed, partial(self._send_end, trailers=trailers))
+        else:
+            self._send_end(exchange, trailers)
+
+    def _send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         exchange.downstream.send_end(exchange, trailers)
         self._finish_reply(exchange)
 
@@ -849,8 +855,13 @@ class Proxy(ExchangeHandler):
             return
         exchange.end()
         exchange.pending = None
-        if exchange.routed is not None:
-            exchange.routed.encoder = None
+        routed = exchange.routed
+        if routed is not None:
+            routed.encoder = None
+            if routed.has_backlog:
+                self._encoded_bodies.discard(exchange)
+            if routed.cancel_io is not None:
+                routed.cancel_io()
         # Release resources first, so that they do not leak if anything below fails.
         if exchange.pool is not None:
             exchange.pool.done(exchange)

@@ -328,20 +328,76 @@ class ConnectionPool(HostCandidate, ABC):
         return False
 
 
-class ExchangeHandler(ABC):
-    """Receives the events of a request from connections and pools.
+class ResponseHandler(ABC):
+    """Receives the events of a request from its upstream connection.
 
     Attributes:
         counters: the counters of this process.
         flush_queue: writes that are flushed at the end of an event loop iteration.
+    """
+
+    counters: Counters
+    flush_queue: FlushQueue
+
+    @abstractmethod
+    def interim(self, exchange: "Exchange", head: ResponseHead) -> None:
+        """Process a 1xx response other than 101."""
+
+    @abstractmethod
+    def reply(self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool) -> None:
+        """Process the response head and initial body bytes. `done` means the body is complete."""
+
+    @abstractmethod
+    def reply_body(self, exchange: "Exchange", payload: bytes) -> None:
+        """Process more of the response body."""
+
+    @abstractmethod
+    def reply_end(
+        self,
+        exchange: "Exchange",
+        trailers: list[bytes],
+        nominated: frozenset[bytes] = frozenset(),
+    ) -> None:
+        """Process the end of the response. `nominated` holds the names in its Connection header."""
+
+    @abstractmethod
+    def switch(self, exchange: "Exchange", head: ResponseHead, stream: UpstreamStream) -> None:
+        """Process a 101 response."""
+
+    @abstractmethod
+    def retry_unprocessed(self, exchange: "Exchange") -> None:
+        """Retry a request that was sent but certainly not processed (RFC 9113 8.7)."""
+
+    @abstractmethod
+    def upstream_failed(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
+        """Handle a malformed or incomplete response to a partly or fully sent request."""
+
+    # ---- internal errors ----
+
+    def run(
+        self, exchange: "Exchange", callback: Callable[..., object], *arguments: object
+    ) -> None:
+        """Call `callback(exchange, *arguments)`. An exception ends this exchange only."""
+        try:
+            callback(exchange, *arguments)
+        except Exception as error:
+            self.crashed(exchange, error)
+
+    @abstractmethod
+    def crashed(self, exchange: "Exchange", error: Exception) -> None:
+        """End an exchange after an internal error."""
+
+
+class ExchangeHandler(ResponseHandler):
+    """Also receives the events of a request from client connections and pools.
+
+    Attributes:
         request_names: classifies the request headers of clients.
         trusted_request_names: classifies the request headers of trusted proxies and peer gateways.
         shedding: memory is so low that new requests are rejected.
         upgraded: the number of open upgraded connections, by `Exchange.tenant`.
     """
 
-    counters: Counters
-    flush_queue: FlushQueue
     request_names: HeaderClassifier
     trusted_request_names: HeaderClassifier
     shedding: bool
@@ -441,56 +497,6 @@ class ExchangeHandler(ABC):
     @abstractmethod
     def peer_responded(self, cluster_id: str) -> None:
         """Record that a peer's gateway is responding again."""
-
-    # ---- called by upstream connections ----
-
-    @abstractmethod
-    def interim(self, exchange: "Exchange", head: ResponseHead) -> None:
-        """Process a 1xx response other than 101."""
-
-    @abstractmethod
-    def reply(self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool) -> None:
-        """Process the response head and initial body bytes. `done` means the body is complete."""
-
-    @abstractmethod
-    def reply_body(self, exchange: "Exchange", payload: bytes) -> None:
-        """Process more of the response body."""
-
-    @abstractmethod
-    def reply_end(
-        self,
-        exchange: "Exchange",
-        trailers: list[bytes],
-        nominated: frozenset[bytes] = frozenset(),
-    ) -> None:
-        """Process the end of the response. `nominated` holds the names in its Connection header."""
-
-    @abstractmethod
-    def switch(self, exchange: "Exchange", head: ResponseHead, stream: UpstreamStream) -> None:
-        """Process a 101 response."""
-
-    @abstractmethod
-    def retry_unprocessed(self, exchange: "Exchange") -> None:
-        """Retry a request that was sent but certainly not processed (RFC 9113 8.7)."""
-
-    @abstractmethod
-    def upstream_failed(self, exchange: "Exchange", reason: Reason, detail: str) -> None:
-        """Handle a malformed or incomplete response to a partly or fully sent request."""
-
-    # ---- internal errors ----
-
-    def run(
-        self, exchange: "Exchange", callback: Callable[..., object], *arguments: object
-    ) -> None:
-        """Call `callback(exchange, *arguments)`. An exception ends this exchange only."""
-        try:
-            callback(exchange, *arguments)
-        except Exception as error:
-            self.crashed(exchange, error)
-
-    @abstractmethod
-    def crashed(self, exchange: "Exchange", error: Exception) -> None:
-        """End an exchange after an internal error."""
 
 
 CallCost = tuple[
@@ -935,6 +941,25 @@ class Exchange:
             self.upstream.pause_reading()
         if self.call is not None:
             self.call.backlogged = True
+        if self.routed is not None:
+            self.routed.is_client_behind = True
+
+    def resume_response(self) -> None:
+        """Read from the upstream again, unless the response has to wait for its encoder."""
+        routed = self.routed
+        if routed is not None:
+            routed.is_client_behind = False
+            if routed.has_backlog:
+                return
+        if self.upstream is not None:
+            self.upstream.resume_reading()
+
+    def pause_request(self) -> None:
+        """Stop reading from the client until the upstream has caught up."""
+        self.downstream.pause_reading()
+
+    def resume_request(self) -> None:
+        self.downstream.resume_reading()
 
     def begin_response(self, status: int) -> None:
         self.status = status

@@ -17,8 +17,8 @@ from smartgw_hosts.http.heads import CHUNKED
 from smartgw_hosts.http.syntax import split_header_list
 
 _MAX_CODINGS: Final = 16
-# These levels compress 100 KB in at most 2 ms, which limits event loop blocking. Each encoder uses
-# less than 1 MiB.
+# These levels compress a slice (see `encoded_bodies.py`) in about a millisecond at most. Each
+# encoder uses less than 1 MiB.
 _GZIP_LEVEL, _BROTLI_LEVEL, _ZSTD_LEVEL = 4, 3, 3
 _WINDOW_BITS, _TABLE_BITS = 17, 15
 MAX_ENCODERS: Final = 256

@@ -61,7 +61,6 @@ _PROXY_CHALLENGES: Final = (b"proxy-authenticate", b"proxy-authentication-info")
 _RENEWALS: Final = (b"set-cookie", b"proxy-authentication-info")
 
 
-@dataclass(frozen=True)
 class AuthRequest(PluginOperation):
     """Sends a request without a body to a login service.
 
@@ -69,11 +68,19 @@ class AuthRequest(PluginOperation):
     what the URL may reach; see `AppConfig`. Each `tenant` has its own connections and DNS lookups.
     """
 
-    url: UpstreamUrl
-    lines: tuple[bytes, ...]
-    networks: Networks | None = None
-    tenant: str = ""
-    method: str = "GET"
+    def __init__(
+        self,
+        url: UpstreamUrl,
+        lines: tuple[bytes, ...],
+        networks: Networks | None,
+        tenant: str,
+        method: bytes,
+    ) -> None:
+        self.url = url
+        self.lines = lines
+        self.networks = networks
+        self.tenant = tenant
+        self.method = method
 
 
 @dataclass(frozen=True)
@@ -108,14 +115,16 @@ class ForwardAuthPlugin(Plugin):
         self.host_header = settings.text("host_header", _MAX_URL, "")
         if self.host_header and hostname_of(self.host_header.encode()) is None:
             settings.refuse("host_header", "must be a hostname with an optional port")
+        self._host_line = b"Host: " + (self.host_header or self.url.authority).encode()
         entries = settings.texts("copy_headers", _MAX_HEADERS)
         self._copy_headers = read_names(settings, entries, is_managed_request_header)
         self._original_headers = settings.flag("original_headers")
         self._headers = HeaderRules(settings, settings.form("headers"), is_request=True)
         if settings.secrets:
             settings.refuse("headers", "cannot refer to a secret; remove the reference")
-        self._method = settings.text("method", _MAX_URL, "GET")
-        if self._method not in _METHODS:
+        method = settings.text("method", _MAX_URL, "GET")
+        self._method = method.encode()
+        if method not in _METHODS:
             settings.refuse("method", f"must be one of {', '.join(_METHODS)}")
         self._sign_in = (
             Template(settings, url=True, field="sign_in") if "sign_in" in settings else None
@@ -149,8 +158,6 @@ class ForwardAuthPlugin(Plugin):
             lines = without_names(lines, (_ORIGINAL_URI,)) + _original_lines(exchange, routed)
         if not self._headers.is_empty:
             lines = self._headers.changes(exchange, routed, lines).apply(lines)
-        if self.host_header:
-            lines.append(b"Host: " + self.host_header.encode())
         assert exchange.vhost is not None
         config = exchange.vhost.config
         networks = None if self.is_platform else config.networks_for((self.url,))
@@ -158,7 +165,7 @@ class ForwardAuthPlugin(Plugin):
         is_restricted = self.url.host.rstrip(".") in (config.restricted or ())
         if self._is_service and tenant in ("", DEFAULT_TENANT) and not is_restricted:
             networks = None  # the controller has checked that the Service is the tenant's own
-        return AuthRequest(self.url, tuple(lines), networks, tenant, self._method)
+        return AuthRequest(self.url, (self._host_line, *lines), networks, tenant, self._method)
 
     def resume_request(self, exchange: Exchange, routed: Routed, result: object) -> Outcome:
         if isinstance(result, ServiceFailure):

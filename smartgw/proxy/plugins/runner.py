@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from smartgw.proxy.plugins.login_services import LoginServices
     from smartgw.proxy.plugins.python.process import PythonFiles
     from smartgw.settings.sections.plugins import PluginsConfig
-    from smartgw.transport.upstream.dialer import Dialer
+    from smartgw.transport.upstream.pool import Pools
 
 
 _LOG_INTERVAL_SECONDS: Final = 10.0
@@ -60,14 +60,14 @@ class PluginRunner:
     def __init__(
         self,
         handler: ExchangeHandler,
-        dialer: "Dialer",
+        pools: "Pools",
         store: Callable[[], "SharedCounters | None"],
     ) -> None:
         """`store`: see `PluginLimits`."""
         self.head_bounds = HeadLimits()
         self._settings: PluginsConfig | None = None
         self._handler = handler
-        self._dialer = dialer
+        self._pools = pools
         self._names = headers.response_names()
         self._store = store
         self._limits = PluginLimits(store)
@@ -100,7 +100,7 @@ class PluginRunner:
         if self._files is not None:
             self._files.stop()
         if self._logins is not None:
-            await self._logins.stop()
+            self._logins.stop()
 
     # ---- requests ----
 
@@ -181,8 +181,8 @@ class PluginRunner:
             # Imported lazily to save memory when `forward_auth` is not used.
             from smartgw.proxy.plugins.login_services import LoginServices
 
-            self._logins = LoginServices(self._dialer)
-        return self._logins.submit(exchange, operation, callback, self.head_bounds)
+            self._logins = LoginServices(self._pools)
+        return self._logins.submit(exchange, operation, callback)
 
     async def _decide(
         self, exchange: Exchange, operation: Decide, callback: ResultCallback

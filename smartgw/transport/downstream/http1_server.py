@@ -313,8 +313,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             response_started = exchange.status != 0
             if response_started:
                 self.await_progress(written=False)
-            if exchange.upstream is not None:
-                exchange.upstream.resume_reading()
+            exchange.resume_response()
 
     # ---- reading requests ----
 

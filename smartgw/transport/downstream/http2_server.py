@@ -808,11 +808,11 @@ class Http2Stream(TimedDownstream):
                 relay.pause_writing()
             else:
                 relay.resume_writing()
-        elif exchange is not None and exchange.upstream is not None:
-            if blocked:
+        elif exchange is not None:
+            if not blocked:
+                exchange.resume_response()
+            elif exchange.upstream is not None:
                 exchange.pause_response()
-            else:
-                exchange.upstream.resume_reading()
 
     def _finish(self, exchange: Exchange) -> None:
         """End an exchange whose response is complete, although the client may not have read it."""

@@ -66,6 +66,10 @@ _NAMES_PER_TENANT = 512
 """Maximum number of cached or pending DNS lookups for one tenant's upstream URLs."""
 UNIX = "unix:"
 """Scheme for the gateway's own API, which needs no verification."""
+# How the details of some verdicts begin.
+DNS_FAILURE = "DNS lookup"
+TLS_FAILURE = "TLS"
+UNTRUSTED_CERTIFICATE = "certificate"
 
 
 _log = logging.getLogger(__name__)
@@ -158,7 +162,7 @@ class Dialer:
         self._gateways: SocketAddresses = frozenset()
         self._loop = loop
         self._checker = checker
-        self._bounds = bounds
+        self.bounds = bounds
         self._peer_bounds = bounds_for_peers(bounds)
         self._challenge_fields = challenge or ChallengeFields(lambda host_id: "", tuple)
         self._identity = load_remote_identity(settings) or load_cluster_identity(settings)
@@ -262,12 +266,14 @@ class Dialer:
         networks: Networks | None = None,
         tenant: str = "",
         ca: str | None = None,
+        *,
+        allow_cluster_ips: bool = False,
     ) -> UpstreamConnection:
         """Open a connection to an upstream URL.
 
         Args:
             pinned: the hash of the key that the server must have, instead of a valid certificate.
-            networks: see `allowed`.
+            networks, allow_cluster_ips: see `allowed`.
             ca: PEM certificates that replace the default CAs.
 
         Raises:
@@ -275,7 +281,7 @@ class Dialer:
         """
 
         def allowed(addresses: Sequence[str]) -> Sequence[str]:
-            return self.allowed(url, addresses, networks)
+            return self.allowed(url, addresses, networks, allow_cluster_ips=allow_cluster_ips)
 
         async def connect(ip: str, proven: VerdictFuture) -> UpstreamConnection:
             tls = None
@@ -287,7 +293,7 @@ class Dialer:
                     protocol=connection, ip=ip, port=url.port, tls=tls, name=url.host
                 )
             except ssl.SSLCertVerificationError as error:
-                raise AddressRefused(f"certificate: {error.verify_message}") from None
+                raise AddressRefused(f"{UNTRUSTED_CERTIFICATE}: {error.verify_message}") from None
             self._reject_own_listener(transport, url.port)
             if pinned is not None and key_hash(transport.get_extra_info("ssl_object")) != pinned:
                 transport.abort()
@@ -435,9 +441,9 @@ class Dialer:
         except AddressRefused as refused:
             raise ConnectFailed(Verdict(Proof.ADDRESS_REFUSED, refused.reason)) from None
         except TimeoutError:
-            raise ConnectFailed(Verdict(Proof.TIMEOUT, "DNS lookup timed out")) from None
+            raise ConnectFailed(Verdict(Proof.TIMEOUT, f"{DNS_FAILURE} timed out")) from None
         except OSError:
-            raise ConnectFailed(Verdict(Proof.UNREACHABLE, "DNS lookup failed")) from None
+            raise ConnectFailed(Verdict(Proof.UNREACHABLE, f"{DNS_FAILURE} failed")) from None
 
     async def _connect_and_verify(
         self, ip: str, connect: Connect, seconds: float
@@ -453,7 +459,9 @@ class Dialer:
             verdict = Verdict(Proof.TIMEOUT, "connection timed out")
             raise ConnectFailed(verdict, silent=True) from None
         except ssl.SSLError as error:
-            raise ConnectFailed(Verdict(Proof.UNREACHABLE, f"TLS: {error.reason}")) from None
+            raise ConnectFailed(
+                Verdict(Proof.UNREACHABLE, f"{TLS_FAILURE}: {error.reason}")
+            ) from None
         except OSError as error:
             if text := exhausted(error, ip):
                 self._report_exhaustion(text)
@@ -538,7 +546,7 @@ class Dialer:
             if not proven.done():
                 proven.set_result(verdict)
 
-        bounds = self._bounds if signer is None else self._peer_bounds
+        bounds = self.bounds if signer is None else self._peer_bounds
         return UpstreamConnection(
             self.handler,
             self._loop,

@@ -14,7 +14,7 @@ from smartgw.transport.exchange import (
     PENDING_LIMIT,
     SAFE_METHODS,
     Exchange,
-    ExchangeHandler,
+    ResponseHandler,
     UpstreamStream,
 )
 from smartgw.transport.sockets import unsent
@@ -209,7 +209,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
     def __init__(
         self,
-        handler: ExchangeHandler,
+        handler: ResponseHandler,
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
         bounds: HeadLimits,
@@ -349,11 +349,11 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
 
     def pause_writing(self) -> None:
         if self.exchange is not None:
-            self.exchange.downstream.pause_reading()
+            self.exchange.pause_request()
 
     def resume_writing(self) -> None:
         if self.exchange is not None:
-            self.exchange.downstream.resume_reading()
+            self.exchange.resume_request()
 
     # ---- proof ----
 

@@ -16,7 +16,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
+from smartgw.transport.exchange import Exchange, ExchangeHandler, ResponseHandler, UpstreamStream
 from smartgw.transport.grpc_web import GrpcWebCall
 from smartgw.transport.http2_fields import (
     OutgoingFields,
@@ -87,10 +87,13 @@ class VerifiedConnection(Protocol):
 
     bounds: HeadLimits
     checker: DeadlineChecker
-    handler: ExchangeHandler
     idle_timeout: float
     loop: asyncio.AbstractEventLoop
     names: HeaderClassifier
+
+    @property
+    def handler(self) -> ResponseHandler:
+        """The proxy, which for a connection to a host is always a full `ExchangeHandler`."""
 
     def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Pass the transport to a protocol, which must call `transport_closed` when it ends."""
@@ -177,7 +180,8 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             max_streams: maximum number of concurrent streams.
             window: initial flow control window of each response, in bytes.
         """
-        handler, self.bounds = connection.handler, connection.bounds
+        handler = cast("ExchangeHandler", connection.handler)
+        self.bounds = connection.bounds
         super().__init__(
             handler.flush_queue,
             connection.loop,

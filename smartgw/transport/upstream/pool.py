@@ -514,7 +514,15 @@ class ExchangePool(ConnectionPool):
             self.dial()
         else:
             self.waiting.take(exchange)
-            self.pools.handler.stream_ready(exchange, connection)
+            self.start(exchange, connection)
+
+    def start(self, exchange: Exchange, connection: UpstreamConnection) -> None:
+        """Have a request that has waited sent on its connection."""
+        self.pools.handler.stream_ready(exchange, connection)
+
+    def give_up(self, exchange: Exchange, reason: Reason) -> None:
+        """Report that a request has left the queue without a connection."""
+        self.pools.handler.attempt_failed(exchange, reason)
 
     def withdraw(self, exchange: Exchange) -> None:
         """Remove an exchange from the queue, if it is still waiting for a connection."""
@@ -530,7 +538,7 @@ class ExchangePool(ConnectionPool):
         """Fail all waiting requests. Nothing was sent, so they can be retried elsewhere."""
         waiting, self.waiting = self.waiting, FairQueue()
         for exchange in waiting:
-            self.pools.handler.attempt_failed(exchange, reason)
+            self.give_up(exchange, reason)
 
     def _reject_waiting(self, limit: CapacityLimit) -> None:
         """Fail all waiting requests as overloaded, and record `limit` as the cause."""
@@ -629,7 +637,7 @@ class ExchangePool(ConnectionPool):
             tried_every_endpoint = failures >= len(self.endpoints)
             if tried_every_endpoint and self.all_suspect():
                 self.waiting.take(exchange)
-                self.pools.handler.attempt_failed(exchange, REASON_FOR_PROOF[verdict.reason])
+                self.give_up(exchange, REASON_FOR_PROOF[verdict.reason])
         if self.waiting:
             self.dial()
 

@@ -19,6 +19,7 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upgrade import UpgradeRelay
+from smartgw.transport.upstream.dialer import Dialer
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.cases.models import Client
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy
@@ -233,9 +234,7 @@ async def test_a_silent_login_service_holds_up_no_other_tenant(
     monkeypatch.setattr(login_services, "_MAX_IN_FLIGHT", 20)
     monkeypatch.setattr(login_services, "_MAX_CONNECTIONS", 2)
     monkeypatch.setattr(login_services, "_TIMEOUT_SECONDS", 600)
-    monkeypatch.setattr(
-        login_services.LoginServices, "_allowed", lambda _, url, addresses: addresses
-    )
+    monkeypatch.setattr(Dialer, "allowed", lambda _, url, addresses, *__, **___: addresses)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):

@@ -250,3 +250,19 @@ def _decompress_partial(chunked: bytes) -> bytes:
 def test_encoding_negotiation(accepted: str, coding: str | None) -> None:
     """RFC 9110 12.5.3: the highest q-value wins, and ties go to the best encoding."""
     assert coding_for(accepted.encode()) == (coding and coding.encode())
+
+
+@pytest.mark.parametrize("coding", DECOMPRESSORS)
+def test_large_responses_take_turns_and_stay_intact(plugged: PluginGateway, coding: str) -> None:
+    body = random.Random(1).randbytes(500_000).hex().encode()
+    serve = per_request(
+        lambda connection, _: connection.reply(body, "200 OK", "Content-Type: text/plain")
+    )
+    host = plugged.app([{"compress": {}}], serve)
+    with Http2Client(plugged.gateway, host.hostname) as client:
+        streams = [client.request("/", "GET", ("accept-encoding", coding)) for _ in range(3)]
+        bodies = [bytes(client.read_response(stream).body) for stream in streams]
+    bodies.append(
+        plugged.gateway.request(host.hostname, "/", "GET", f"Accept-Encoding: {coding}").body
+    )
+    assert all(DECOMPRESSORS[coding](encoded) == body for encoded in bodies)
