@@ -17,6 +17,7 @@ from smartgw_dns.zones.zone import (
     CNAME,
     DNAME,
     GATEWAYS,
+    MAX_NAME_BYTES,
     RRset,
     name_of,
     rdata_of,
@@ -39,6 +40,7 @@ DNSSEC_TYPES: Final = frozenset(
 )
 """The types that only a signed zone has."""
 _PROVIDER_ALIASES: Final = frozenset(("ALIAS", "ANAME", "AWS", "AZURE"))
+_PLAIN_NAME: Final = re.compile(r"(?:[\w*-]{1,63}\.)+", re.ASCII)
 _GENERIC: Final = r"\#"
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
 CURLY_QUOTES: Final = ("\u201c", "\u201d", "\u201e", "\u2018", "\u2019")
@@ -155,6 +157,9 @@ def absolute(text: str) -> str:
 
 def read_name(text: str) -> bytes:
     """Return the wire format of an absolute name. Raises RecordRefused."""
+    if len(text) < MAX_NAME_BYTES and _PLAIN_NAME.fullmatch(text):
+        # Most names need no escapes or error messages, for which dnspython is ten times slower.
+        return b"".join([b"%c%b" % (len(label), label) for label in text.encode().split(b".")])
     if not text.isascii():
         raise RecordRefused("name", "the name is not ASCII; write its A-labels (xn--...)")
     if not all("!" <= char <= "~" for char in text):

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw_dns.zones.records import RecordRefused, read_name
 from smartgw_dns.zones.zone import label_offsets, name_of, order, parent, text_of, wire_of, within
 
 LABELS = st.lists(st.binary(min_size=1, max_size=63), max_size=3)
@@ -40,3 +41,13 @@ def test_a_relative_name_has_no_wire_form() -> None:
     """A name in a zone is absolute."""
     with pytest.raises(ValueError, match="not absolute"):
         wire_of(dns.name.from_text("a", None))
+
+
+def test_plain_names_have_the_limits_of_any_other() -> None:
+    longest = f"{'a' * 63}." * 3 + f"{'B' * 61}."
+    for text in (longest, "*._a-b.example.", "."):
+        assert read_name(text) == dns.name.from_text(text).to_wire()
+        assert text_of(read_name(text)) == text
+    for text in (longest[:-1] + "b.", f"{'a' * 64}.", "a..", "a", "a.\n"):
+        with pytest.raises(RecordRefused):
+            read_name(text)
