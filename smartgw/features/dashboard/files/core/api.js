@@ -7,6 +7,7 @@ const MAX_PAGE = 1000;
 const FORCE_IN_BODY = ["changes", "rollbacks"];
 const READ_TIMEOUT_MS = 15_000;
 const WRITE_TIMEOUT_MS = 60_000;
+const DOWNLOAD_TIMEOUT_MS = 600_000;
 
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Query */
 /** @typedef {{code: string, record: string, message: string, needs_force?: boolean}} Warning */
@@ -89,7 +90,8 @@ export function queryString(query) {
  * Sends a request and returns the parsed body, or null if there is none. Throws ApiError.
  * @param {string} url Relative to the page.
  * @param {{method?: string, headers?: Record<string, string>, body?: string, token?: string, asText?: boolean}} [options]
- *   `token` replaces the stored token. `asText` returns the body without parsing it.
+ *   `token` replaces the stored token. `asText` returns the body without parsing it, and allows
+ *   the time for a large download.
  * @returns {Promise<any>}
  */
 export async function request(url, options) {
@@ -104,6 +106,7 @@ export async function request(url, options) {
 async function exchange(url, { method = "GET", headers = {}, body, token, asText } = {}) {
   // Without a token, an authenticating proxy may add one.
   const bearer = token ?? storedToken.get();
+  const timeout = method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS;
   let response;
   let text;
   try {
@@ -112,7 +115,7 @@ async function exchange(url, { method = "GET", headers = {}, body, token, asText
       headers: bearer ? { ...headers, Authorization: `Bearer ${bearer}` } : headers,
       body,
       cache: "no-store",
-      signal: AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
+      signal: AbortSignal.timeout(asText ? DOWNLOAD_TIMEOUT_MS : timeout),
     });
     text = await response.text();
   } catch {
