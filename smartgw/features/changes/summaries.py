@@ -171,6 +171,9 @@ def _clauses(key: str, before: Record | None, after: Record | None) -> list[Clau
     name = describe_key(key)
     if isinstance(claim := after or before, DomainClaim):
         name = f"domain {claim.domain} of app {claim.app_id}"
+    elif kind_of(key) == ENROLLMENTS:
+        cluster, _, host = key.partition(".")[2].partition(".")
+        name = f"the enrollment of host {host} in cluster {cluster}"
     elif kind_of(key) == RULES and not name.startswith("the "):
         name = f"the {name}"
     if not is_live(after):

@@ -5,7 +5,6 @@ A rollout that is rolled back keeps its edit, so that its author can correct it 
 
 import json
 import zlib
-from collections.abc import Iterator
 from typing import Any, Final
 
 from smartgw.features.apps.queries import get_rules
@@ -32,8 +31,9 @@ from smartgw.state.parts import MAX_PART_BYTES
 
 Diff = list[dict[str, Any]]
 """Each changed app, policy and rules document as a `RolloutDiff`."""
-_MANAGED_FIELDS: Final = ("app_id", "state", "owner", "owner_epoch", "moving_to", "unpinning")
-"""A change that omits these fields keeps their current values."""
+_UNWRITABLE_FIELDS: Final = ("app_id", "owner_epoch", "moving_to", "unpinning")
+_KEPT_FIELDS: Final = ("state", "owner")
+"""An existing app keeps its current values of these fields if a change omits them."""
 
 
 def diff_of(desired: ConfigState, pinned: Pinned) -> Diff:
@@ -75,13 +75,15 @@ def change_document(diff: Diff) -> dict[str, Any]:
         elif not name:
             document[section] = value.get("plugins", [])
         else:
-            fields = dict(_declared_fields(value)) if section == APPS else value
-            document.setdefault(section, {})[name] = fields
+            if section == APPS:
+                value = _declared_fields(value, is_new=item["before"] is None)
+            document.setdefault(section, {})[name] = value
     return document
 
 
-def _declared_fields(app: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    return ((name, value) for name, value in app.items() if name not in _MANAGED_FIELDS)
+def _declared_fields(app: dict[str, Any], *, is_new: bool) -> dict[str, Any]:
+    omitted = _UNWRITABLE_FIELDS if is_new else (*_UNWRITABLE_FIELDS, *_KEPT_FIELDS)
+    return {name: value for name, value in app.items() if name not in omitted}
 
 
 def _value(state: ConfigState, key: str) -> Any:

@@ -204,7 +204,8 @@ class AppStatuses(BackgroundService):
         app, facts = get_app(self._context.state, app_id), self._facts()
         if app is None or (app.access is not None and app.access.catalog is not None):
             return None
-        if {*facts.view.peers}.difference(facts.unreachable, facts.reported):
+        unreported = {*facts.view.peers}.difference(facts.unreachable, facts.reported)
+        if unreported or not self._context.readiness.discovery_complete:
             return None
         healthy = [
             group

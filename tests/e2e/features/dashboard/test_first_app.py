@@ -124,7 +124,9 @@ async def test_an_app_is_served_on_a_custom_domain(
                 wait_for_page(internet, f"https://{hostname}/", host.name)
 
             await dashboard.go("changes")
-            assert await dashboard.can_click("Roll back", within="Created app")
+            assert await dashboard.can_click("Roll back", within="Created domain")
+            # The app cannot be deleted while it has the domain.
+            assert not await dashboard.can_click("Roll back", within="Created app")
             if tenant:
                 await dashboard.assert_never_received("bakery", "gw-1")
             else:

@@ -112,7 +112,7 @@ async def test_the_overview_maps_and_charts_the_traffic_of_both_clusters(
             "performance.getEntries().some(({ name }) => name.includes('history?range=15m'))"
         )
         # Markers that overlap are labeled with the newest change.
-        await dashboard.wait_text(f"enrollment c2 {host.host_id}", ".chart-markers")
+        await dashboard.wait_text(f"host {host.host_id} in cluster c2", ".chart-markers")
         await assert_accessible(dashboard)
 
         await dashboard.page.evaluate("document.querySelector('.chart summary').click()")

@@ -172,6 +172,33 @@ async def test_a_failed_rollout_has_a_row_and_its_edit_ends_with_the_tenant():
         assert (await gateway.ok(f"GET rollouts/{failed['id']}?diff=true"))["diff"] == []
 
 
+async def test_a_rollback_that_would_be_refused_is_not_offered():
+    async with in_process_gateway({"domains.probe": False}) as gateway:
+        await gateway.ok("PUT apps/notes", {})
+        await gateway.ok("PUT apps/notes/domains/notes.example.org", {})
+        app, domain = await rows(gateway)
+        assert domain["rollback"]["effect"] == "Delete domain notes.example.org of app notes"
+        refusal = await gateway.call("POST rollbacks", {"generation": app["generation"]})
+        assert not app["rollback"]["possible"]
+        assert app["rollback"]["reason"] == refusal.body["error"]["message"]
+
+
+async def test_a_kept_edit_can_be_applied_again():
+    policy = {"plugins": [{"headers": {"response": {"set": {"X-Team": "a"}}}}]}
+    change = {
+        "apps": {"new": {"tenant": "acme", "policy": "team", "callers": ["keys"]}},
+        "policies": {"acme/team": policy},
+        "plugins": policy["plugins"],
+        "delete": ["apps/old"],
+    }
+    async with in_process_gateway({}) as gateway:
+        await gateway.ok("PUT apps/old", {})
+        expected = await gateway.ok("POST changes", {**change, "dry_run": True})
+        edit = (await roll_out(gateway, {**change, "force": True}, "abort"))["edit"]
+        again = await gateway.ok("POST changes", {**edit, "dry_run": True})
+        assert again["changed"] == expected["changed"]
+
+
 async def test_the_stored_history_is_bounded(monkeypatch):
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 5)
     monkeypatch.setattr("smartgw.features.changes.stored_history._WRITES_PER_TRIM", 1)
