@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, Protocol
 
 from pydantic import BeforeValidator, Field
 
@@ -39,7 +39,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.hosts.former_hosts import revoke_former_grants
 from smartgw.features.rollouts.edits import Diff, change_document, diff_of, kept_diff
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
-from smartgw.features.rollouts.outcomes import ChangeOutcomes, RollbackOffer
+from smartgw.features.rollouts.outcomes import RollbackOffer
 from smartgw.features.rollouts.records import (
     ABORTED_BY,
     EDIT_PIECE,
@@ -314,6 +314,19 @@ def _operation(action: str) -> Operation:
         permission=Permission.APPROVE if action == "approve" else Permission.ROLLOUT,
         scope=OperationScope.TENANTS,
     )
+
+
+class ChangeOutcomes(Protocol):
+    """What became of stored changes. The changes feature, which is built on this one, has it."""
+
+    async def load(self) -> None:
+        """Bring the history up to date."""
+
+    def undone(self) -> dict[int, int]:
+        """Return the generation of the rollback that has undone each change."""
+
+    async def offer(self, call: ApiRequest, generation: int) -> RollbackOffer | None:
+        """Return whether the caller can roll back a change, or None if that is not known."""
 
 
 class RolloutsApi(Endpoints, tag="changes"):
