@@ -53,6 +53,9 @@ _ID = re.compile(r"[\w:-]+")
 
 
 def run(args: argparse.Namespace) -> int:
+    is_request = request_id_in(args.host) is not None
+    args.host = request_id_in(args.host) or args.host
+    is_id = is_request or bool(_ID.fullmatch(args.host.strip()))
     try:
         host = split_url(args.host).host
     except ValueError as error:
@@ -72,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
     is_unknown = all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses)
     # A default app accepts every hostname, including one that is meant as an ID, and a gateway
     # that has just started does not call any hostname unknown.
-    may_be_id = _is_id(args.host) and any(
+    may_be_id = is_id and any(
         response["app_id"] not in (None, host) or response["reason"] == "not_ready"
         for response in responses
     )
@@ -82,11 +85,11 @@ def run(args: argparse.Namespace) -> int:
         if any(gateway.get(kind) for gateway in found for kind in _LOOKUP_FIELDS):
             print_result(args, {"gateways": found}, _describe_id(found, unwrapped(args.host)))
             return report_failed_gateways("explain", found)
-        if is_unknown and not steps & {"deleted", "domain"} and not request_id_in(args.host):
+        if is_unknown and not steps & {"deleted", "domain"} and not is_request:
             apps = ApiClient(gateways[results.index(responses[0])]).app_hostnames()
             known = [name for _, names in apps for name in names if "*" not in name]
             suggested_host = nearest_hostname(host, known)
-        if is_unknown and "deleted" not in steps and _is_id(args.host):
+        if is_unknown and "deleted" not in steps and is_id:
             raise _not_found(args.host, found, suggested_host)
     problems = _problems([gateways[results.index(item)] for item in responses], responses)
     sections: list[Iterable[str]] = [
@@ -155,10 +158,6 @@ def _problems(
     ]
 
 
-def _is_id(text: str) -> bool:
-    return bool(_ID.fullmatch(text.strip()) or request_id_in(text))
-
-
 def _look_up_everywhere(direct: ApiEndpoint, text: str) -> list[dict[str, Any]]:
     """Ask every gateway about an ID, because only the one that served a request knows it."""
     if len(text) > MAX_PASTED:
@@ -179,7 +178,7 @@ def _not_found(
     if suggested_host is not None:
         return CommandError(f"{message}; did you mean {suggested_host}?")
     note = next(filter(None, (gateway.get("note") for gateway in results)), None)
-    return CommandError(f"{message}. {note}" if note and request_id_in(text) else message)
+    return CommandError(f"{message}. {note}" if note else message)
 
 
 def nearest_hostname(host: str, names: Sequence[str]) -> str | None:

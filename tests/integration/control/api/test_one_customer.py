@@ -113,7 +113,7 @@ OPERATOR_LIFE: list[tuple[str, Any]] = [
 NOT_WALKED = {
     "needs a second cluster or gateway": "move_app abort_move start_rollout get_rollout "
     "retry_rollout abort_rollout promote_rollout approve_rollout",
-    "needs a host that has joined": "revoke_host",
+    "needs a host that has joined": "revoke_host revoke_host_by_id",
     "starts an order, or needs a chain": "renew_certificate replace_certificate",
     "reads no records": "create_password_hash",
 }

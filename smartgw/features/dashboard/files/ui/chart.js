@@ -15,6 +15,11 @@ const AXIS_FONT = "11px Inter, system-ui, sans-serif";
 
 /** @type {Record<string, (value: number | null | undefined) => string>} */
 const UNITS = { "/s": rate, ms: millis };
+/** @type {Record<string, (values: number[]) => number>} How a table row combines its points. */
+const COMBINED = {
+  "/s": (values) => values.reduce((sum, value) => sum + value, 0) / values.length,
+  ms: (values) => Math.max(...values),
+};
 
 /**
  * @typedef {object} Line
@@ -164,15 +169,19 @@ class TimeChart extends HTMLElement {
   #table() {
     const { series, times, title, unit } = this.#options;
     const stride = Math.ceil(times.length / MAX_TABLE_ROWS);
-    const indexes = [...times.keys()].reverse().filter((_, position) => position % stride === 0);
-    const rows = indexes.map(
-      (index) => html`<tr>
-        <td>${dateTime(times[index])}</td>
-        ${series.map((line) => html`<td>${UNITS[unit](line.values[index])}</td>`)}
-      </tr>`,
-    );
+    const rows = [];
+    for (let end = times.length; end > 0; end -= stride) {
+      const start = Math.max(0, end - stride);
+      const cells = series.map((line) => {
+        const values = line.values.slice(start, end).filter((value) => value !== null);
+        return html`<td>${UNITS[unit](values.length ? COMBINED[unit](values) : null)}</td>`;
+      });
+      rows.push(html`<tr><td>${dateTime(times[start])}</td>${cells}</tr>`);
+    }
+    const meaning = `Each row has the ${unit === "ms" ? "highest value" : "average"} from its time until the next.`;
     return html`<div class="chart-table" role="group" tabindex="0" aria-label=${title}>
       <table>
+        ${stride > 1 ? html`<caption>${meaning}</caption>` : nothing}
         <thead><tr><th>Time</th>${series.map((line) => html`<th>${line.label}</th>`)}</tr></thead>
         <tbody>${rows}</tbody>
       </table>

@@ -23,12 +23,20 @@ export function segmented({ label, options, value, onChange }) {
   return html`<div class="segmented" role="group" aria-label=${label}>${buttons}</div>`;
 }
 
+/**
+ * Returns the time range in a URL's query, or the default if the picker has no such range.
+ * @param {Record<string, string>} query
+ */
+export function selectedRange({ range }) {
+  return RANGES.includes(range) ? range : DEFAULT_RANGE;
+}
+
 /** Chooses the time range of charts, which is stored in the `range` query parameter. */
 export function rangePicker() {
   return segmented({
     label: "Time range",
     options: RANGES.map((range) => ({ value: range, label: range })),
-    value: route.query.range ?? DEFAULT_RANGE,
+    value: selectedRange(route.query),
     onChange: (range) => setQuery({ range }),
   });
 }

@@ -1,4 +1,5 @@
-// A table with search, sorting and pages. Its state is in the URL: match, sort, offset and cursor.
+// A table with search, sorting and pages. Its state is in the URL: match, sort, offset, cursor
+// and trail, which has the cursors of the earlier pages.
 import { count } from "../core/format.js";
 import { html, live, nothing, repeat } from "../core/lit.js";
 import { route, setQuery } from "../core/router.js";
@@ -7,7 +8,7 @@ import { icon } from "./icon.js";
 import { emptyState } from "./page.js";
 
 const PAGE_SIZE = 50;
-const FIRST_PAGE = { offset: "", cursor: "" };
+const FIRST_PAGE = { offset: "", cursor: "", trail: "" };
 
 /** @typedef {import("../core/router.js").Route} Route */
 
@@ -26,8 +27,9 @@ const FIRST_PAGE = { offset: "", cursor: "" };
  * @property {Column[]} columns
  * @property {any[]} rows The current page.
  * @property {(row: any, index: number) => unknown} [key] Identifies a row across updates.
- * @property {number} [found] The number of matching rows. Enables paging by offset.
+ * @property {number} [found] The number of matching rows. Without a cursor, enables paging by offset.
  * @property {string | null} [nextCursor] Enables paging by cursor instead. Null on the last page.
+ * @property {number} [pageSize] For paging by cursor, if the query is not that of `listQuery`.
  * @property {string | boolean} [search] Shows a search box, optionally with this placeholder.
  * @property {unknown} [toolbar] Controls next to the search box.
  * @property {unknown} [empty] Shown instead of a table without rows.
@@ -37,8 +39,9 @@ const FIRST_PAGE = { offset: "", cursor: "" };
  * Returns the API query for the page in the URL.
  * @param {Route} current
  */
-export function listQuery({ query }) {
-  const { match, sort, offset, cursor } = query;
+export function listQuery(current) {
+  const { match, sort, cursor } = current.query;
+  const offset = current.query.offset && String(offsetOf(current));
   return { match, sort, offset, cursor, limit: PAGE_SIZE };
 }
 
@@ -66,7 +69,9 @@ function compare(left, right) {
 export function paginate(rows, current, { text, sorters = {} } = {}) {
   const { match = "", sort = "" } = current.query;
   const textOf = text ?? ((row) => Object.values(row).join(" "));
-  const found = rows.filter((row) => textOf(row).toLowerCase().includes(match.toLowerCase()));
+  const found = rows.filter((row) =>
+    textOf(row).toLowerCase().includes(match.trim().toLowerCase()),
+  );
   if (sort) {
     const name = sort.replace(/^-/, "");
     const sortValue = sorters[name] ?? ((row) => row[name]);
@@ -140,7 +145,7 @@ function searchBox({ label, search }) {
   };
   return html`<div class="search-box table-search">
     ${icon("search")}
-    <input class="form-control" type="search" autocomplete="off" maxlength="200" aria-label=${text}
+    <input class="form-control" type="search" autocomplete="off" maxlength="2000" aria-label=${text}
       placeholder=${text} .value=${live(route.query.match ?? "")} @input=${onInput}>
   </div>`;
 }
@@ -153,28 +158,46 @@ function pageButton(label, target) {
   return button({ label, small: true, disabled: !target, onClick: () => setQuery(target ?? {}) });
 }
 
-/** @param {TableOptions} options */
-function cursorPager({ rows, found, nextCursor }) {
-  const { cursor } = route.query;
-  if (!cursor && !nextCursor) return nothing;
+/**
+ * @param {TableOptions} options
+ * @param {{offset: number, end: number, previous: import("../core/api.js").Query | null, next: import("../core/api.js").Query | null}} position
+ */
+function pager({ rows, found }, { offset, end, previous, next }) {
+  if (!previous && !next) return nothing;
+  const range = rows.length ? `${count(offset + 1)}–${count(end)}` : "0";
   return html`<div class="table-footer">
-    <span>${count(rows.length)} ${found === undefined ? "rows" : `of ${count(found)}`}</span>
-    ${pageButton("First page", cursor ? FIRST_PAGE : null)}
-    ${pageButton("Next", nextCursor ? { cursor: nextCursor } : null)}
+    <span>${range}${found === undefined ? "" : ` of ${count(found)}`}</span>
+    ${pageButton("Previous", previous)} ${pageButton("Next", next)}
   </div>`;
 }
 
 /** @param {TableOptions} options */
-function offsetPager({ rows, found }) {
+function cursorPager(options) {
+  const { cursor, trail } = route.query;
+  const cursors = cursor ? [...(trail?.split(" ") ?? []), cursor] : [];
+  /** @param {string[]} list The cursors up to a page. */
+  const pageAt = (list) => ({ cursor: list.at(-1) ?? "", trail: list.slice(0, -1).join(" ") });
+  const { rows, found, pageSize = PAGE_SIZE } = options;
+  const offset = cursors.length * pageSize;
+  return pager(options, {
+    offset,
+    end: options.nextCursor ? offset + pageSize : (found ?? offset + rows.length),
+    previous: cursor ? pageAt(cursors.slice(0, -1)) : null,
+    next: options.nextCursor ? pageAt([...cursors, options.nextCursor]) : null,
+  });
+}
+
+/** @param {TableOptions} options */
+function offsetPager(options) {
+  if (options.found === undefined) return nothing;
   const offset = offsetOf(route);
-  const end = offset + rows.length;
-  if (found === undefined || (!offset && end >= found)) return nothing;
-  const range = rows.length ? `${count(offset + 1)}–${count(end)}` : "0";
-  return html`<div class="table-footer">
-    <span>${range} of ${count(found)}</span>
-    ${pageButton("Previous", offset ? { offset: Math.max(0, offset - PAGE_SIZE) || "" } : null)}
-    ${pageButton("Next", end < found ? { offset: end } : null)}
-  </div>`;
+  const end = offset + options.rows.length;
+  return pager(options, {
+    offset,
+    end,
+    previous: offset ? { offset: Math.max(0, offset - PAGE_SIZE) || "" } : null,
+    next: end < options.found ? { offset: end } : null,
+  });
 }
 
 /** @param {TableOptions} options */

@@ -20,7 +20,7 @@ import {
 import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "./app/cards.js";
 import { budgetsCard, loadBudgets, loadModels, modelsCard } from "./app/models.js";
 import { loadOutages, outagesCard } from "./app/outages.js";
-import { hostColumns, hostKey } from "./hosts/columns.js";
+import { hostColumns, hostKey, hostsStat } from "./hosts/columns.js";
 import { optional, unsorted, viewAll } from "./shared/common.js";
 import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
 import { requestTable } from "./shared/request-table.js";
@@ -88,15 +88,15 @@ function relatedProblems({ app, hosts, problems, domains }) {
 
 /**
  * @param {App} app
- * @param {{hosts: Host[], found: number}} list
+ * @param {{hosts: Host[], found: number, note: string | null}} list
  * @param {boolean} isCatalog Its hosts belong to the apps of its deployments.
  */
-function hostsCard(app, { hosts, found }, isCatalog) {
+function hostsCard(app, { hosts, found, note }, isCatalog) {
   const addHost = { label: "Add host", right: "write", href: href("apps", app.app_id, "connect") };
   const empty = emptyState({
     icon: "hdd-stack",
-    title: "No hosts",
-    text: "Connect the machine that runs this app with one command.",
+    title: note ? "No hosts are known" : "No hosts",
+    text: `${note ?? ""} Connect the machine that runs this app with one command.`,
     action: button({ ...addHost, icon: "plus-lg", kind: "primary" }),
   });
   const actions = html`${found > hosts.length ? viewAll("hosts", href("hosts", { app: app.app_id })) : nothing}
@@ -196,7 +196,7 @@ export default {
       html`${statusNotice(app.status)} ${avoidedNotice(app.avoided)}
       ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
       ${hosts.found ? nothing : hostList}
-      ${stats(trafficStats(app.stats, app.hosts.total ? app.hosts : undefined))}
+      ${stats([trafficStats(app.stats), app.hosts.total ? hostsStat(app) : nothing])}
       ${data.models ? modelsCard(app.app_id, data.models) : nothing}
       ${data.budgets === undefined ? nothing : budgetsCard(record, data.budgets)}
       <div class="page-heading"><h2>Traffic</h2>${rangePicker()}</div>

@@ -99,6 +99,7 @@ function domainTable(list, appId, query) {
     ],
     rows: list.domains,
     key: (claim) => `${claim.domain} ${claim.app_id}`,
+    found: list.found,
     nextCursor: list.next_cursor,
     search: true,
     toolbar: filters(query),
@@ -154,7 +155,14 @@ export default {
     const { app } = route.params;
     const { status, label, ready_to_switch } = route.query;
     const [domains, certificates, zones] = await Promise.all([
-      get("domains", { ...listQuery(route), app_id: app, status, label, ready_to_switch }),
+      get("domains", {
+        ...listQuery(route),
+        count: true,
+        app_id: app,
+        status,
+        label,
+        ready_to_switch,
+      }),
       app ? get("certificates", { app, limit: PREVIEW_ROWS }) : null,
       !app && isOperator() ? get("dns/zones", { limit: PREVIEW_ROWS }) : null,
     ]);

@@ -1,8 +1,9 @@
-// Explains how any URL is handled, without sending a request to the app.
+// Explains how a URL, an app or a past request is handled, without sending a request to the app.
 import { ApiError, errorMessage } from "../core/api.js";
 import { setQuery } from "../core/router.js";
 import { card, cli, command, field, formValues, html, nothing, notice, page } from "../ui/index.js";
 import { explanation, loadExplanation } from "./shared/explanation.js";
+import { requestNote, resultsOf, resultsTable, search } from "./shared/search.js";
 
 const METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 
@@ -12,11 +13,29 @@ function submit(event) {
   setQuery(formValues(/** @type {HTMLFormElement} */ (event.target)));
 }
 
-/** @param {{url: string, method: string, result?: any, error?: ApiError}} answer */
-function resultCard({ url, method, result, error }) {
+/**
+ * @param {string} url
+ * @param {string} method
+ * @returns {Promise<{result?: any, error?: ApiError}>}
+ */
+async function explain(url, method) {
+  try {
+    return { result: await loadExplanation(url, method) };
+  } catch (error) {
+    if (error instanceof ApiError && [400, 404].includes(error.status)) return { error };
+    throw error;
+  }
+}
+
+/** @param {{url: string, method: string, result?: any, error?: ApiError, answers: any[]}} answer */
+function resultCard({ url, method, result, error, answers }) {
+  const matches = resultsOf(answers);
+  if (matches.length) return resultsTable(matches);
+  const note = requestNote(answers);
   return card(
     { title: `${method} ${url}` },
     html`${result ? explanation(result) : notice("warning", errorMessage(error))}
+    ${note ? notice("info", `No recent request has this ID. ${note}`) : nothing}
     ${cli(command("explain", url, "--method", method))}`,
   );
 }
@@ -27,13 +46,9 @@ export default {
 
   async load({ query: { url, method = "GET" } }) {
     if (!url) return null;
-    try {
-      return { url, method, result: await loadExplanation(url, method) };
-    } catch (error) {
-      if (error instanceof ApiError && [400, 404].includes(error.status))
-        return { url, method, error };
-      throw error;
-    }
+    const answer = await explain(url, method);
+    const mayBeId = !answer.result?.app_id && !/\/|\w\.\w/.test(url);
+    return { url, method, ...answer, answers: mayBeId ? await search(url) : [] };
   },
 
   render(answer, { query }) {
@@ -45,7 +60,8 @@ export default {
     return page(
       {
         title: "Explain a URL",
-        subtitle: "See how the gateway would handle a request. Nothing is sent to the app.",
+        subtitle:
+          "See how the gateway would handle a request. Enter a URL, an app or a request ID. Nothing is sent to the app.",
       },
       html`${card({}, form)}${answer ? resultCard(answer) : nothing}`,
     );

@@ -2,7 +2,17 @@
 import { get } from "../core/api.js";
 import { plural } from "../core/format.js";
 import { href } from "../core/router.js";
-import { button, coverageNote, emptyState, html, listQuery, page, table } from "../ui/index.js";
+import {
+  button,
+  coverageNote,
+  emptyState,
+  html,
+  listQuery,
+  nothing,
+  notice,
+  page,
+  table,
+} from "../ui/index.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
 import { filterChips } from "./shared/filters.js";
 
@@ -16,10 +26,10 @@ export default {
     return get("hosts", { ...query, cursor: offset, app, cluster });
   },
 
-  render({ hosts, found, total, coverage }, { query }) {
+  render({ hosts, found, total, coverage, note }, { query }) {
     const empty = emptyState({
       icon: "hdd-stack",
-      title: query.app || query.cluster ? "No hosts match this filter" : "No hosts yet",
+      title: query.app || query.cluster ? "No hosts match this filter" : "No hosts are connected",
       text: "A host is a machine or container that runs an app. Open an app to get its join command.",
       action: button({ label: "Go to apps", href: href("apps") }),
     });
@@ -30,7 +40,7 @@ export default {
           ? `${plural(total, "host")}, with the traffic of the last minute.`
           : "The machines that run your apps.",
       },
-      html`${coverageNote(coverage)}
+      html`${coverageNote(coverage)} ${note && coverage.complete ? notice("info", note) : nothing}
       ${table({
         label: "Hosts",
         columns: hostColumns({ withApps: true }),

@@ -174,7 +174,7 @@ export default {
     // Another tenant's key may have a pattern that matches this app, but it does not work here.
     const tenant = appId && (app?.tenant ?? DEFAULT_TENANT);
     const [list, report] = await Promise.all([
-      get("keys", { app: appId, tenant, match, cursor, limit }),
+      get("keys", { app: appId, tenant, match, cursor, limit, count: true }),
       optional(get("budgets", { app: appId, tenant })),
     ]);
     for (const key of list.keys) key.balance = tightestBudget(key, report?.budgets ?? []);
@@ -194,6 +194,7 @@ export default {
       columns: columns(),
       rows: list.keys,
       key: (key) => key.id,
+      found: list.found,
       nextCursor: list.next_cursor,
       search: "Search by name, ID or app",
       empty: emptyState({

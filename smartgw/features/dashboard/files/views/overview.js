@@ -17,6 +17,7 @@ import {
   time,
 } from "../ui/index.js";
 import { COMPACT_APP_COLUMNS } from "./apps/columns.js";
+import { hostsStat } from "./hosts/columns.js";
 import { installationMap } from "./overview/map.js";
 import { addAppButton, optional, viewAll } from "./shared/common.js";
 import { itemCard } from "./shared/item-card.js";
@@ -94,15 +95,16 @@ export default {
   title: "Overview",
 
   async load(route) {
-    const [current, listed, problems, traffic, apps, hosts, rollouts] = await Promise.all([
+    const [current, listed, traffic, apps, hosts, rollouts] = await Promise.all([
       get("traffic"),
       isOperator() ? get("gateways") : { gateways: [] },
-      loadProblems(),
       loadTraffic(route),
       get("traffic/apps", { sort: "-rate", limit: BUSIEST_APPS }),
       isOperator() ? get("hosts", { limit: MAP_HOSTS }) : null,
       optional(get("rollouts")),
     ]);
+    // The others may wait for a lost gateway, and the verdict must not be older than their figures.
+    const problems = await loadProblems();
     const gateways = listed.gateways.map((/** @type {any} */ row) => {
       const name = `${row.cluster}/${row.gateway}`;
       return { ...row, name, stats: current.gateways[name] ?? null };
@@ -118,7 +120,7 @@ export default {
   },
 
   render({ summary, problems, traffic, apps, hosts, rollouts }) {
-    const health = html`${problemSummary(problems.active)}
+    const health = html`${problemSummary(problems)}
     ${resolvedList(problems.resolved)} ${rolloutNotices(rollouts)} ${coverageNote(summary.coverage)}`;
     const heading = { title: "Overview", subtitle: inventory(summary) };
     if (!summary.apps && !traffic.series.rate.some(Boolean)) {
@@ -127,7 +129,7 @@ export default {
     return page(
       { ...heading, actions: html`${rangePicker()}${addAppButton()}` },
       html`${health} ${summary.apps ? nothing : welcome()}
-      ${stats(trafficStats(summary.stats, summary.hosts))} ${trafficCharts(traffic)}
+      ${stats([trafficStats(summary.stats), hostsStat(summary)])} ${trafficCharts(traffic)}
       ${installationMap(summary, hosts)}
       <div class="two-columns">${busiestApps(apps)}${recentChanges(traffic.changes)}</div>`,
     );

@@ -7,6 +7,7 @@ import {
   emptyState,
   html,
   nothing,
+  notice,
   page,
   paginate,
   segmented,
@@ -63,7 +64,7 @@ export default {
     });
   },
 
-  render({ requests, coverage, sampled }, route) {
+  render({ requests, coverage, sampled, note }, route) {
     const showsAllApps = !(route.params.app ?? route.query.app);
     const rows = sampled && showsAllApps ? withFewSamples(requests) : requests;
     const kindPicker = segmented({
@@ -79,6 +80,7 @@ export default {
         actions: button({ label: "Explain a URL", icon: "signpost-split", href: href("explain") }),
       },
       html`${coverageNote(coverage)}
+      ${note ? notice("info", note) : nothing}
       ${sampled ? html`<p role="status">${SAMPLED}</p>` : nothing}
       ${requestTable({
         ...paginate(rows, { ...route, query: { offset: route.query.offset } }),

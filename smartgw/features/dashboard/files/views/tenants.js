@@ -55,9 +55,11 @@ const SETTINGS = [
  * Changes some fields of a tenant. Throws ApiError with status 412 after a concurrent edit.
  * @param {{tenant: string, etag?: string}} record Has no `etag` if the tenant has no record yet.
  * @param {object} body
+ * @param {Parameters<typeof send>[2]} [options]
  */
-export function saveTenant({ tenant, etag }, body) {
-  return send(etag ? "PATCH" : "PUT", path`tenants/${tenant}`, { body, etag, create: !etag });
+export function saveTenant({ tenant, etag }, body, options) {
+  const method = etag ? "PATCH" : "PUT";
+  return send(method, path`tenants/${tenant}`, { body, etag, create: !etag, ...options });
 }
 
 function addTenant() {
@@ -95,18 +97,20 @@ function editTenant(record) {
 }
 
 /** @param {any} record */
-function toggleSuspension(record) {
+async function toggleSuspension(record) {
   const suspended = !record.suspended;
   const verb = suspended ? "Suspend" : "Resume";
+  const { warnings } = await saveTenant(record, { suspended }, { query: { dry_run: true } });
+  const outcome = suspended
+    ? "The tenant's apps are not served, and its tokens cannot make changes."
+    : "The tenant's apps are served again, and its tokens can make changes.";
   dialog({
     title: `${verb} ${record.tenant}?`,
     submitLabel: `${verb} tenant`,
     danger: suspended,
-    body: suspended
-      ? "All of the tenant's apps respond with 503, and its tokens cannot make changes."
-      : "The tenant's apps are served again, and its tokens can make changes.",
+    body: html`<p>${outcome}</p>${warningNotices(warnings)}`,
     command: command("tenants", verb.toLowerCase(), record.tenant),
-    onSubmit: () => saveTenant(record, { suspended }),
+    onSubmit: () => saveTenant(record, { suspended }, { quiet: true }),
   });
 }
 

@@ -80,9 +80,9 @@ const DEPLOYMENT_COLUMNS = [
 
 /**
  * @param {string} appId
- * @param {{models: {deployments: object[]}[], total: number, next_cursor: string | null}} page
+ * @param {{models: {deployments: object[]}[], found: number, total: number, next_cursor: string | null}} page
  */
-export function modelsCard(appId, { models, total, next_cursor: nextCursor }) {
+export function modelsCard(appId, { models, found, total, next_cursor: nextCursor }) {
   const rows = models.flatMap((model) =>
     model.deployments.length
       ? model.deployments.map((deployment) => ({ model, ...deployment }))
@@ -95,7 +95,16 @@ export function modelsCard(appId, { models, total, next_cursor: nextCursor }) {
   const search = total > MODELS_PER_PAGE;
   return card(
     { title: "Models", subtitle: "Calls and median time to first token in the last hour." },
-    table({ label: "Models", columns: DEPLOYMENT_COLUMNS, rows, search, nextCursor, empty }),
+    table({
+      label: "Models",
+      columns: DEPLOYMENT_COLUMNS,
+      rows,
+      search,
+      found,
+      nextCursor,
+      pageSize: MODELS_PER_PAGE,
+      empty,
+    }),
   );
 }
 

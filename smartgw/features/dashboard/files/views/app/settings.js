@@ -133,22 +133,24 @@ function actionRow(text, action) {
  * @param {any} app
  * @param {keyof typeof STATE_AFTER} action
  */
-function changeState(app, action) {
+async function changeState(app, action) {
   const isStopping = action !== "resume";
   const verb = humanize(action);
-  const effect = isStopping
-    ? "Every gateway responds with 503 within two seconds. Requests in progress finish."
-    : "Every gateway serves the app again within two seconds.";
+  const resource = path`apps/${app.app_id}`;
   const body = { state: STATE_AFTER[action] };
+  const { warnings } = await send("PATCH", resource, { body, query: { dry_run: true } });
+  const outcome = isStopping
+    ? "The app is not served until you resume it."
+    : "Every gateway serves the app again within two seconds.";
   dialog({
     title: `${verb} ${app.app_id}`,
-    body: html`<p>${effect}</p>`,
+    body: html`<p>${outcome}</p>${warningNotices(warnings)}`,
     submitLabel: `${verb} app`,
     danger: isStopping,
     success: `${app.app_id} is ${body.state}.`,
     command: () => command("apps", action, app.app_id),
     async onSubmit() {
-      await send("PATCH", path`apps/${app.app_id}`, { body, etag: app.etag });
+      await send("PATCH", resource, { body, etag: app.etag, quiet: true });
     },
   });
 }

@@ -1,11 +1,11 @@
 // The columns of host tables.
 import { humanize } from "../../core/format.js";
-import { badge, html, nothing, time } from "../../ui/index.js";
-import { appLink, hostLink, TRAFFIC_COLUMNS } from "../shared/common.js";
+import { badge, html, nothing, stat, time } from "../../ui/index.js";
+import { appLink, healthyOfTotal, hostLink, TRAFFIC_COLUMNS } from "../shared/common.js";
 import { drainButton } from "./drain.js";
 
 /** @import { Column } from "../../ui/table.js" */
-/** @import { Host } from "../shared/types.js" */
+/** @import { Host, HostCounts } from "../shared/types.js" */
 
 const MAX_NAMED_APPS = 2;
 
@@ -13,24 +13,18 @@ const MAX_NAMED_APPS = 2;
 const HOST_TONES = {
   healthy: "ok",
   unhealthy: "critical",
+  avoided: "warning",
+  unknown: "warning",
   provisional: "info",
-  drained: "neutral",
 };
 
-/**
- * A host that was revoked or has left on purpose, as in a deploy, needs no attention.
- * @param {Pick<Host, "state" | "reason">} host
- */
-export function hostState({ state, reason }) {
-  if (reason === "left") return { tone: "neutral", label: "Stopped" };
-  if (state === "unhealthy" && reason === "not_enrolled")
-    return { tone: "neutral", label: "Revoked" };
-  return { tone: HOST_TONES[state] ?? "neutral", label: humanize(state) };
+/** @param {Host} host */
+export function hostState({ condition }) {
+  return { tone: HOST_TONES[condition] ?? "neutral", label: humanize(condition) };
 }
 
 /** @param {Host} host */
 export function hostBadge(host) {
-  if (host.avoided.length > 0) return badge("warning", "Avoided");
   const { tone, label } = hostState(host);
   return badge(tone, label);
 }
@@ -40,6 +34,7 @@ export function hostBadge(host) {
  * @param {Host} host
  */
 export function connection({ tunnel, address }) {
+  if (address === "") return "Connection unknown";
   return tunnel ? "Tunnel" : (address ?? "Direct");
 }
 
@@ -54,7 +49,9 @@ function nameCell(host) {
 function stateCell(host) {
   const causes = [...new Set(host.avoided.map(({ message }) => message))].join(", ");
   if (causes) return html`${hostBadge(host)}<span class="cell-note">${humanize(causes)}</span>`;
-  const note = html`<span class="cell-note">${humanize(host.reason)}, ${time(host.since)}</span>`;
+  const since = host.state === "unknown" ? nothing : html`, ${time(host.since)}`;
+  const cause = host.condition === "revoked" ? "Revoked" : humanize(host.reason);
+  const note = html`<span class="cell-note">${cause}${since}</span>`;
   return html`${hostBadge(host)}${["healthy", "drained"].includes(host.state) ? nothing : note}`;
 }
 
@@ -85,4 +82,9 @@ export function hostColumns({ withApps }) {
 /** @param {Host} host */
 export function hostKey({ cluster, host_id }) {
   return `${cluster}/${host_id}`;
+}
+
+/** @param {{hosts: HostCounts, hosts_message: string}} owner The installation or an app. */
+export function hostsStat({ hosts, hosts_message }) {
+  return stat({ label: "Healthy hosts", value: healthyOfTotal(hosts), hint: hosts_message });
 }

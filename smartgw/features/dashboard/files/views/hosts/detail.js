@@ -25,6 +25,7 @@ import { requestTable } from "../shared/request-table.js";
 import { trafficStats } from "../shared/traffic.js";
 import { connection, hostBadge, hostState } from "./columns.js";
 import { drainButton } from "./drain.js";
+import { revokeButton } from "./revoke.js";
 
 /** @import { Help } from "../shared/help.js" */
 /** @import { RecentRequest, Host } from "../shared/types.js" */
@@ -60,6 +61,13 @@ function stateNotice(host, help, record) {
   if (host.state === "drained")
     return notice("neutral", "This host is drained, so it receives no new requests.");
   if (host.state === "healthy") return nothing;
+  if (host.state === "unknown")
+    return notice(
+      "warning",
+      `The state is unknown, because cluster ${host.cluster} does not respond.`,
+    );
+  if (host.condition === "revoked")
+    return notice("neutral", "This host was revoked. To replace it, add a new host to its app.");
   const reason = help.hosts[host.reason.split(":")[0]];
   const detail = record?.detail ? ` (${record.detail})` : "";
   const hasFix = reason && !host.reason.startsWith("verification");
@@ -70,11 +78,26 @@ function stateNotice(host, help, record) {
   );
 }
 
-/** @param {any} record */
-function enrollCommand(record) {
-  if (record?.reason !== "not_enrolled") return nothing;
+/**
+ * @param {Host} host
+ * @param {any} record
+ */
+function enrollCommand(host, record) {
+  if (record?.reason !== "not_enrolled" || host.condition === "revoked") return nothing;
+  if (!record.apps.length) return nothing;
   const apps = record.apps.flatMap((/** @type {string} */ app) => ["--app", app]);
-  return cli(command("hosts", "enroll", record.host_id, "--key", record.key, ...apps));
+  return cli(
+    command(
+      "hosts",
+      "enroll",
+      record.host_id,
+      "--key",
+      record.key,
+      "--cluster",
+      host.cluster,
+      ...apps,
+    ),
+  );
 }
 
 /**
@@ -85,8 +108,9 @@ function properties(host, record) {
   /** @type {{app_id: string, reason: string}[]} */
   const rejected = record?.refused_apps ?? [];
   const avoided = host.avoided.map(({ app_id, message }) => `${app_id} (${message})`).join(", ");
+  const isDated = !avoided && host.state !== "unknown";
   return details([
-    ["State", avoided ? hostBadge(host) : html`${hostBadge(host)} since ${time(host.since)}`],
+    ["State", isDated ? html`${hostBadge(host)} since ${time(host.since)}` : hostBadge(host)],
     ["Avoided for", avoided],
     ["Cluster", host.cluster],
     ["Connection", connection(host)],
@@ -122,20 +146,16 @@ export default {
   title: ({ params }) => params.id,
 
   async load({ params, query }) {
-    const [{ hosts }, { requests }, problems, help] = await Promise.all([
-      get("hosts", {
-        match: params.id,
-        cluster: query.cluster,
-        sort: "host_id",
-        limit: MAX_ROWS,
-      }),
+    const [{ hosts, note }, { requests }, problems, help] = await Promise.all([
+      get("hosts", { id: params.id, cluster: query.cluster }),
       get("requests", { host: params.id, failed: "true", limit: MAX_ROWS }),
       loadProblems(),
       loadHelp(),
     ]);
-    const host = hosts.find((/** @type {Host} */ candidate) => candidate.host_id === params.id);
+    const [host] = hosts;
     return {
       host,
+      note,
       help,
       record: host && (await loadRecord(host)),
       problems: problemsAbout(problems.active, "host", params.id),
@@ -146,23 +166,24 @@ export default {
     };
   },
 
-  render({ host, help, record, problems, requests }, { params }) {
+  render({ host, note, help, record, problems, requests }, { params }) {
     const allHosts = button({ label: "All hosts", icon: "arrow-left", href: href("hosts") });
     if (!host) {
       const text =
+        note ??
         "No gateway knows this host. Gateways forget a host some time after it has stopped.";
       const missing = emptyState({
         icon: "hdd-stack",
-        title: "Host not found",
+        title: note ? "The state of this host is unknown" : "Host not found",
         text,
         action: allHosts,
       });
       return page({ title: params.id }, html`${problemList(problems)}${missing}`);
     }
     return page(
-      { title: host.host_id, actions: html`${allHosts}${drainButton(host)}` },
-      html`${problemList(problems)} ${stateNotice(host, help, record)} ${enrollCommand(record)}
-      ${stats(trafficStats(host.stats))} ${card({ title: "Details" }, properties(host, record))}
+      { title: host.host_id, actions: html`${allHosts}${drainButton(host)}${revokeButton(host)}` },
+      html`${problemList(problems)} ${stateNotice(host, help, record)} ${enrollCommand(host, record)}
+      ${host.state === "unknown" ? nothing : stats(trafficStats(host.stats))} ${card({ title: "Details" }, properties(host, record))}
       ${tunnelsCard(record)}
       ${card({ title: "Recent failed requests" }, requestTable({ rows: requests.slice(0, MAX_REQUESTS) }))}`,
     );

@@ -1,7 +1,8 @@
 // Takes a host out of service on every gateway, or puts it back.
-import { send } from "../../core/api.js";
+import { get, path, send } from "../../core/api.js";
 import { isOperator } from "../../core/session.js";
 import { button, command, dialog, html, nothing, notice, toast } from "../../ui/index.js";
+import { optional } from "../shared/common.js";
 
 /** @import { Host } from "../shared/types.js" */
 
@@ -27,15 +28,25 @@ async function submit({ host_id, cluster }, undo) {
   return true;
 }
 
+/**
+ * Warns if an app has no other host. Only operators can ask.
+ * @param {{host_id: string, cluster: string}} host
+ */
+export async function lastHostNotice({ host_id, cluster }) {
+  const progress = isOperator() && (await optional(get(path`hosts/${host_id}/drain`, { cluster })));
+  if (!progress) return html`<p>An app that has no other healthy host will respond with 503.</p>`;
+  return progress.warning ? notice("warning", `Warning: ${progress.warning}.`) : nothing;
+}
+
 /** @param {{host_id: string, cluster: string}} host */
-export function openDrain(host) {
+async function openDrain(host) {
   dialog({
     title: `Drain ${host.host_id}?`,
     body: html`<p>
         No gateway will send new requests to this host. Requests in progress will finish. The host
         stays drained until you undrain it, even if it restarts with the same key.
       </p>
-      <p>An app that has no other healthy host will respond with 503.</p>`,
+      ${await lastHostNotice(host)}`,
     submitLabel: "Drain host",
     danger: true,
     command: command("hosts", "drain", host.host_id, "--cluster", host.cluster),
@@ -59,7 +70,7 @@ function openUndrain(host) {
  * @param {{small?: boolean}} [options]
  */
 export function drainButton(host, { small = false } = {}) {
-  if (!isOperator()) return nothing;
+  if (!isOperator() || ["revoked", "unknown"].includes(host.condition)) return nothing;
   const isDrained = host.state === "drained";
   const label = isDrained ? "Undrain" : "Drain";
   return button({

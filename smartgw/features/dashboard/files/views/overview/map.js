@@ -116,7 +116,9 @@ function clusterFacts(summary, cluster) {
   const gateways = gatewaysOf(summary, cluster);
   const ready = gateways.filter((gateway) => gateway.state === "ready").length;
   const facts = [`${ready} of ${plural(gateways.length, "gateway")} ready`];
-  if (cluster.hosts.total) facts.push(`${healthyOfTotal(cluster.hosts)} hosts healthy`);
+  const { total, unknown } = cluster.hosts;
+  if (unknown) facts.push(`${plural(unknown, "host")} in an unknown state`);
+  else if (total) facts.push(`${healthyOfTotal(cluster.hosts)} hosts healthy`);
   if (cluster.state !== "active") facts.unshift(humanize(cluster.state));
   return facts.join(" · ");
 }

@@ -4,46 +4,16 @@ import { humanize, plural } from "../../core/format.js";
 import { details, html, nothing, notice } from "../../ui/index.js";
 import { appLink, hostLink } from "./common.js";
 
-const URL_PARTS = /^(?:([a-z][\w+.-]*):\/\/|\/\/)?(?:[^/?#]*@)?([^/?#]*)([^#]*)/i;
+/** @type {Record<string, string>} */
+const VERDICT_TONES = { ok: "ok", at_risk: "warning", fails: "critical" };
 
 /**
- * @param {string} url The scheme and the path are optional.
+ * @param {string} url A URL, a hostname or an app's ID.
  * @param {string} [method]
  * @param {string} [client] An IP address, which only operators may set. Defaults to the user's own.
  */
 export function loadExplanation(url, method = "GET", client = undefined) {
-  const [, scheme, host, target] = URL_PARTS.exec(url.trim()) ?? [];
-  const path = target.startsWith("/") ? target : `/${target}`;
-  return get("explain", {
-    scheme: scheme?.toLowerCase().replace(/^ws/, "http"),
-    host: host || "-",
-    path: path.replace(/[^!-~]+/g, encodeURIComponent),
-    method,
-    client,
-  });
-}
-
-/** @param {any} result */
-function verdict({ outcome, status, reason, detail, attempts, depends_on }) {
-  switch (outcome) {
-    case "served":
-      return notice("ok", "A host serves this request.");
-    case "forwarded":
-      return notice("ok", `The request is forwarded to cluster ${attempts[0]?.cluster}.`);
-    case "preflight":
-      return notice("ok", "The gateway responds with 204, because this is a CORS preflight.");
-    case "depends":
-      return notice("info", `The result depends on ${depends_on.join(", and on ")}.`);
-    case "api":
-      return notice("info", "The gateway's API serves this request.");
-    case "answered":
-      return notice("info", `The app's rules respond with ${status}.`);
-    default:
-      return notice(
-        "warning",
-        `The gateway responds with ${status} ${reason}${detail ? `: ${detail}` : "."}`,
-      );
-  }
+  return get("explain", { url, method, client });
 }
 
 /** @param {any} attempt */
@@ -66,7 +36,7 @@ export function explanation(result) {
   const unavailable = unrouted.map(
     (host) => html`<div>${hostLink(host.host_id)}: ${humanize(host.reason)}</div>`,
   );
-  return html`${verdict(result)}
+  return html`${notice(VERDICT_TONES[result.verdict.state] ?? "info", result.verdict.message)}
     ${details([
       ["App", result.app_id && appLink(result.app_id)],
       ...steps.map((step) => [humanize(step.step), step.result]),

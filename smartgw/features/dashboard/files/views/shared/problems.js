@@ -6,8 +6,8 @@ import { href, readLocation } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
 import { badge, button, copyable, html, nothing, notice, repeat, time } from "../../ui/index.js";
 import { inlineCode } from "../../ui/page.js";
-import { STATUS_TONES } from "../../ui/status.js";
-import "./common.js";
+import { STATUS_TONES, statusBadge } from "../../ui/status.js";
+import { appLink } from "./common.js";
 import { fixButton } from "./fixes.js";
 
 /** @import { Problem, Status } from "./types.js" */
@@ -25,11 +25,21 @@ const MAX_NAMED_GATEWAYS = 3;
 /** @type {Record<string, string>} The view for each kind of subject. */
 const SUBJECT_VIEWS = { app: "apps", host: "hosts" };
 
-/** @returns {Promise<{active: Problem[], resolved: Problem[]}>} */
+/**
+ * @typedef {object} Health The API's verdict.
+ * @property {string} state
+ * @property {string} message
+ * @property {{app_id: string, status: Status}[]} apps
+ * @property {boolean} more_apps
+ * @property {string | null} restarted_at
+ */
+
+/** @returns {Promise<{active: Problem[], resolved: Problem[], health: Health}>} */
 export async function loadProblems() {
-  /** @type {{problems: Problem[]}} */
-  const { problems } = await get("problems");
+  /** @type {{problems: Problem[], summary: Health}} */
+  const { problems, summary } = await get("problems");
   return {
+    health: summary,
     active: problems.filter((problem) => !problem.resolved_at),
     resolved: problems.filter((problem) => problem.resolved_at),
   };
@@ -135,18 +145,43 @@ export function problemList(problems, { runbookLinks = isOperator() } = {}) {
   return html`${list(causes.slice(0, MAX_VISIBLE))}${rest.length ? more : nothing}`;
 }
 
+/** @param {Health} health */
+function healthNotice({ state, message, apps, more_apps }) {
+  if (state === "problems") return nothing;
+  if (state !== "impaired") return notice(state === "ok" ? "ok" : "info", message);
+  const items = apps.map(
+    ({ app_id, status }) =>
+      html`<li>${statusBadge(status)} ${appLink(app_id)}: ${status.message}</li>`,
+  );
+  return notice(
+    STATUS_TONES[apps[0].status.state],
+    html`<p>${message}</p>
+      <ul class="resolved-problems">${items}</ul>
+      ${more_apps ? html`<p><a href=${href("apps")}>View all apps</a></p>` : nothing}`,
+  );
+}
+
+/** @param {Health} health */
+function restartNote({ restarted_at }) {
+  if (!restarted_at) return nothing;
+  return html`<p class="text-muted">
+    This gateway started ${time(restarted_at)}, so problems may be older than they appear, and
+    resolved ones may be missing. Each app's page has its outages.
+  </p>`;
+}
+
 /**
- * Shows the problems that need attention, and collapses those that only inform.
- * @param {Problem[]} problems
+ * Shows the verdict and the problems that need attention, and collapses those that only inform.
+ * @param {{active: Problem[], health: Health}} current
  */
-export function problemSummary(problems) {
+export function problemSummary({ active: problems, health }) {
   const urgent = problems.filter(({ severity }) => severity !== "info");
   const notices = problems.filter(({ severity }) => severity === "info");
   const collapsed = html`<details class="more-problems">
     <summary>${plural(notices.length, "notice")}</summary>${problemList(notices)}
   </details>`;
-  return html`${urgent.length ? problemList(urgent) : notice("ok", "No problems.")}
-  ${notices.length ? collapsed : nothing}`;
+  return html`${healthNotice(health)} ${problemList(urgent)}
+  ${notices.length ? collapsed : nothing} ${restartNote(health)}`;
 }
 
 /** @param {Problem[]} problems */

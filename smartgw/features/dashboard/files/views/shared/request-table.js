@@ -30,7 +30,7 @@ const APP_ADVICE = {
 };
 
 /** @param {RecentRequest} request */
-function statusBadge({ status }) {
+export function requestBadge({ status }) {
   if (status >= 500) return badge("critical", status);
   if (status >= 400) return badge("warning", status);
   return badge("neutral", status || "No response");
@@ -43,7 +43,10 @@ function statusBadge({ status }) {
 function advice(request, reason) {
   if (APP_ADVICE[request.reason]) return APP_ADVICE[request.reason];
   // The documented fixes refer to settings and commands that tenants cannot use.
-  return reason && isOperator() ? inlineMarkdown(reason.fix) : null;
+  if (!reason || !isOperator()) return null;
+  // Only the client gets the `detail` of an error response.
+  const sentences = reason.fix.split(/(?<=\.) /).filter((text) => !text.includes("`detail`"));
+  return sentences.length > 0 && inlineMarkdown(sentences.join(" "));
 }
 
 /**
@@ -52,7 +55,7 @@ function advice(request, reason) {
  */
 function facts(request, reason) {
   return details([
-    ["Response", html`${statusBadge(request)} <code>${request.reason}</code>`],
+    ["Response", html`${requestBadge(request)} <code>${request.reason}</code>`],
     ["What happened", request.message],
     ["What to do", advice(request, reason)],
     ["Request", html`<code>${request.method} ${request.hostname}${request.path}</code>`],
@@ -103,7 +106,7 @@ function explainButton(request) {
 /** @type {import("../../ui/table.js").Column[]} */
 const COLUMNS = [
   { title: "Request", cell: requestCell },
-  { title: "Status", cell: statusBadge },
+  { title: "Status", cell: requestBadge },
   { title: "Reason", cell: (request) => request.message },
   { title: "Duration", numeric: true, cell: (request) => millis(1000 * request.duration_seconds) },
   { title: "Time", numeric: true, cell: (request) => time(request.time) },
@@ -127,7 +130,7 @@ function notedCell(text, note) {
 /** @param {RecentRequest} request */
 function statusCell(request) {
   const note = request.sampled ? `${request.reason} (sampled)` : request.reason;
-  return html`${statusBadge(request)}<span class="cell-note">${note}</span>`;
+  return html`${requestBadge(request)}<span class="cell-note">${note}</span>`;
 }
 
 /** @type {import("../../ui/table.js").Column[]} The columns for requests of any status. */

@@ -1,13 +1,14 @@
 // The traffic figures and charts of the installation or of one app.
 import { get } from "../../core/api.js";
-import { count, millis, percent, plural, rate } from "../../core/format.js";
+import { count, millis, percent, rate } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { chart } from "../../ui/chart.js";
 import { html, nothing, notice, stat } from "../../ui/index.js";
-import { healthyOfTotal, optional } from "./common.js";
+import { selectedRange } from "../../ui/segmented.js";
+import { optional } from "./common.js";
 
 /** @import { Route } from "../../core/router.js" */
-/** @import { Change, HostCounts, Series, Stats } from "./types.js" */
+/** @import { Change, Series, Stats } from "./types.js" */
 
 const MAX_MARKERS = 50;
 /** Changes to credentials and webhooks are frequent and rarely explain a change in traffic. */
@@ -19,7 +20,7 @@ const UNMARKED_ACTIONS = /^(token|join_token|key|session|webhook)\.|^app\.(sign_
  */
 export async function loadTraffic({ params, query }) {
   const [series, audit] = await Promise.all([
-    get("traffic/history", { range: query.range ?? "1h", app: params.app }),
+    get("traffic/history", { range: selectedRange(query), app: params.app }),
     optional(get("changes", { app: params.app, limit: MAX_MARKERS })),
   ]);
   return { series, changes: audit?.changes ?? [] };
@@ -30,12 +31,9 @@ export function describeChange({ summary, status }) {
   return status === "aborted" || status === "undone" ? `${summary} (${status})` : summary;
 }
 
-/**
- * @param {Stats} stats
- * @param {HostCounts} [hosts]
- */
-export function trafficStats(stats, hosts) {
-  const figures = [
+/** @param {Stats} stats */
+export function trafficStats(stats) {
+  return [
     stat({
       label: "Requests",
       value: rate(stats.rate),
@@ -52,13 +50,6 @@ export function trafficStats(stats, hosts) {
       hint: stats.p50_ms === null ? "No recent requests" : `Median ${millis(stats.p50_ms)}`,
     }),
   ];
-  if (hosts) {
-    const unavailable = hosts.total - hosts.healthy;
-    const allWell = hosts.total ? "All are serving" : "None has joined yet";
-    const hint = unavailable ? `${plural(unavailable, "host")} not serving` : allWell;
-    figures.push(stat({ label: "Healthy hosts", value: healthyOfTotal(hosts), hint }));
-  }
-  return figures;
 }
 
 /** @param {{series: Series, changes: Change[]}} traffic */

@@ -2,7 +2,7 @@
 
 /** @typedef {"critical" | "warning" | "info"} Severity */
 /** @typedef {{complete: boolean, missing: string[]}} Coverage */
-/** @typedef {{total: number, healthy: number}} HostCounts */
+/** @typedef {{total: number, healthy: number, unknown?: number}} HostCounts */
 
 /**
  * The traffic of the last minute. The ratio and the latencies are null without traffic.
@@ -88,6 +88,7 @@
  * @property {string} host_id
  * @property {string} cluster
  * @property {string} state
+ * @property {string} condition The state, or "avoided", "stopped" or "revoked".
  * @property {string} reason
  * @property {string} since
  * @property {string | null} address

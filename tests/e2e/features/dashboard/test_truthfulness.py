@@ -1,0 +1,195 @@
+"""The pages, the CLI and visitors agree, also during outages and after a restart."""
+
+import asyncio
+import json
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from smartgw.cli.main import main
+from tests.support.api import issuer
+from tests.support.browser import Chromium
+from tests.support.dashboard import PHONE_WIDTH, open_dashboard
+from tests.support.federation import Federation
+from tests.support.gateway import Gateway, wait_until
+from tests.support.rollout_gateways import call, register, wait_for_all_reports
+
+pytestmark = pytest.mark.slow
+
+DIALOG = "dialog[open]"
+RESULTS = "table[aria-label=Results]"
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    folder = tmp_path_factory.mktemp("truthfulness")
+    with Federation(folder, ("c1", "c2"), settings=issuer.settings(folder)) as running:
+        wait_for_all_reports([*running.gateways.values()])
+        yield running
+
+
+@pytest.fixture
+def gateway(federation: Federation) -> Gateway:
+    return federation.gateways["c1"]
+
+
+def run(gateway: Gateway, capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+    """Return the output of a command, without its line breaks."""
+    capsys.readouterr()
+    main([*arguments, "--endpoint", f"127.0.0.1:{gateway.internal_port}"])
+    return " ".join("".join(capsys.readouterr()).split())
+
+
+def tenant_token() -> str:
+    return issuer.token(sub="ann", tenants=["acme"])
+
+
+async def test_search_takes_what_was_pasted(
+    federation: Federation,
+    gateway: Gateway,
+    chromium: Chromium,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+) -> None:
+    app = federation.app("c1", tenant="acme", labels={"customer": "Initech"})
+    federation.host("c1", app)
+    federation.app("c1", tenant="globex", labels={"customer": "Initech-rival"})
+    call(gateway, "POST", "keys", {"apps": [app], "tenant": "acme", "labels": {"name": "Robot"}})
+    url = f"https://{Federation.hostname(app).upper()}:8443/cart?item={'7' * 400}"
+    responses = [gateway.request(Federation.hostname(app), "/cart") for _ in range(2)]
+    request_id = responses[0].header("x-request-id")
+    pasted = f"Request ID: {request_id.upper()}."
+    async with open_dashboard(chromium, gateway, tenant_token()) as dashboard:
+        for text, found in ((url, app), ("initech", app), ("robot", "Robot"), (pasted, request_id)):
+            await dashboard.go(f"search?q={quote(text)}")
+            await dashboard.wait_text(found, RESULTS)
+        assert not await dashboard.text(f"{RESULTS} .tone-critical")
+        await dashboard.screenshot(tmp_path / "search.png", PHONE_WIDTH)
+
+        await dashboard.go(f"explain?url={quote(pasted)}")
+        await dashboard.wait_text(request_id, RESULTS)
+        await dashboard.go(f"explain?url={app}")
+        await dashboard.wait_text("A host serves this request.")
+        await dashboard.go(f"requests?match={quote(url)}")
+        await dashboard.wait_text("GET /cart")
+        await dashboard.go("search?q=0123456789abcdef-1")
+        await dashboard.wait_text("search the access log")
+        await dashboard.assert_never_received("globex", "Initech-rival")
+    assert "200 ok" in run(gateway, capsys, "explain", pasted)
+    assert request_id in run(gateway, capsys, "requests", "--match", url)
+    assert "search the access log" in run(gateway, capsys, "explain", "0123456789abcdef-1")
+
+
+async def test_a_long_list_has_a_total_and_a_way_back(gateway: Gateway, chromium: Chromium) -> None:
+    register(gateway, "paged", {"owner": "c1"})
+    for _ in range(53):
+        call(gateway, "POST", "keys", {"apps": ["paged"]})
+    async with open_dashboard(chromium, gateway, route="keys?match=paged") as dashboard:
+        await dashboard.wait_text("1\N{EN DASH}50 of 53")
+        await dashboard.click("Next")
+        await dashboard.page.command("Page.reload")
+        await dashboard.wait_text("51\N{EN DASH}53 of 53")
+        await dashboard.click("Previous")
+        await dashboard.wait_text("1\N{EN DASH}50 of 53")
+
+
+async def test_a_chart_keeps_every_point(gateway: Gateway, chromium: Chromium) -> None:
+    async with open_dashboard(chromium, gateway, route="?range=2h") as dashboard:
+        await dashboard.wait_text("Requests per second")
+        options = {
+            "title": "Errors",
+            "unit": "/s",
+            "times": [10 * step for step in range(360)],
+            "series": [{"label": "All", "values": [0] * 357 + [42, 0, 0]}],
+        }
+        await dashboard.page.evaluate(
+            "const chart = document.body.appendChild(document.createElement('time-chart'));"
+            f"chart.id = 'spike'; chart.options = {json.dumps(options)};"
+            "chart.querySelector('summary').click()"
+        )
+        await dashboard.wait_text("7/s", "#spike tbody")
+
+
+async def test_actions_say_what_they_will_do(
+    federation: Federation, gateway: Gateway, chromium: Chromium, tmp_path: Path
+) -> None:
+    app = federation.app("c1", tenant="initrode")
+    host = federation.host("c1", app)
+    healthy_since = gateway.host_record(host.host_id)["since"]
+    async with open_dashboard(chromium, gateway, route=f"apps/{app}/settings") as dashboard:
+        await dashboard.click("Suspend app")
+        await dashboard.wait_text("open downloads, streams and WebSockets are cut off", DIALOG)
+        await dashboard.click("Cancel")
+
+        await dashboard.go("tenants")
+        await dashboard.click("Suspend", within="initrode")
+        await dashboard.wait_text("apps of tenant initrode get 503", DIALOG)
+        await dashboard.click("Cancel")
+
+        await dashboard.go(f"hosts/{host.host_id}")
+        await dashboard.click(f"Drain {host.host_id}")
+        await dashboard.wait_text(f"no other host in its cluster serves {app}", DIALOG)
+        await dashboard.screenshot(tmp_path / "drain.png")
+        await dashboard.click("Drain host")
+        await dashboard.wait_text("This host is drained")
+        assert gateway.host_record(host.host_id)["since"] > healthy_since
+        await dashboard.go("")
+        await dashboard.wait_text(f'The hosts of "{app}"')
+        assert "Nothing is wrong" not in await dashboard.text()
+        await dashboard.screenshot(tmp_path / "overview.png")
+        await dashboard.wait_text(f"smartgw hosts undrain {host.host_id}", timeout=45)
+
+        await dashboard.go(f"hosts/{host.host_id}")
+        await dashboard.click(f"Revoke {host.host_id}")
+        await dashboard.click("Revoke host")
+        await dashboard.wait_text("This host was revoked")
+        assert "hosts enroll" not in await dashboard.text()
+        assert not await dashboard.can_click(f"Drain {host.host_id}")
+        assert not await dashboard.can_click(f"Revoke {host.host_id}")
+
+
+async def test_a_lost_cluster_is_unknown_also_after_a_restart(
+    chromium: Chromium, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Federation(tmp_path, ("c1", "c2"), settings=issuer.settings(tmp_path)) as federation:
+        gateway, lost = federation.gateways.values()
+        wait_for_all_reports([gateway, lost])
+        app = federation.app("c2", tenant="acme")
+        host = federation.host("c2", app)
+        hostname = Federation.hostname(app)
+        explain = f"explain?url={hostname}&method=POST"
+        async with open_dashboard(chromium, gateway, route=explain) as dashboard:
+            await dashboard.wait_text("forwarded to cluster c2", ".notice.tone-ok")
+            await dashboard.go("")
+            await dashboard.wait_text("1 of 1")
+            lost.signal(signal.SIGKILL)
+            await asyncio.to_thread(
+                wait_until, lambda: "cluster_unreachable" in gateway.problems(), 60
+            )
+            await dashboard.wait_text("1 in an unknown state")
+            await dashboard.wait_text("Down", "table[aria-label='Busiest apps']")
+            assert "is unreachable" in await dashboard.text("main")
+            await dashboard.screenshot(tmp_path / "lost.png")
+            await dashboard.go(f"hosts/{host.host_id}")
+            await dashboard.wait_text("because cluster c2 does not respond")
+            await dashboard.go(explain)
+            response = gateway.request(hostname, "/", "POST")
+            refusal = f"{response.status} {json.loads(response.body)['error']['reason']}"
+            await dashboard.wait_text(refusal, ".notice.tone-critical")
+            assert refusal in run(gateway, capsys, "explain", hostname, "--method", "POST")
+
+        gateway.terminate()
+        gateway.start()
+        assert "Nothing is wrong" not in run(gateway, capsys, "status")
+        async with open_dashboard(chromium, gateway, tenant_token()) as dashboard:
+            await dashboard.wait_text("This gateway started")
+            assert "Nothing is wrong" not in await dashboard.text()
+            await dashboard.go(f"hosts/{host.host_id}")
+            # Its enrollment does not say whose host it is.
+            await dashboard.wait_text("The state of this host is unknown")
+            await dashboard.screenshot(tmp_path / "host.png", PHONE_WIDTH)
+            await dashboard.assert_never_received("c1/gateway-", "c2/gateway-")
+        assert f"{host.host_id} unknown" in run(gateway, capsys, "hosts")
