@@ -55,8 +55,10 @@ async def test_the_request_with_the_id_comes_first(gateway):
         await gateway.request("GET /", host=f"api.{BASE_DOMAIN}", headers=headers)
     async with asyncio.timeout(WAIT_TIMEOUT):
         # Finished requests are reported in batches.
-        while len((found := await gateway.ok("GET requests?match=order-1"))["requests"]) < 2:
+        found = {"requests": []}
+        while len(found["requests"]) < 2:
             await asyncio.sleep(0.1)
+            found = await gateway.ok("GET requests?match=order-1")
     assert [row["request_id"] for row in found["requests"]] == ["Order-1", "Order-12"]
     assert "access log" in (await gateway.ok("GET requests?id=order-3"))["note"]
 
