@@ -376,7 +376,7 @@ def _dependents(old: _View, new: _View, key: str) -> Iterator[str]:
         yield rules_key(record.app_id)
         yield from old.desired.find_keys(DOMAINS, BY_APP, record.app_id)
     elif isinstance(before, App) and isinstance(after, App):
-        if before.policy != after.policy:
+        if (before.policy, before.labeled_policy) != (after.policy, after.labeled_policy):
             yield rules_key(after.app_id)
     elif isinstance(record, RulesHead):
         yield app_key(record.app_id)  # an app without rules is charged for its policy

@@ -18,6 +18,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import Tenant
 from smartgw.control.tenants.refusals import QuotaExceeded
+from smartgw.features.apps.holders import LABELED_POLICY
 from smartgw.features.apps.records import Policy, RulesHead, register
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
@@ -248,6 +249,20 @@ def test_the_incremental_account_equals_a_fresh_one() -> None:
             next(ledger.catch_up(desired), None)  # a later query interrupts the background work
             continue
         assert ledger.usage(desired, name) == Ledger().usage(desired, name)
+
+
+def test_rules_are_charged_once_their_policy_may_be_expanded() -> None:
+    policy = Policy("acme", "p", b'{"plugins":[{"headers":{"request":{"add":{"a":"secret:s"}}}}]}')
+    by_label = app(policy="p", labels={LABELED_POLICY: "p"})
+    records = (policy, by_label, rules(routes=[{"name": "all"}]), secret(100))
+    desired = ConfigState().with_change({key_of(record): record for record in records})[0]
+    ledger = Ledger()
+    assert ledger.usage(desired, "acme")[Quota.APP_SECRET_BYTES] == 0
+
+    desired = desired.with_change({key_of(by_label): app(policy="p")})[0]
+
+    assert ledger.usage(desired, "acme")[Quota.APP_SECRET_BYTES] == 100
+    assert ledger.usage(desired, "acme") == Ledger().usage(desired, "acme")
 
 
 def test_a_write_measures_only_what_changed(monkeypatch: pytest.MonkeyPatch) -> None:
