@@ -16,7 +16,10 @@ from smartgw.features.apps.records import APPS, LABELED_HOSTNAMES, app_of_key
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.kinds import claims_of
-from smartgw.state.lookups import BY_APP
+from smartgw.state.lookups import BY_APP, Lookup
+
+BY_TOKEN: Final = Lookup()
+"""Labeled hostnames by their `token_id`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +65,7 @@ KIND: Final = LinkedKind(
     key=attrgetter("key"),
     describe=lambda name: f"labeled hostname {bytes.fromhex(name.partition('.')[0]).decode()}",
     parent=lambda key: f"{APPS}.{key.rpartition('.')[2]}",
-    lookups={BY_APP: lambda held: (held.app_id,)},
+    lookups={BY_APP: lambda held: (held.app_id,), BY_TOKEN: lambda held: (held.token_id,)},
     listed=lambda _: True,
     index=_index,
     claims=lambda record: (record.hostname,),

@@ -10,6 +10,7 @@ from pydantic import Field
 from smartgw.base.codec import stored_as
 from smartgw.control.api.models import checked_by
 from smartgw.state.config_state import Draft, Entry, LinkedKind, StateDiff, record_of
+from smartgw.state.lookups import Lookup
 from smartgw.state.parts import (
     PartContent,
     PartName,
@@ -23,6 +24,8 @@ from smartgw_hosts.cache import MIB, Memo
 
 HEADS: Final = "zones"
 PARTS: Final = "zoneparts"
+BY_ZONE: Final = Lookup()
+"""Parts by the common prefix of their keys."""
 _ORIGINS: Final = "origins"
 
 
@@ -160,6 +163,7 @@ KINDS: Final = (
         key=lambda part: part_key(part.origin, part.name),
         describe=_describe,
         is_part=True,
+        lookups={BY_ZONE: lambda part: (part_key(part.origin, ""),)},
         index=_index_zone,
         path=_path,
     ),

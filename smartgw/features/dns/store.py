@@ -15,6 +15,8 @@ from typing import Final
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.features.dns.catalog import Version, Zones
 from smartgw.features.dns.records import (
+    BY_ZONE,
+    PARTS,
     ZoneHead,
     ZonePart,
     head_key,
@@ -191,9 +193,10 @@ class ZoneStore:
         needed = frozenset[str]() if head is None else head.parts
         return [
             key.removeprefix(prefix)
-            for key, stored in state.records.items()
+            for key in (*state.find_keys(PARTS, BY_ZONE, prefix), *state.unreadable)
             if key.startswith(prefix)
             and key.removeprefix(prefix) not in needed
+            and (stored := state.records.get(key)) is not None
             and (isinstance(stored, Stored) or not stored.newer)
             and time.time() - stored.time > ORPHAN_AGE_SECONDS
         ]

@@ -3,11 +3,18 @@
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, binding_enrollment, token_key
+from smartgw.features.hosts.records import (
+    ENROLLMENTS,
+    TOKENS,
+    binding_enrollment,
+    token_key,
+    tokens_naming,
+)
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment
 
 _log = logging.getLogger(__name__)
@@ -34,6 +41,8 @@ class EnrollmentRegistry:
         self._by_host: dict[str, dict[str, Enrollment]] = {}
         """Every enrollment of each host, by the key of its record."""
         self._apps = Counter[str]()
+        self._with_wildcards: set[str] = set()
+        """The hosts whose active enrollment has a pattern among its apps."""
         self._unpublished: set[str] = set()
         self._changed: EnrollmentsCallback | None = None
         self._publish_pending = asyncio.Event()
@@ -46,6 +55,21 @@ class EnrollmentRegistry:
     def enrolled_apps(self) -> Collection[str]:
         """Return the apps of all enrollments, even those overridden by another for their host."""
         return self._apps.keys()
+
+    def allowing(self, state: ConfigState, app_id: str) -> Iterator[Enrollment]:
+        """Yield the active enrollments that name an app, or match it with a wildcard."""
+        host_ids = {
+            *self._with_wildcards,
+            *(enrollment.host_id for enrollment in state.find(Enrollment, BY_APP, app_id)),
+            *(host_id for token in tokens_naming(state, app_id) for host_id, _ in token.hosts),
+        }
+        active = filter(None, map(self._stored.get, host_ids))
+        return (enrollment for enrollment in active if enrollment.allows(app_id))
+
+    def tokens_of(self, host_id: str) -> Iterator[EnrollmentToken]:
+        """Yield every token that has enrolled a host with this ID."""
+        keys = self._by_host.get(host_id, ())
+        return filter(None, (self.tokens.get(_token_id(key)) for key in keys))
 
     def token_of(self, host_id: str) -> EnrollmentToken | None:
         """Return the token that enrolled a host, unless another enrollment has replaced its key."""
@@ -111,9 +135,12 @@ class EnrollmentRegistry:
         if new is not None:
             sources[key] = new
             self._apps.update(new.exact_apps)
+        self._with_wildcards.discard(host_id)
         if sources:
             _, active = max(sources.items(), key=self._precedence)
             self._stored[host_id] = active
+            if active.exact_apps != active.apps:
+                self._with_wildcards.add(host_id)
         else:
             del self._by_host[host_id]
             del self._stored[host_id]

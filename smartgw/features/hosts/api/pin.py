@@ -29,12 +29,8 @@ from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts
-from smartgw.features.hosts.records import (
-    TOKENS,
-    tokens_naming,
-)
+from smartgw.features.hosts.records import tokens_naming
 from smartgw.features.hosts.registry.records import HostState
-from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
@@ -99,11 +95,9 @@ class PinApi(Endpoints, tag="apps"):
         """
         app_id = call.path["app_id"]
         cluster = self._context.settings.cluster
-        enrollments = self._trust.current
-        agents = self._enrolled_agents()
         allowed = any(
-            item.cluster == cluster and item.host_id not in agents and item.allows(app_id)
-            for item in enrollments
+            item.cluster == cluster and not self._is_agent(item.host_id)
+            for item in self._trust.allowing(self._context.state, app_id)
         )
         healthy = sum(
             app_id in host.apps and host.state is HostState.HEALTHY
@@ -212,16 +206,12 @@ class PinApi(Endpoints, tag="apps"):
         """Return whether any cluster has a host or an enrollment. Raises StateUnavailable."""
         return self._has_local_hosts(app_id) or await self._has_remote_hosts(app_id)
 
-    def _enrolled_agents(self) -> set[str]:
-        """Return the known agents, and the hosts that share their tokens, such as former pods."""
-        known = self._dialed.agents.keys()
-        agents = set(known)
-        state = self._context.state
-        for token in state.listed_records(TOKENS, EnrollmentToken) if state and known else ():
-            joined = dict(token.hosts)
-            if token.cluster == self._context.settings.cluster and not known.isdisjoint(joined):
-                agents.update(joined)
-        return agents
+    def _is_agent(self, host_id: str) -> bool:
+        """Return whether a host is a known agent, or shares a token with one, as former pods do."""
+        agents = self._dialed.agents
+        return host_id in agents or any(
+            other in agents for token in self._trust.tokens_of(host_id) for other, _ in token.hosts
+        )
 
     def _needs_pin(self, app_id: str, cluster: str) -> bool:
         view = self._context.view

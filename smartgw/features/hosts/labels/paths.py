@@ -7,9 +7,8 @@ from an upstream that names both its path and its policy.
 
 import shlex
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
 
 from smartgw.features.apps.deleted import CONTROLLER_PREFIXES
 from smartgw.features.apps.domain_keys import DOMAINS
@@ -17,9 +16,8 @@ from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, read_paths, write_paths
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.policy_history import PolicyHistory, get_history
-from smartgw.features.apps.queries import app_of_claim, create_policy_command, get_app, get_rules
+from smartgw.features.apps.queries import create_policy_command, get_app, get_rules
 from smartgw.features.apps.records import (
-    LABELED_HOSTNAMES,
     App,
     Policy,
     RulesHead,
@@ -41,6 +39,7 @@ from smartgw.routing.grants import host_grant
 from smartgw.routing.rules.document import HostSubset, path_group
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import claims_of
+from smartgw.state.lookups import BY_APP
 from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
 
 _Wanted = Mapping[LabeledPath, Set[ContainerWrite]]
@@ -129,8 +128,9 @@ class PathPlanner:
         if not apps:
             return updates
         wanted = _wanted_paths(by_id.values(), apps, state)
-        hostnames = _labeled_hostnames(state, plan)
-        domains = cache(partial(_custom_domains, state))  # needed only when a path changes
+        planned = defaultdict[str, set[str]](set)
+        for hostname, app_id in plan.hostnames:
+            planned[app_id].add(hostname)
         for app_id in apps:
             app = get_app(state, app_id)
             old = get_rules(state, app_id)
@@ -142,8 +142,8 @@ class PathPlanner:
                 errors = _unrouted(old, wanted[app_id])
             else:
                 paths = {route.path: route for route in stored}
-                names = hostnames[app_id].union(app.hostnames)
-                routes = _Routes(state, app, names, domains, paths, dropped, switches)
+                names = planned[app_id] | _served_hostnames(state, app)
+                routes = _Routes(state, app, names, paths, dropped, switches)
                 errors = routes.update(wanted[app_id], by_id)
                 if (new := write_paths(paths.values())) != old:
                     request = min(wanted[app_id][max(wanted[app_id])])
@@ -175,7 +175,6 @@ class _Routes:
     state: ConfigState
     app: App
     hostnames: Set[str]
-    domains: Callable[[], Mapping[str, Set[str]]]
     paths: dict[str, LabeledPath]
     dropped: _Wanted
     switches: Mapping[Scope, Choice]
@@ -230,7 +229,7 @@ class _Routes:
         app = self.app
         if app.app_id.startswith(CONTROLLER_PREFIXES) or (app.access and app.access.catalog):
             return f"{app.app_id} is a model catalog or belongs to an Ingress; use another app"
-        for hostname in sorted({*self.hostnames, *self.domains().get(app.app_id, ())}):
+        for hostname in sorted(self.hostnames):
             if agent.token is None or not agent.token.allows_hostname(hostname):
                 return (
                     f"the app is also served at {hostname}, which the agent's join token does not "
@@ -265,22 +264,11 @@ def _wanted_paths(
     return wanted
 
 
-def _labeled_hostnames(state: ConfigState, plan: LabelPlan) -> defaultdict[str, set[str]]:
-    """Return the hostnames that labels hold or are about to claim, by app ID."""
-    hostnames = defaultdict[str, set[str]](set)
-    for held in state.listed_records(LABELED_HOSTNAMES, LabeledHostname):
-        hostnames[held.app_id].add(held.hostname)
-    for hostname, app_id in plan.hostnames:
-        hostnames[app_id].add(hostname)
-    return hostnames
-
-
-def _custom_domains(state: ConfigState) -> Mapping[str, Set[str]]:
-    """Return the custom domains that are being served, by app ID."""
-    domains = defaultdict[str, set[str]](set)
-    for key in state.listed(DOMAINS):
-        domains[app_of_claim(key)].update(claims_of(state.record(key)))
-    return domains
+def _served_hostnames(state: ConfigState, app: App) -> set[str]:
+    """Return an app's own and labeled hostnames, and its custom domains that are being served."""
+    labeled = (held.hostname for held in state.find(LabeledHostname, BY_APP, app.app_id))
+    claims = map(state.record, state.find_keys(DOMAINS, BY_APP, app.app_id))
+    return {*app.hostnames, *labeled, *(name for claim in claims for name in claims_of(claim))}
 
 
 def _unrouted(document: bytes | None, wanted: _Wanted) -> list[tuple[ContainerWrite, str]]:

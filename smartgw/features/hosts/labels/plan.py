@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from smartgw.base.hostnames import canonical_hostname, wildcard_of
 from smartgw.base.reserved_names import Reserved, default_label
-from smartgw.features.apps.labeled_hostnames import LabeledHostname, hostname_key
+from smartgw.features.apps.labeled_hostnames import BY_TOKEN, LabeledHostname, hostname_key
 from smartgw.features.apps.queries import (
     app_names,
     app_tenant,
@@ -278,8 +278,8 @@ def claim(
         return {}
     held = state.get(hostname_key(hostname, app_id), LabeledHostname)
     if held is None:
-        records = state.listed_records(LABELED_HOSTNAMES, LabeledHostname)
-        counts = Counter(namespace_of(each.app_id) for each in records if each.token_id == token_id)
+        records = state.find(LabeledHostname, BY_TOKEN, token_id)
+        counts = Counter(namespace_of(each.app_id) for each in records)
         namespace = namespace_of(app_id)
         if namespace and counts[namespace] >= MAX_HOSTNAMES_PER_NAMESPACE:
             raise ChangeRefused("too_many_hostnames", _NAMESPACE_FULL)

@@ -12,6 +12,7 @@ from smartgw.control.handover import IncomingHandover
 from smartgw.features.apps.queries import REASSIGNED
 from smartgw.features.hosts.data.extension import HANDOVER_BEGAN
 from smartgw.features.hosts.feature import HostsFeature
+from smartgw.features.hosts.notices import hosts_of
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.hosts.tunnels.api import ClusterKeysApi
 from smartgw.features.hosts.tunnels.departures import CONNECTIONS_QUERY
@@ -33,6 +34,7 @@ class TunnelsFeature(Feature):
 
     def __init__(self, context: Context, hosts: HostsFeature) -> None:
         super().__init__(context)
+        self._known = hosts.known
         self._successors: Sequence[TunnelReplica] = ()
         self.service = HostTunnels(
             context,
@@ -76,7 +78,7 @@ class TunnelsFeature(Feature):
             # A former owner's hosts must not get the next owner's requests until the next poll.
             self.service.check_grants()
         if placed := changed.of(PLACED):
-            self.service.send_notices(placed)
+            self.service.send_notices(hosts_of(placed, self._known.announcing(placed)))
 
     def configure(self) -> None:
         self.service.configure()

@@ -6,7 +6,7 @@ With several workers, the service runs in the control process.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ from smartgw.features.hosts.data.extension import (
     SUSPENDED,
 )
 from smartgw.features.hosts.dialed import TunneledHosts
-from smartgw.features.hosts.notices import hosts_of, notice_for
+from smartgw.features.hosts.notices import notice_for
 from smartgw.features.hosts.registration import Registrar
 from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.trust import EnrollmentRegistry
@@ -197,10 +197,10 @@ class HostTunnels:
             return answer
         return replace(answer, notice=self._notice(answer.host_id))
 
-    def send_notices(self, app_ids: Set[str]) -> None:
-        """Tell the hosts of these apps that their placement has changed."""
-        affected = hosts_of(app_ids, self.hosts.records())
-        for host_id in {split_host_id(host.host_id)[0] for host in affected}:
+    def send_notices(self, hosts: Iterable[HostRecord]) -> None:
+        """Tell the tunneled ones among these hosts that the placement of their apps has changed."""
+        tunneled = (host.host_id for host in hosts if self.hosts.record(host.host_id) is not None)
+        for host_id in {split_host_id(each)[0] for each in tunneled}:
             self._send_notice(host_id)
 
     def _send_notice(self, host_id: str) -> None:

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.trust import RETRY_SECONDS, EnrollmentRegistry
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
@@ -94,3 +95,28 @@ def test_the_local_clusters_enrollment_wins(order: int) -> None:
     for cluster in ("aa", "eu", "us")[::order]:
         records.write(enrollment("h1", cluster))
     assert registry.current == (enrollment("h1"),)
+
+
+def test_the_enrollments_that_allow_an_app_are_found_by_name_or_wildcard() -> None:
+    registry = EnrollmentRegistry("eu")
+    records = StoredRecords(registry.apply)
+    token = EnrollmentToken(
+        token_id="t",
+        digest="0" * 64,
+        apps=("shop",),
+        uses=1,
+        expires=0.0,
+        cluster="eu",
+        hosts=(("joined", KEY),),
+    )
+
+    def allowed() -> set[str]:
+        return {each.host_id for each in registry.allowing(records.state, "shop")}
+
+    named, other = enrollment("named", "eu", "shop"), enrollment("other", "eu", "blog-*")
+    records.write(token, named, other, enrollment("wildcard", "eu", "sh*"))
+    assert allowed() == {"joined", "named", "wildcard"}
+    assert [*registry.tokens_of("joined")] == [token]
+
+    records.replace(token, enrollment("joined", "eu", "blog"), enrollment("other", "eu", "*"))
+    assert allowed() == {"other"}
