@@ -62,7 +62,9 @@ def tune_for_traffic() -> None:
         for option, value in _ALLOCATOR.items():
             libc.mallopt(option, value)
     descriptors.grow_table()
-    gc.collect()
+    # A start that has disabled the collector has made too little garbage to search 0.1 s for it.
+    if gc.isenabled():
+        gc.collect()
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD, 20, 50)
     gc.enable()

@@ -166,7 +166,7 @@ class CertificatesFeature(Feature):
             bucket = f"{self.context.settings.state.bucket}-certs"
             if bucket not in self.context.nats.buckets:
                 self.context.nats.buckets.append(bucket)
-            self.service.apply(state, state.full_diff())
+            self.service.scheduler.add_all(state)
             self._notify("*")
             await self.service.start()
 

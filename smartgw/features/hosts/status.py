@@ -1,11 +1,10 @@
 """Status sections and metrics for hosts and host discovery."""
 
-import asyncio
-import heapq
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
+from smartgw.base import slices
 from smartgw.control.health.events import summarize_names
 from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
@@ -24,22 +23,22 @@ HOST_BATCH_SIZE: Final = 256
 async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
     """Return the sections `hosts` and `apps`, which count hosts by state."""
     states: Counter[str] = Counter()
-    apps: dict[str, Counter[str]] = {}
+    apps: defaultdict[str, list[str]] = defaultdict(list)
     revoked = 0
-    for number, host in enumerate(hosts):
-        states[str(host.state)] += 1
+    async for host in slices.sliced(hosts):
+        state = str(host.state)
+        states[state] += 1
         revoked += (host.state, host.reason) == (HostState.UNHEALTHY, RejectionReason.NOT_ENROLLED)
         for app_id in host.apps:
-            apps.setdefault(app_id, Counter())[str(host.state)] += 1
-        if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:
-            await asyncio.sleep(0)
-    listed_apps = heapq.nsmallest(MAX_APPS_IN_STATUS, apps)
+            apps[app_id].append(state)
+    listed_apps = (await slices.sort(apps, key=str))[:MAX_APPS_IN_STATUS]
+    items = [
+        {"app_id": app_id, "hosts": dict(Counter(apps[app_id]))}
+        async for app_id in slices.sliced(listed_apps)
+    ]
     return {
         "hosts": {"total": len(hosts), "by_state": dict(states), "revoked": revoked},
-        "apps": {
-            "total": len(apps),
-            "items": [{"app_id": app, "hosts": dict(apps[app])} for app in listed_apps],
-        },
+        "apps": {"total": len(apps), "items": items},
     }
 
 

@@ -5,7 +5,6 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -16,6 +15,7 @@ from smartgw.features.certificates.data.records import (
     certificate_key,
     challenge_key,
     decode,
+    decode_recent,
     encode,
 )
 from smartgw.features.certificates.sites import Site, TenantSites
@@ -70,8 +70,6 @@ class CertificateInventory:
         self.waiting: set[str] = set()
         self.newer: set[str] = set()
         self.challenge_locks: set[str] = set()
-        # The health check reads the records of `own` every second.
-        self._decode = lru_cache(maxsize=16)(CertificateRecord.decode)
 
     def site(self, name: str) -> Site | None:
         """Return the required certificate with this name, or None if it is not needed."""
@@ -96,7 +94,7 @@ class CertificateInventory:
         entry = self.bucket.records.get(key)
         if entry is None or entry.value is None:
             return None
-        record = self._decode(key, entry.value)
+        record = decode_recent(key, entry.value)
         if record.uploader and self.owner(record.names[0]) not in (None, record.uploader):
             # The hostname has a new owner, but the former one has the private key.
             record = replace(record, renewal_requested=True)

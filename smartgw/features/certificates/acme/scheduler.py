@@ -48,7 +48,7 @@ from smartgw.features.certificates.sites import own_sites
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.scheduler import FairSlots
 from smartgw.settings.gateway import Settings
-from smartgw.state.config_state import StateDiff
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
@@ -265,6 +265,13 @@ class OrderScheduler:
         current = self._inventory.tenants.without_wildcard
         if is_unavailable != (base in current):
             self._update_sites(without_wildcard=current ^ {base})
+
+    def add_all(self, state: ConfigState) -> None:
+        """Take in the shared state that exists at the start."""
+        self._backlog.add(
+            self._apply_domain, (*state.listed(DOMAINS), *state.listed(LABELED_HOSTNAMES))
+        )
+        self._backlog.add(self._apply_app, [app.app_id for app in state.all_of(App)])
 
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""

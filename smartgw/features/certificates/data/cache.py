@@ -16,7 +16,11 @@ from typing import Final
 from smartgw.base.encryption import DecryptionError, Encryptor
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.os.record_file import RecordFile
-from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
+from smartgw.features.certificates.data.records import (
+    CertificateRecord,
+    certificate_key,
+    decode_recent,
+)
 from smartgw.transport.downstream.certificate_budget import MIN_CACHED
 from smartgw_certs.checks import CertificateRefused, load_certificate
 from smartgw_certs.selection import Certificate
@@ -129,7 +133,7 @@ class CertificateCache:
         if cached is not None and cached[0] == revision:
             return cached[1]
         try:
-            record = CertificateRecord.decode(key, self._records.value(key))
+            record = decode_recent(key, self._records.value(key))
         except ValueError:
             return None
         if not record.chain or self.key_error(record):

@@ -7,6 +7,7 @@ order cannot store a certificate.
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Annotated, Any, Final, Self
 
 from pydantic import Field
@@ -292,6 +293,12 @@ class CertificateRecord:
 
 
 _CODEC: Final = Codec(CertificateRecord)
+
+
+@lru_cache(maxsize=16)
+def decode_recent(key: str, value: bytes) -> CertificateRecord:
+    """Like `CertificateRecord.decode`, for a status, which reads a record several times."""
+    return CertificateRecord.decode(key, value)
 
 
 def encode(values: Mapping[str, Any]) -> bytes:

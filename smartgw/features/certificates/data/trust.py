@@ -1,5 +1,6 @@
 """Assesses certificate chains against this machine's trust store."""
 
+import asyncio
 import os
 import ssl
 import time
@@ -35,15 +36,23 @@ class _TrustStore:
     def trust_of(self, chain: bytes) -> Trust:
         """Return who accepts a PEM chain now."""
         if (version := _version_of_roots()) != self._version:
-            self._version = version
-            self._roots = _load_roots()
-            self._results.clear()
+            self._replace_roots(version, _load_roots())
         now = time.time()
         key = sha256(chain).digest(), int(now // _REASSESS_SECONDS)
         if (trust := self._results.entries.get(key)) is None:
             trust = assess(chain, self._roots, now)
             self._results.put(key, trust, len(trust.warning) + _ISSUER_BYTES * len(trust.issuers))
         return trust
+
+    async def load_roots(self) -> None:
+        """Load new roots in a thread, because `trust_of` would stall for 0.1 s."""
+        if (version := _version_of_roots()) != self._version:
+            self._replace_roots(version, await asyncio.to_thread(_load_roots))
+
+    def _replace_roots(self, version: object, roots: Store | None) -> None:
+        self._version = version
+        self._roots = roots
+        self._results.clear()
 
 
 def _version_of_roots() -> list[tuple[str | None, int]]:
@@ -74,4 +83,6 @@ def _load_roots() -> Store | None:
     return Store(roots) if roots else None
 
 
-trust_of: Final = _TrustStore().trust_of
+_STORE: Final = _TrustStore()
+trust_of: Final = _STORE.trust_of
+load_roots: Final = _STORE.load_roots

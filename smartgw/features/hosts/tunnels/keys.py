@@ -96,8 +96,8 @@ class KeyTracker:
             del self._pins[next(iter(self._pins))]
         self._pins[host_id] = reported
 
-    def host_pins(self) -> list[HostPins]:
-        """Return the stored cluster keys of every host that may use tunnels, sorted by id.
+    def host_pins(self) -> Iterator[HostPins]:
+        """Yield the stored cluster keys of every host that may use tunnels, sorted by id.
 
         An enrollment does not say how its host connects, so this includes all enrolled hosts that
         are not known from NATS, and the hosts on NATS that check in with this gateway.
@@ -116,7 +116,7 @@ class KeyTracker:
                         found[host_id] = reported.pins
                 elif not on_nats:
                     found[host_id] = None
-        return [
+        return (
             HostPins(
                 host_id=host_id,
                 connected=host_id in self._hosts.boots or self._pool.record(host_id) is not None,
@@ -124,7 +124,7 @@ class KeyTracker:
                 pins=found[host_id],
             )
             for host_id in sorted(found)
-        ]
+        )
 
     def hosts_behind(self) -> list[str]:
         """Return the IDs of the hosts that have not confirmed all of the cluster's keys."""
