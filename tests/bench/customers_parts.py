@@ -77,27 +77,30 @@ def wait_until_started(platform: Platform) -> None:
 
 
 def first_start(platform: Platform) -> Readings:
-    """Measure the start that `grow_to` has begun, and the first probes that follow it."""
+    """Measure the start that `grow_to` has begun."""
     cpu, seconds = _until_served(platform)
+    return {
+        "First start: time until it serves": Reading(seconds, "s"),
+        "First start: CPU time until it serves": Reading(cpu, "s"),
+        "First start: memory until it serves": Reading(peak_mib(platform.gateway_pid()), "MiB"),
+    }
+
+
+def first_probes(platform: Platform) -> Readings:
+    """Connect the new customers' hosts, and measure the probes that follow a first start."""
     wait_until_started(platform)
     platform.add_shared_hosts()
     platform.settle(is_probing=True)
     before = platform.machine_cpu()
     time.sleep(_PROBING_SECONDS)
     cores = (platform.machine_cpu() - before) / _PROBING_SECONDS
-    return {
-        "First start: time until it serves": Reading(seconds, "s"),
-        "First start: CPU time until it serves": Reading(cpu, "s"),
-        "First probes of the domains: share of a core": Reading(100 * cores, "%"),
-    }
+    return {"First probes of the domains: share of a core": Reading(100 * cores, "%")}
 
 
 def crash(platform: Platform) -> Readings:
-    """Kill the gateway, which then starts from its copy on disk, with every domain probed."""
+    """Kill the gateway, which then starts from its copy on disk."""
     pid = platform.gateway_pid()
-    wait_for("the copy on disk", lambda: _disk_bytes(platform) > 1_000 * platform.size)
-    os.kill(pid, signal.SIGSTOP)
-    _mark_as_probed(platform)
+    wait_until_saved(platform)
     os.kill(pid, signal.SIGKILL)
     wait_for("the gateway's end", lambda: platform.gateway_pid() != pid, 0.01)
     cpu, seconds = _until_served(platform)
@@ -108,7 +111,10 @@ def crash(platform: Platform) -> Readings:
 
 
 def restart(platform: Platform) -> Readings:
-    """Measure a crash, the work that follows the restart, and the memory at its end."""
+    """Measure a crash with every domain probed, the work that follows, and the memory then."""
+    wait_until_saved(platform)
+    os.kill(platform.gateway_pid(), signal.SIGSTOP)
+    _mark_as_probed(platform)
     readings = crash(platform)
 
     def finish() -> None:
@@ -123,6 +129,10 @@ def restart(platform: Platform) -> Readings:
         "Restart: longest stall once it serves": Reading(stall, "ms"),
         **memory(platform),
     }
+
+
+def wait_until_saved(platform: Platform) -> None:
+    wait_for("the copy on disk", lambda: _disk_bytes(platform) > 1_000 * platform.size)
 
 
 def _disk_bytes(platform: Platform) -> int:

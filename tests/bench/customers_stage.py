@@ -154,16 +154,13 @@ class Platform:
         self.directory = folder / "gw"
         self.size = 0
         self.stalls = StallMeter(folder / "meter")
-        path = [self.stalls.folder]
-        if source is not None:
-            path += [source / package for package in ("", "hosts", "dns", "certs")]
         self._env = {
             **{name: value for name, value in os.environ.items() if not name.startswith("XDG_")},
             "HOME": str(folder),
             "SMARTGW_DIR": str(self.directory),
-            "PYTHONPATH": os.pathsep.join(map(str, path)),
             **(env or {}),
         }
+        self.use_source(source)
         self._supervisor: subprocess.Popen[bytes] | None = None
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._tls.check_hostname = False
@@ -190,6 +187,13 @@ class Platform:
         self.fleet.stop_all()
 
     # ---- processes ----
+
+    def use_source(self, source: Path | None) -> None:
+        """Have later processes run another checkout's code, or this one's for None."""
+        path = [self.stalls.folder]
+        if source is not None:
+            path += [source / package for package in ("", "hosts", "dns", "certs")]
+        self._env["PYTHONPATH"] = os.pathsep.join(map(str, path))
 
     def _spawn(self, command: Sequence[str], log: str) -> subprocess.Popen[bytes]:
         with (self.folder / log).open("wb") as output:
@@ -321,7 +325,7 @@ class Platform:
 
     def settle(self, *, is_probing: bool = False) -> None:
         """Wait until the gateway has been nearly idle for a second, or give up and say so."""
-        pid, deadline = self.gateway_pid(), time.monotonic() + 20 + self.size / 3_000
+        pid, deadline = self.gateway_pid(), time.monotonic() + 20 + self.size / 150
         while time.monotonic() < deadline:
             before = process_cpu(pid)
             time.sleep(1)

@@ -2,7 +2,8 @@
 
 A customer has a tenant, an app with rules, a verified domain with a certificate, a used join token
 and an API key. One machine from `smartgw init` grows through the sizes, and the chosen parts are
-measured at each. `tunnels` and `previous` use machines of their own.
+measured at each. Above 10,000 customers, only the first start is. `tunnels` and `previous` use
+machines of their own.
 """
 
 import argparse
@@ -24,19 +25,23 @@ from tests.bench.load import ROOT
 from tests.support.baseline import check_out_baseline
 
 _PARTS = {
-    "start": "the first start, and memory",
+    "start": "the first start",
     "restart": "a restart after a crash, and memory",
     "idle": "CPU time and NATS traffic without visitors",
     "calls": "API calls and dashboard pages as the operator and as a tenant, and commands",
     "webhooks": "a new webhook",
     "backup": "`backup create`",
     "restore": "that, and `backup restore` after NATS has lost its data",
-    "previous": "a restart of the previous release and of this version, at the largest size",
+    "previous": "a restart of the previous release and of this version, with up to 10,000",
     "tunnels": "memory with a tunnel for each customer, at the sizes of --tunnels",
 }
 _OWN_MACHINE = {"previous", "tunnels"}
 _SMALLEST = 50
 _SIZES = (100, 1_000, 10_000)
+_MAX_FULL_SIZE = 10_000
+"""With more customers, each of the other parts takes many minutes."""
+_FLUSH_SECONDS = 4.0
+"""Both versions save how far they have read the certificates every 3 seconds."""
 _INTERPRETED = {"SMARTGW_NATIVE": "off"}
 
 
@@ -47,6 +52,15 @@ def _platform(source: Path | None, env: Mapping[str, str] | None = None) -> Iter
         Platform(Path(folder), source, env) as platform,
     ):
         yield platform
+
+
+def _crash_soon(platform: Platform) -> Readings:
+    """Measure a crash of a starting gateway, as soon as its files are complete."""
+    parts.wait_until_started(platform)
+    parts.wait_until_saved(platform)
+    time.sleep(_FLUSH_SECONDS)
+    readings = parts.crash(platform)
+    return {f"{row}, with {platform.size:,} customers": item for row, item in readings.items()}
 
 
 class _Run:
@@ -64,12 +78,12 @@ class _Run:
         self.results.machine = {name: machine[name] for name in ("processor", "cores", "Python")}
 
     def measure(self) -> None:
-        if self._parts - _OWN_MACHINE:
-            self._grow()
         if "previous" in self._parts:
             self._compare_versions()
         if "tunnels" in self._parts:
             self._add_tunnels()
+        if self._parts - _OWN_MACHINE:
+            self._grow()
 
     def _record(self, table: str, column: str, readings: Readings) -> None:
         for row, reading in readings.items():
@@ -81,29 +95,34 @@ class _Run:
 
     def _grow(self) -> None:
         costs: dict[int, Costs] = {}
+        untimed: list[str] = []
         with _platform(self._source) as platform:
             for size in self._args.sizes:
                 column = f"{size:,}"
-                for readings in self._start_and_idle(platform, size):
+                if size:
+                    platform.grow_to(size)
+                    first_start = parts.first_start(platform)
+                    if "start" in self._parts:
+                        self._record("platform", column, first_start)
+                if size > _MAX_FULL_SIZE or self._parts - _OWN_MACHINE == {"start"}:
+                    continue
+                for readings in self._restart_and_idle(platform):
                     self._record("platform", column, readings)
                 if size and "calls" in self._parts:
                     costs[size] = parts.calls(platform)
+                    untimed = parts.untimed_operations(platform)
                     self._record("calls", column, summarize(costs[size], costs[min(costs)]))
                 for readings in self._webhooks_and_backups(platform):
                     self._record("platform", column, readings)
-            if costs:
-                print(every_call(costs), end="\n\n")
-                print(f"Not timed: {', '.join(parts.untimed_operations(platform))}", end="\n\n")
+        if costs:
+            print(every_call(costs), end="\n\n")
+            print(f"Not timed: {', '.join(untimed)}", end="\n\n")
 
-    def _start_and_idle(self, platform: Platform, size: int) -> Iterator[Readings]:
-        if size:
-            platform.grow_to(size)
-            first_start = parts.first_start(platform)
+    def _restart_and_idle(self, platform: Platform) -> Iterator[Readings]:
+        if platform.size:
+            probes = parts.first_probes(platform)
             if "start" in self._parts:
-                yield first_start
-            if self._parts - _OWN_MACHINE == {"start"}:
-                yield parts.memory(platform)
-                return
+                yield probes
             restart = parts.restart(platform)  # which also ends the first probes
             if "restart" in self._parts:
                 yield restart
@@ -123,15 +142,15 @@ class _Run:
 
     def _compare_versions(self) -> None:
         """Neither version is compiled, because compiling the previous one takes minutes."""
-        size = self._args.sizes[-1]
+        size = min(self._args.sizes[-1], _MAX_FULL_SIZE)
         self.results.tables.pop("previous", None)
-        for column, source in (("0.1.0", self._baseline), ("This version", None)):
-            with _platform(source, _INTERPRETED) as platform:
-                platform.grow_to(size)
-                parts.first_start(platform)
-                readings = parts.crash(platform)
-            titled = {f"{row}, with {size:,} customers": item for row, item in readings.items()}
-            self._record("previous", column, titled)
+        with _platform(self._baseline, _INTERPRETED) as platform:
+            platform.grow_to(size)
+            self._record("previous", "0.1.0", _crash_soon(platform))
+            platform.stop()
+            platform.use_source(None)
+            platform.start()
+            self._record("previous", "This version", _crash_soon(platform))
 
     def _add_tunnels(self) -> None:
         sizes = sorted(self._args.tunnels)
@@ -155,7 +174,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "sizes", type=int, nargs="*", help="numbers of customers (default: 0 100 1000 10000)"
     )
     parser.add_argument("--only", nargs="+", choices=_PARTS, metavar="PART", help="default: all")
-    parser.add_argument("--tunnels", type=int, nargs="+", default=[100, 2_000], metavar="N")
+    parser.add_argument("--tunnels", type=int, nargs="+", default=[100, 1_000], metavar="N")
     parser.add_argument("--idle", type=float, default=15.0, metavar="SECONDS", help="default: 15")
     parser.add_argument("--previous", action="store_true", help="measure the previous release")
     parser.add_argument("--chart", action="store_true", help="compile, and update the docs")
