@@ -2,6 +2,7 @@
 
 import asyncio
 import heapq
+import json
 import time
 from bisect import insort
 from collections import defaultdict
@@ -14,6 +15,8 @@ T = TypeVar("T")
 _SLICE_SECONDS: Final = 0.000_05
 """A request takes several iterations of the event loop, and may wait for a slice in each."""
 _RUN_LENGTH: Final = 256
+_JSON_ROWS: Final = 100
+_encode: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
 async def sliced(items: Iterable[T]) -> AsyncIterator[T]:
@@ -60,6 +63,25 @@ async def rank(rows: Iterable[T], key: Callable[[T], Any], *, descending: bool =
     async for value in sliced(sorted(groups, reverse=descending)):
         ordered += groups[value]
     return ordered + last
+
+
+async def to_json(document: object) -> str:
+    """Return compact JSON. The long lists among an object's fields are encoded in slices."""
+    if not isinstance(document, dict) or not any(map(_is_long_list, document.values())):
+        return _encode(document)
+    fields = []
+    # Other tasks run meanwhile, so work on copies of the containers.
+    for name, value in [*document.items()]:
+        if _is_long_list(value):
+            rows = [_encode(batch)[1:-1] async for batch in sliced(_batches([*value], _JSON_ROWS))]
+            fields.append(f"{_encode(str(name))}:[{','.join(rows)}]")
+        else:
+            fields.append(_encode({name: value})[1:-1])
+    return f"{{{','.join(fields)}}}"
+
+
+def _is_long_list(value: object) -> bool:
+    return isinstance(value, list) and len(value) > _JSON_ROWS
 
 
 async def top_rows(

@@ -20,6 +20,7 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from smartgw.base import slices
 from smartgw.base.codec import error_text
 from smartgw.base.documents import validation_memory
 from smartgw.base.permissions import TENANT_HEADER, Permission, Permissions
@@ -644,7 +645,7 @@ def _handler(
             await _refuse_body(request, on_bytes)
         permission = operation.permission_for(caller)
         call = ApiRequest(request, caller, path, query, body, permission, conditions, echoed=echoed)
-        return to_response(await operation_handler(call))
+        return await to_response(await operation_handler(call))
 
     return handle
 
@@ -668,7 +669,7 @@ def arguments(
     return values, parsed_query
 
 
-def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
+async def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
     """Convert a handler's result to an HTTP response."""
     if isinstance(reply, web.StreamResponse):
         return reply
@@ -676,11 +677,7 @@ def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
     if body is None:
         response = web.Response(status=reply.status)
     else:
-        text = (
-            body.model_dump_json()
-            if isinstance(body, BaseModel)
-            else json.dumps(body, separators=(",", ":"), ensure_ascii=False)
-        )
+        text = body.model_dump_json() if isinstance(body, BaseModel) else await slices.to_json(body)
         response = web.Response(
             status=reply.status, body=text.encode() + b"\n", content_type="application/json"
         )

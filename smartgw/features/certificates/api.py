@@ -613,7 +613,11 @@ class CertificateControl(Endpoints, tag="certificates"):
         With `renew: false`, no CA is needed, and the certificate stays until you delete it. This
         requires a platform or controller token. Preconditions and `wait` apply only in this case.
         """
+        # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
+        from smartgw.features.certificates.data.trust import load_roots
+
         call.require_permission()
+        await load_roots()
         return await (self._upload(call, body) if body.renew else self._supply(call, body))
 
     async def _upload(self, call: ApiRequest, body: CertificateWrite) -> Reply:
