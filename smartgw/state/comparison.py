@@ -46,6 +46,7 @@ _SAVE_TIMEOUT: Final = 1.0
 """A stalled disk must not hold up the watch."""
 _MAX_UNKNOWN_MARKERS: Final = 0.25
 """Above this share of the keys, a full read is cheaper than fetching each marker."""
+_MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError, OverflowError)
 
 _log = logging.getLogger(__name__)
 
@@ -122,7 +123,7 @@ class BucketComparison:
         """Read the hints of the previous process, if they are about this bucket."""
         if self._file is None or self._counted_revision:
             return
-        with contextlib.suppress(OSError, ValueError, TypeError, KeyError, AttributeError):
+        with contextlib.suppress(OSError, *_MALFORMED):
             data = await disk.run(self._file.read_bytes)
             hints = json.loads(data)
             if hints["bucket"] == identity:

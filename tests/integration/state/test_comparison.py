@@ -94,7 +94,7 @@ async def test_an_expired_deletion_causes_no_full_read(gateways, monkeypatch):
     assert gateway.store.counters["resyncs"] == reads
 
 
-@pytest.mark.parametrize("hints", ["kept", "missing", "damaged"])
+@pytest.mark.parametrize("hints", ["kept", "missing", "damaged", "out of range"])
 async def test_a_restart_reads_only_the_changes(gateways, tmp_path: Path, listings, hints):
     file = tmp_path / "hints"
     first = await filled(gateways, hints_file=file)
@@ -102,7 +102,9 @@ async def test_a_restart_reads_only_the_changes(gateways, tmp_path: Path, listin
     await compared(first)
     copy = first.store.state
     await first.stop()
-    if hints != "kept":
+    if hints == "out of range":
+        file.write_bytes(file.read_bytes().replace(b'"revision": ', b'"revision": 1e99'))
+    elif hints != "kept":
         file.write_bytes(b'{"bucket": 1') if hints == "damaged" else file.unlink()
     writer = await gateways.add()
     await writer.store.delete(app_key("app-2"))
