@@ -196,7 +196,8 @@ class HostsFeature(Feature):
                 }
             )
         if placed := changed.of(PLACED):
-            affected = hosts_of(placed, self.state.pool.records())
+            candidates = (host.host_id for host in self.known.announcing(placed))
+            affected = hosts_of(placed, filter(None, map(self.state.pool.record, candidates)))
             self._awaiting_notice.update(host.host_id for host in affected)
             self._send_notices()
 

@@ -47,6 +47,7 @@ from smartgw.features.credentials.keys.records import (
     KEY_CODEC,
     KEY_FIELDS,
     KEYS,
+    REVOKED,
     WITH_WILDCARD,
     KeyBudget,
     api_key_record_key,
@@ -59,7 +60,7 @@ from smartgw.proxy.auth.api_keys import (
     api_key_digest,
     format_api_key,
 )
-from smartgw.state.config_state import ConfigState, Stored
+from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 from smartgw.state.lookups import BY_APP
@@ -296,18 +297,15 @@ class KeysApi(Endpoints, tag="keys"):
             return
         self._next_scan = time.monotonic() + _SCAN_SECONDS
         cutoff = time.time() - REVOKED_RETENTION_SECONDS
-        prefix = f"{KEYS}."
-
-        def should_purge(pair: tuple[str, Any]) -> bool:
-            key, stored = pair
-            return (
-                key.startswith(prefix)
-                and isinstance(stored, Stored)
-                and _is_purgeable(stored.record, cutoff)
-            )
-
-        records = store.state.records.items()
-        batch, total, _ = await top_rows(records, itemgetter(0), _PURGE_BATCH_SIZE, should_purge)
+        state = store.state
+        revoked = state.find_keys(KEYS, REVOKED, "")
+        records = ((key, stored) for key in revoked if (stored := state.stored(key)))
+        batch, total, _ = await top_rows(
+            records,
+            itemgetter(0),
+            _PURGE_BATCH_SIZE,
+            lambda pair: _is_purgeable(pair[1].record, cutoff),
+        )
         for key, stored in batch:
             try:
                 await store.delete(key, stored.revision)

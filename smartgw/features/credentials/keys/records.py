@@ -17,6 +17,8 @@ from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.kinds import Credential
 from smartgw.state.lookups import BY_APP, Lookup
 
+REVOKED: Final = Lookup()
+"""The revoked API keys, all under the name ""."""
 WITH_WILDCARD: Final = Lookup()
 """The API keys that have a pattern among their apps, all under the name ""."""
 KEYS: Final = "keys"
@@ -177,6 +179,7 @@ KINDS: Final = (
         effects=key_effects,
         lookups={
             BY_APP: lambda key: key.apps,
+            REVOKED: lambda key: () if key.revoked is None else ("",),
             WITH_WILDCARD: lambda key: ("",) if any("*" in app for app in key.apps) else (),
         },
         listed=lambda key: key.revoked is None,
