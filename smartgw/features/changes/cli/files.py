@@ -119,6 +119,13 @@ class ChangeFiles:
         default = None if "manager" in document else _default_manager(self._names)
         if document.get("prune") and "manager" not in document:
             raise CommandError(_manager_required(default))
+        empty = [file for file, text in self._texts.items() if not text.strip()]
+        if empty and document.get("prune") and not document.get("force"):
+            # A failed export or template leaves such a file, and it is valid TOML.
+            raise CommandError(
+                f"{empty[0]} is empty, so --prune would delete what it defined; "
+                "restore or delete the file, or add --force"
+            )
         response = _post(api, query, document | ({"manager": default} if default else {}))
         if errors := response.detail("errors"):
             lines = [

@@ -1,6 +1,7 @@
 """Which files of a directory `apply` reads. It would prune the records of a file that it missed."""
 
 from codecs import BOM_UTF8
+from unittest.mock import Mock
 
 import pytest
 
@@ -55,3 +56,15 @@ def test_a_broken_link_is_refused(folder):
     (folder / "common").symlink_to("missing")
     with pytest.raises(CommandError, match="common: No such file"):
         apps(folder)
+
+
+def test_an_empty_file_prunes_nothing_without_force(folder):
+    (folder / "blog.toml").write_text("")
+    files, api = ChangeFiles([str(folder)]), Mock()
+    api.request.return_value = Mock(status=200, detail=lambda _: None)
+    with pytest.raises(CommandError, match=r"blog\.toml is empty"):
+        files.send(api, manager="site", prune=True)
+    assert not api.mock_calls
+    files.send(api, manager="site")
+    files.send(api, manager="site", prune=True, force=True)
+    assert api.request.call_count == 2
