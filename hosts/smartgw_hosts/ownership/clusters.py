@@ -296,7 +296,7 @@ def _gateway(location: str, url: str) -> GatewayAddress:
         )
     scheme, host, port, _ = parts
     try:
-        if ":" in host:
+        if "[" in url:
             host = str(IPv6Address(host))
         elif _is_number(_labels(host)[-1]):
             # A hostname never ends in a number (RFC 1123 2.1), so this must be a canonical IPv4

@@ -53,7 +53,7 @@ def split_url(text: str, *, allow_zone: bool = False) -> HttpUrl | None:
     if (match := _URL.fullmatch(text)) is None:
         return None
     scheme, ipv6, zone, name, port, path = match.groups("")
-    if (zone and not allow_zone) or (ipv6 and ":" not in ipv6):
+    if zone and not allow_zone:
         return None
     scheme = scheme.lower()
     return HttpUrl(scheme, (ipv6 or name).lower() + zone, int(port or _DEFAULT_PORTS[scheme]), path)

@@ -17,7 +17,12 @@ _PATH: Final = re.compile(r"[\w.~%/:@+=,-]*", re.ASCII)
 def origin_of(url: str) -> UpstreamUrl:
     """Return the scheme, host and port of a webhook's URL. Raises ValueError."""
     parts = split_url(url)
-    if parts is None or not parts.has_valid_port or not _PATH.fullmatch(parts.path):
+    if (
+        parts is None
+        or not parts.has_valid_port
+        or not _PATH.fullmatch(parts.path)
+        or ("[" in url and ":" not in parts.host)  # Only an IPv6 address goes in brackets.
+    ):
         raise ValueError(
             "must be a URL such as https://example.com/hooks, without a password or query; the "
             "signature authenticates each request"

@@ -20,6 +20,7 @@ examples:
   kubectl get ing,ingressclass,deploy,ds,svc,ep,cm -A -o json | smartgw debug import ingress -
   smartgw debug import ingress ingress-nginx.yaml shop.yaml --json
 """
+_YAML_HINT = "check its quotes, and use ordinary spaces instead of tabs or non-breaking ones"
 _MAX_EXPORT_BYTES = 512 << 20
 _MAX_ALIASED_CHARACTERS = 4 << 20
 
@@ -107,7 +108,8 @@ def _yaml_documents(name: str, text: str) -> list[Any]:
         # PyYAML's message quotes the file, which may contain Secrets.
         mark = getattr(error, "problem_mark", None)
         where = name if mark is None else f"{name}:{mark.line + 1}"
-        raise CommandError(f"{where}: not valid YAML; render Helm templates first") from None
+        fix = "render Helm templates first" if "{{" in text else _YAML_HINT
+        raise CommandError(f"{where}: not valid YAML; {fix}") from None
 
 
 def _untagged(loader: Any, _tag: str, node: Any) -> Any:

@@ -7,8 +7,11 @@ import pytest
 
 from smartgw.base.hostnames import canonical_pattern
 from smartgw.cli.main import make_parser
+from smartgw.client.errors import CommandError
 from smartgw.features.changes.cli.config import parse_value
+from smartgw.features.webhooks.records import origin_of
 from smartgw.kubernetes.cli.import_ingress import _yaml_documents
+from smartgw.routing.rules.reader import read_url
 from tests.support.paths import REPO
 
 
@@ -54,3 +57,18 @@ def test_printed_commands_quote_app_ids():
                     unquoted.append(f"{path.relative_to(REPO)}:{part.lineno}")
                 text += part.value if is_text else "X"
     assert unquoted == []
+
+
+@pytest.mark.parametrize(
+    ("text", "fix"), [("a:\n\tb: 1\n", "instead of tabs"), ("a: 1\n{{- end }}\n", "Helm")]
+)
+def test_invalid_yaml_gets_advice_that_fits(text, fix):
+    with pytest.raises(CommandError, match=rf"in\.yaml:2: not valid YAML; .*{fix}"):
+        _yaml_documents("in.yaml", text)
+
+
+def test_an_upstream_with_an_ipv4_address_in_brackets_stays_readable():
+    """A template for both address families writes this, and stored rules can have it."""
+    assert read_url("http://[192.0.2.1]:81", str).host == "192.0.2.1"
+    with pytest.raises(ValueError, match="must be a URL"):
+        origin_of("http://[192.0.2.1]:81")
