@@ -65,12 +65,17 @@ def updated_settings(state: ConfigState, values: Mapping[str, Any]) -> SharedSet
     keys = sorted(flatten(values).keys() - current.values.keys())
     if problems := [*filter(None, (check_shared_key(settings_model(), key) for key in keys))]:
         raise InvalidSettings(problems)
+    return with_checked_grants(state, current.updated(with_canonical_names(values)))
+
+
+def with_canonical_names(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings whose hostnames are spelled as they are stored."""
     names = {key: _canonical_names(values[key]) for key in values.keys() & _NAME_SETTINGS}
-    return with_checked_grants(state, current.updated({**values, **names}))
+    return {**values, **names}
 
 
 def _canonical_names(names: Any) -> Any:
-    """Return hostnames as they are stored. Validation explains a value that has no such form."""
+    """Convert a list of hostnames. Validation explains a value that cannot be converted."""
     if isinstance(names, list) and all(isinstance(name, str) for name in names):
         with suppress(ValueError):
             return [canonical_hostname(name) for name in names]

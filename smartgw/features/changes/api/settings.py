@@ -11,7 +11,12 @@ from smartgw.control.api.models import Model
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
 from smartgw.control.api.responses import BadBody, newer_version, unavailable
 from smartgw.control.context import Context
-from smartgw.control.settings import InvalidSettings, SettingsResolver, updated_settings
+from smartgw.control.settings import (
+    InvalidSettings,
+    SettingsResolver,
+    updated_settings,
+    with_canonical_names,
+)
 from smartgw.features.apps.queries import name_holder, secret_keys_of
 from smartgw.features.apps.records import PLATFORM, rules_key
 from smartgw.features.changes.api.document import Note
@@ -130,14 +135,15 @@ class ChangedSettings(Model):
 def _edited_lists(current: Mapping[str, Any], body: SettingsWrite) -> dict[str, Any]:
     """Return the lists that `add` and `remove` change. Raises BadBody."""
     edited = {}
-    for key in body.add | body.remove:
-        items, removed = current.get(key), body.remove.get(key, [])
+    add, remove = with_canonical_names(body.add), with_canonical_names(body.remove)
+    for key in add | remove:
+        items, removed = current.get(key), remove.get(key, [])
         if not isinstance(items, list):
             raise BadBody(("", f"{key[:80]} is not a setting that currently holds a list"))
         if any(item not in items for item in removed):
             raise BadBody(("/remove", f"{key} does not contain all of these items"))
         kept = [item for item in items if item not in removed]
-        edited[key] = kept + [item for item in body.add.get(key, []) if item not in kept]
+        edited[key] = kept + [item for item in add.get(key, []) if item not in kept]
     return edited
 
 
@@ -181,7 +187,7 @@ class SettingsApi(Endpoints, tag="changes"):
 
         Either all values are stored or none. Every gateway applies them without a restart.
         """
-        values = flatten(body.settings)
+        values = with_canonical_names(flatten(body.settings))
         defaults = flatten(self._context.resolver.machine.model_dump(mode="json"))
 
         def plan(state: ConfigState) -> StateChange:

@@ -14,6 +14,7 @@ from smartgw.cli.main import main
 from smartgw.client.client import ApiClient, ApiResponse
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.stdin import piped
 
 V3 = "/api/v3"
 Cli = Callable[..., str]
@@ -293,7 +294,7 @@ def test_likely_mistakes_get_a_warning(cli: Cli) -> None:
 def test_adding_a_person_to_a_policy_is_no_warning(
     cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys.stdin, "readline", lambda: "a-long-enough-password\n")
+    monkeypatch.setattr(sys, "stdin", piped("a-long-enough-password\n" * 9))
     cli("apps create photos --policy user:ana")
     assert "warning" not in cli("policies set photos --user bo")
 
@@ -331,6 +332,7 @@ def test_a_terminal_asks_before_domains_are_deleted(
     assert "add --force" in cli("apps delete sites", 1)
     for stream in (sys.stdin, sys.stderr):
         monkeypatch.setattr(stream, "isatty", lambda: True)
+    monkeypatch.setattr("smartgw.client.terminal.DEVICE", "/dev/no-terminal/tty")
     monkeypatch.setattr(sys.stdin, "readline", iter(("\n", "y\n")).__next__)
     assert "Continue?" in cli("apps delete sites", 1)
     assert cli("apps delete sites").count("www.customer.com") == 1
