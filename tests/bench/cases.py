@@ -1,7 +1,7 @@
 """The benchmark cases, with their names, requests, sizes and concurrency."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 BASE_DOMAIN = "bench.test"
@@ -80,10 +80,8 @@ class Case:
 
     @property
     def pausable(self) -> bool:
-        """Whether the load can be paused. Chats would continue, and paced clients would
-        bunch up.
-        """
-        return not self.half_load and self.path != CHAT_PATH
+        """Whether the load can be paused. Paced clients would bunch up."""
+        return not self.half_load
 
 
 TUNNEL = "tunnel-1k"
@@ -96,7 +94,6 @@ BEST_CASE = "get-1k-browser-c32"
 PAGE_LOAD = "page-load"
 """Browsers that each load a document and then its assets over HTTP/2 (see pageload.py)."""
 VARIED_TLS = "varied-tls"
-"""`VARIED` over TLS. The published figure is that of `smartgw_workers`."""
 TUNNELED = "tunneled-c32"
 TUNNELED_SERIAL = "tunneled-c1"
 TUNNELED_DOWNLOAD = "tunneled-1m-c8"
@@ -162,61 +159,6 @@ FORWARDED = ("get-1k-c1", "get-1k-c32", "get-64k-c32", "post-16k-c32")
 """The cases that also measure forwarding to another cluster."""
 MAX_CLUSTERS = 32
 
-RULES_CASES = {
-    app: Case(f"rules-{name}", description, 32, hostname=f"{app}.{BASE_DOMAIN}")
-    for app, name, description in (
-        (APP, "none", "GET 1 KiB of an app without rules"),
-        ("routes", "routes", "the same with 1,000 routes"),
-        ("plugins", "plugins", "the same with three built-in plugins"),
-        ("python", "python", "the same with a plugin in Python"),
-    )
-}
-"""Gateway-only cases, by app, that measure the per-request cost of rules."""
-
-CHAT_PATH = "/v1/chat/completions"
-CHAT_CALL = '{"model": "m", "stream": true, "messages": [{"role": "user", "content": "Hello!"}]}'
-CHAT_EVENTS = 200
-
-
-@dataclass(frozen=True, slots=True)
-class CallerCase:
-    """A caller or budget case, named after its app.
-
-    `baseline` is the case it is compared with. With `shared`, the counters are in Valkey.
-    """
-
-    case: Case
-    baseline: str
-    shared: bool
-
-
-def _caller_case(name: str, baseline: str, description: str) -> CallerCase:
-    case = Case(f"callers-{name}", description, 32, hostname=f"callers-{name}.{BASE_DOMAIN}")
-    if name.startswith("chat"):
-        case = replace(case, path=CHAT_PATH, body=len(CHAT_CALL), varied=False)
-    return CallerCase(case, f"callers-{baseline}", shared=name.startswith("valkey"))
-
-
-CALLER_CASES = {
-    caller_case.case.name: caller_case
-    for caller_case in (
-        _caller_case("none", "none", "GET 1 KiB of an open app"),
-        _caller_case("key", "none", "the same with an API key"),
-        _caller_case("token", "none", "the same with a token that was seen before"),
-        _caller_case("buckets", "none", "the same with a key and two buckets"),
-        _caller_case("routes", "none", "the same with 1,000 routes, a key and two buckets"),
-        _caller_case(
-            "valkey-none", "valkey-none", "GET 1 KiB of an open app, its limit in a Valkey"
-        ),
-        _caller_case("valkey", "valkey-none", "the same with a key and two buckets there"),
-        _caller_case(
-            "chat-none", "chat-none", f"a streamed chat of {CHAT_EVENTS} events, not read"
-        ),
-        _caller_case("chat", "chat-none", "the same with a key and two buckets of tokens"),
-    )
-}
-"""Cases, by name, that measure the per-request cost of callers and budgets."""
-
 IDLE = "idle-keepalive"
 IDLE_DESCRIPTION = "memory of an idle keep-alive connection"
 
@@ -276,7 +218,7 @@ LARGEST = (MANY_HOSTS, MILLION_ROUTES)
 SCALE_CASES = (FEW_ROUTES, MANY_ROUTES, *LARGEST)
 NAMES = (
     *(case.name for case in CASES),
-    *(IDLE, *(case.name for case in RULES_CASES.values()), *CALLER_CASES),
+    IDLE,
     *(scale_case.name for scale_case in SCALE_CASES),
 )
 

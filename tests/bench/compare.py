@@ -1,6 +1,6 @@
 """`./run bench` compares Smart Gateway with other proxies in one run.
 
-The stages run in this order: memory of fresh processes, load, many hostnames, and DNS.
+The stages run in this order: memory of fresh processes, load, and many hostnames.
 All started processes are stopped on exit, including on a signal.
 """
 
@@ -23,15 +23,13 @@ from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.bench import callers, catalog, dns_report, dns_stage, measure, plot, publish, report
+from tests.bench import catalog, measure, plot, publish, report
 from tests.bench.cases import (
-    CALLER_CASES,
     CASES,
     IDLE,
     LARGEST,
     MEASURED_WITH,
     NAMES,
-    RULES_CASES,
     SCALE_CASES,
     TUNNEL,
     TWO_HOP_CASES,
@@ -41,42 +39,30 @@ from tests.bench.cases import (
 )
 from tests.bench.load import ROOT, LoadFailed, case_script, rotation_script
 from tests.bench.measure import LoadTarget, Pace, report_progress
-from tests.bench.ours import put_rules
 from tests.bench.proxies import (
-    PLUGIN_PROXY,
     PROXIES,
     MissingDependency,
     Proxy,
     program,
     version_command,
 )
-from tests.bench.rig import Cores, Rig, on_core
+from tests.bench.rig import Cores, Rig
 from tests.bench.stats import Row
 from tests.support.children import ChildFailed, ProcessGuard
-from tests.support.servers import Valkey
 
 FULL = Pace(rounds=7, seconds=2, quiet_timeout=2.5)
 QUICK = Pace(rounds=3, seconds=1, quiet_timeout=0.2)
-CHART = Pace(rounds=5, seconds=1, quiet_timeout=0.2)
+CHART = Pace(rounds=3, seconds=1, quiet_timeout=0.2)
 FULL_SECONDS, QUICK_SECONDS = 5400.0, 270.0
-CHART_SECONDS = 780.0
-"""No further round starts after this time, which includes compiling, so `--chart` ends within 15
-minutes.
-"""
-DNS_NAMES = tuple(case.name for case in dns_stage.CASES)
+CHART_SECONDS = 210.0
+"""No further round starts after this time, so `--chart` takes about four minutes."""
 COMPILED = "compiled"
-ALL_NAMES = (*NAMES, *DNS_NAMES)
-SERVER_NAMES = (
-    *(proxy.name for proxy in PROXIES),
-    *(server.name for server in dns_stage.SERVERS if server.name != "smartgw"),
-)
+PROXY_NAMES = tuple(proxy.name for proxy in PROXIES)
 EPILOG = f"""\
-names are cases, proxies or DNS servers, patterns allowed; without any, all but the largest.
+names are cases or proxies, patterns allowed; without any, all but the largest.
 cases:   {" ".join(NAMES[:5])}
          {" ".join(NAMES[5:])}
-         {" ".join(DNS_NAMES)}
-proxies: {" ".join(proxy.name for proxy in PROXIES)}
-servers: {" ".join(server.name for server in dns_stage.SERVERS)}
+proxies: {" ".join(PROXY_NAMES)}
 
 scenarios, which run alone and have their own options (./run bench SCENARIO [OPTION ...]):
 {catalog.listing()}
@@ -85,7 +71,7 @@ examples:
   ./run bench --quick
   ./run bench --chart
   ./run bench get-1k-c32 'nginx*' smartgw --rounds 3
-  ./run bench 'dns-*' --rounds 3
+  ./run bench features 'model-*'
   ./run bench --render
 """
 
@@ -116,10 +102,10 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--render", action="store_true", help=f"only update the docs from {publish.DATA}"
     )
     parsed = parser.parse_args(argv)
-    known = (*ALL_NAMES, *SERVER_NAMES)
+    known = (*NAMES, *PROXY_NAMES)
     for word in parsed.names:
         if not select_names([word], known):
-            parser.error(f"{word} is not a case, proxy or server; see --help, also for scenarios")
+            parser.error(f"{word} is not a case or proxy; see --help, also for scenarios")
     if (parsed.chart or parsed.docs or parsed.render) and (parsed.names or parsed.quick):
         parser.error("--chart, --docs and --render select their own cases: omit names and --quick")
     if parsed.chart:
@@ -146,13 +132,12 @@ class Run:
         self.guard = guard
         self.cores = Cores.of_this_process()
         self.rows: list[Row] = []
-        self.dns_rows: list[Row] = []
         self.skipped: dict[str, str] = {}
         slow = {scale_case.name for scale_case in LARGEST}
         slow |= {case.name for case in CASES if case.half_load and quick}
-        default_names = [name for name in ALL_NAMES if name not in slow]
-        self.cases = select_names(parsed.names, ALL_NAMES) or tuple(default_names)
-        requested_proxies = select_names(parsed.names, [proxy.name for proxy in PROXIES])
+        default_names = [name for name in NAMES if name not in slow]
+        self.cases = select_names(parsed.names, NAMES) or tuple(default_names)
+        requested_proxies = select_names(parsed.names, PROXY_NAMES)
         self.proxies = [
             proxy
             for proxy in PROXIES
@@ -162,12 +147,6 @@ class Run:
         if not requested_proxies and "BENCH_BEFORE" not in os.environ:
             self.proxies = [proxy for proxy in self.proxies if proxy.name != "smartgw_before"]
         self._has_requested_proxies = bool(requested_proxies)
-        self._dns_servers = [
-            server
-            for server in dns_stage.SERVERS
-            if select_names(parsed.names, [server.name])
-            or not select_names(parsed.names, SERVER_NAMES)
-        ]
 
     def measure_all(self) -> None:
         """Measure all selected cases. Raises MissingDependency or Died."""
@@ -176,43 +155,21 @@ class Run:
         two_hops = [case for case in selected if case.name in TWO_HOP_CASES]
         plain, secure = ([case for case in single if case.tls is tls] for tls in (False, True))
         scale_cases = [scale_case for scale_case in SCALE_CASES if scale_case.name in self.cases]
-        rules_cases = [case for case in RULES_CASES.values() if case.name in self.cases]
-        caller_cases = [name for name in CALLER_CASES if name in self.cases]
-        later = len(scale_cases) + bool(rules_cases) + bool(caller_cases)
+        later = len(scale_cases)
         if plain or IDLE in self.cases:
             self._measure_single_host("single", plain, len(secure) + len(two_hops) + later)
         if secure:
             self._measure_single_host("tls", secure, len(two_hops) + later)
         if two_hops and any(proxy.has_two_hops for proxy in self.proxies):
             self._measure_single_host("hops", two_hops, later)
-        if rules_cases:
-            self._measure_rules(rules_cases, later - 1)
-        if caller_cases:
-            self._measure_callers(caller_cases, len(scale_cases))
         if scale_cases:
             self._measure_scale(scale_cases)
-        dns_cases = [case for case in dns_stage.CASES if case.name in self.cases]
-        if dns_cases and self._dns_servers:
-            self._dns(dns_cases)
-
-    @property
-    def has_http(self) -> bool:
-        """Whether any HTTP case is selected."""
-        return any(name in NAMES for name in self.cases)
 
     def selects(self, proxy: Proxy, case: str) -> bool:
         """Return whether a proxy is measured in a single-hostname case."""
         if self._only_published and (case, proxy.name) not in publish.ROWS:
             return False
         return proxy.supports(case)
-
-    def _dns(self, cases: list[dns_stage.DnsCase]) -> None:
-        folder = self.folder / "dns"
-        folder.mkdir()
-        self.dns_rows, skipped = dns_stage.measure_dns(
-            folder, self.cores, cases, self._dns_servers, self.pace, self._stage_deadline(1)
-        )
-        self.skipped.update(skipped)
 
     def _measure_single_host(self, stage: str, cases: list[Case], later: int) -> None:
         """Measure single-hostname cases. `later` is the number of cases in later stages."""
@@ -252,29 +209,6 @@ class Run:
                     rig, targets, self.pace, self._stage_deadline(remaining)
                 )
             self.skipped.update(rig.skipped)
-
-    def _measure_rules(self, cases: list[Case], later: int) -> None:
-        """Measure the apps with routing rules on one gateway."""
-        with self._rig("rules") as rig:
-            report_progress("starting the gateway, writing its rules")
-            rig.start([(PLUGIN_PROXY, None)])
-            (running,) = rig.running
-            put_rules(running.site)
-            targets = [LoadTarget(case.name, case, running, None) for case in cases]
-            self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(1 + later))
-
-    def _measure_callers(self, names: list[str], later: int) -> None:
-        """Measure the apps with caller authentication and budgets."""
-        with (
-            on_core(self.cores.load),
-            Valkey() as valkey,
-            self._rig("callers") as rig,
-        ):
-            report_progress("starting the gateways, making keys")
-            rig.start([(gateway, None) for gateway in callers.gateways(valkey.url)])
-            rig.helpers.append(valkey.pid)
-            targets = [callers.caller_target(name, *rig.running) for name in names]
-            self.rows += measure.rounds(rig, targets, self.pace, self._stage_deadline(1 + later))
 
     def _measure_scale(self, scale_cases: list[ScaleCase]) -> None:
         proxies = [
@@ -431,17 +365,15 @@ def main(argv: Sequence[str]) -> int:
         signal.signal(number, _exit_on_signal)
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    start = time.monotonic()
     try:
         with _acquire_run_lock(), tempfile.TemporaryDirectory(prefix="smartgw-bench-") as folder:
+            program("wrk")
+            report_progress("compiling the data path")
+            build = compile_data_path()
+            if publishing and build != COMPILED:
+                raise MissingDependency(f"only a compiled gateway is published, not {build}")
+            start = time.monotonic()
             run = Run(parsed, Path(folder), guard)
-            data_path = {}
-            if run.has_http:
-                program("wrk")
-                report_progress("compiling the data path")
-                data_path["data path"] = build = compile_data_path()
-                if publishing and build != COMPILED:
-                    raise MissingDependency(f"only a compiled gateway is published, not {build}")
             os.sched_setaffinity(0, {run.cores.load})
             load_before = os.getloadavg()[0]
             finished = _measure(run)
@@ -455,17 +387,15 @@ def main(argv: Sequence[str]) -> int:
         f"Up to {run.pace.rounds} rounds of {run.pace.seconds} s, {minutes:.0f} minutes in all. "
         f"Load average: {load_before:.1f} before the run, {os.getloadavg()[0]:.1f} at its end."
     )
-    servers = dns_stage.versions() if run.dns_rows else {}
-    machine_info = {**machine(), **servers, **data_path}
+    machine_info = {**machine(), "data path": build}
     report_progress("", persistent=True)
-    rows = [*run.rows, *run.dns_rows]
-    if not rows:
+    if not run.rows:
         for name, reason in run.skipped.items():
             print(f"bench: {name}: {reason}", file=sys.stderr)
         return 1
     results = {
         "run": {**origin, "method": method},
-        **report.results(machine_info, rows),
+        **report.results(machine_info, run.rows),
     }
     data = json.dumps(results, indent=1) + "\n"
     complete = _publish(data) if publishing else True
@@ -474,5 +404,4 @@ def main(argv: Sequence[str]) -> int:
     if parsed.plot:
         parsed.plot.write_text(plot.svg(run.rows))
     print(report.document(machine_info, run.rows, run.skipped, method), end="")
-    print(dns_report.document(run.dns_rows), end="")
     return 0 if finished and complete else 1

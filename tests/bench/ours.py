@@ -4,50 +4,23 @@ import json
 import sys
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from smartgw.base.os.programs import find_valkey
-from smartgw.client.client import ApiEndpoint, response_body, send_api_request
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import split_settings
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.ownership.clusters import owner
-from tests.bench.cases import APP, BASE_DOMAIN, LOAD_ADDRESS, RULES_CASES, Case
+from tests.bench.cases import APP, BASE_DOMAIN, LOAD_ADDRESS
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
-from tests.support.gateway import toml, wait_until
+from tests.support.gateway import toml
 from tests.support.servers import free_port
 from tests.support.shared_state import write_records
 
 Sections = Mapping[str, Mapping[str, object]]
-
-RULES: Mapping[str, Mapping[str, object]] = {
-    "routes": {
-        "routes": [
-            *(
-                {
-                    "name": f"r{number}",
-                    "match": [{"prefix": f"/part-{number % 40}/{number}/{{id}}"}],
-                }
-                for number in range(998)
-            ),
-            {"name": "mobile", "match": [{"prefix": "/", "headers": {"X-Mobile": "1"}}]},
-            {"name": "all"},
-        ]
-    },
-    "plugins": {
-        "plugins": [
-            {"headers": {"response": {"set": {"X-Frame-Options": "DENY"}, "remove": ["Server"]}}},
-            {"ip_filter": {"deny": ["192.0.2.0/24"]}},
-            {"rate_limit": {"requests": 1_000_000, "window": 1}},
-        ],
-    },
-    "python": {"plugins": [{"python": {"file": "mark.py"}}]},
-}
-"""The rules of the apps in `RULES_CASES`."""
 
 
 def smartgw(site: Site, *, log: bool = True, compiled: bool = True) -> Launch:
@@ -70,39 +43,9 @@ def with_workers(site: Site) -> Launch:
     return together(valkey, _serve(_config(site, sections)))
 
 
-def with_plugins(site: Site) -> Launch:
-    """Launch one gateway with the Python plugin that `RULES` refers to."""
-    folder = site.folder / "plugins"
-    folder.mkdir()
-    (folder / "mark.py").write_text(
-        "def before_request(request):\n    request.headers['x-route'] = str(request.route)\n"
-    )
-    return with_settings(site, {"plugins": {"dir": str(folder)}})
-
-
 def with_settings(site: Site, sections: Sections) -> Launch:
     """Launch one gateway with additional settings."""
     return Launch(_serve(_config(site, sections)))
-
-
-def put_rules(site: Site) -> None:
-    """Register the cases' apps and rules, and wait until they are active."""
-    gateway = ApiEndpoint(f"127.0.0.1:{site.internal_port}")
-    for app, case in RULES_CASES.items():
-        path = f"/api/v3/apps/{app}"
-        response_body(send_api_request(gateway, "PUT", path, {}), (200, 201))
-        if app in RULES:
-            response_body(send_api_request(gateway, "PUT", f"{path}/rules", RULES[app]), (200, 201))
-            wait_until(partial(_has_rules, gateway, case), description=f"the rules of {app}")
-
-
-def _has_rules(gateway: ApiEndpoint, case: Case) -> bool:
-    explain_path = f"/api/v3/explain?host={case.hostname}&path={case.path}"
-    steps = [
-        step["step"]
-        for step in response_body(send_api_request(gateway, "GET", explain_path))["steps"]
-    ]
-    return "route" in steps or "plugins" in steps
 
 
 def from_checkout(site: Site, checkout: Path) -> Launch:

@@ -11,7 +11,6 @@ from tests.bench.cases import (
     TUNNELED_SERIAL,
     TWO_HOP_CASES,
     VARIED,
-    VARIED_TLS,
 )
 from tests.bench.stats import Row, Spread
 
@@ -21,7 +20,6 @@ PROXIES = {
     "haproxy": "HAProxy",
     OURS: "Smart Gateway",
     "envoy": "Envoy",
-    "traefik": "Traefik",
     "caddy": "Caddy",
 }
 
@@ -48,7 +46,6 @@ GROUPS = {
     ),
     "The same setup with one request at a time": (
         Setup("Tunneled host, 1 gateway, 1 connection", TUNNELED_SERIAL, "smartgw_init-1"),
-        Setup("Tunneled host, 3 gateways, 1 connection", TUNNELED_SERIAL, "smartgw_init-3"),
     ),
     "The same setup with large responses": (
         Setup("Tunneled host, 1 gateway, 1 MiB downloads", TUNNELED_DOWNLOAD, "smartgw_init-1"),
@@ -56,7 +53,6 @@ GROUPS = {
     "One gateway alone under load, against one of each proxy": (
         Setup("Direct host, plain HTTP/1.1", VARIED),
         Setup("Direct host, HTTP/2 page load", PAGE_LOAD),
-        Setup("Direct host, TLS, 2 workers", VARIED_TLS, "smartgw_workers"),
     ),
 }
 """The chart's sections, by heading. The bars of a section share one scale."""

@@ -33,7 +33,7 @@ from tests.bench.cases import (
 )
 from tests.bench.envoy import bootstrap
 from tests.bench.installation import installation
-from tests.bench.ours import forwarding, from_checkout, smartgw, with_plugins, with_workers
+from tests.bench.ours import forwarding, from_checkout, smartgw, with_workers
 from tests.bench.site import Launch, Site, write_certificate
 from tests.bench.ssh import reverse_tunnel
 from tests.bench.together import together
@@ -46,6 +46,9 @@ PACKAGES = {
     "nginx": "nginx-light",
     "haproxy": "haproxy",
     "wrk": "wrk",
+    "h2load": "nghttp2-client",
+    "dnsperf": "dnsperf",
+    "nsd": "nsd",
     "ssh": "openssh-client",
     "sshd": "openssh-server",
 }
@@ -388,9 +391,6 @@ class Proxy:
 def _two_hops(name: str, description: str, launch: Callable[[Site], Launch]) -> Proxy:
     return Proxy(name, description, launch, quick=False, cases=TWO_HOP_CASES)
 
-
-PLUGIN_PROXY = Proxy("smartgw", "with plugins in Python", with_plugins)
-"""The gateway whose apps have rules."""
 
 PROXIES = (
     Proxy("nginx", "one worker, buffered access log", nginx),

@@ -10,14 +10,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from tests.bench import history, plot, report
-from tests.bench.cases import PAGE_LOAD, TUNNELED, TUNNELED_DOWNLOAD, TUNNELED_SERIAL, VARIED
+from tests.bench import plot, report
+from tests.bench.cases import VARIED
 from tests.bench.plot import OURS
 from tests.bench.stats import Row
 
 DATA = "docs/assets/performance.json"
 CHART = "docs/assets/performance.svg"
 PAGE = "docs/concepts/performance.md"
+RECOVERY_PAGE = "docs/concepts/recovery.md"
+README = "README.md"
 
 Key = tuple[str, str]
 """The case and the proxy of a row."""
@@ -31,50 +33,9 @@ _NO_RESULTS = "No results have been recorded for this version. `./run bench --ch
 _MISSING = "no result"
 
 
-@dataclass(frozen=True, slots=True)
-class Comparison:
-    """The CPU time per request of `row`, as a multiple of `baseline`."""
-
-    description: str
-    row: Key
-    baseline: Key
-
-
-def _tunnel_comparison(description: str, case: str, *, gateways: int) -> Comparison:
-    return Comparison(
-        f"{description}, relative to two Envoys",
-        (case, f"smartgw_init-{gateways}"),
-        (case, "envoy_chain"),
-    )
-
-
-COMPARISONS = (
-    _tunnel_comparison("Tunnel, 1 gateway", TUNNELED, gateways=1),
-    _tunnel_comparison("Tunnel, 3 gateways", TUNNELED, gateways=3),
-    _tunnel_comparison("Tunnel, 3 gateways, 1 connection", TUNNELED_SERIAL, gateways=3),
-    _tunnel_comparison("Tunnel, 1 MiB downloads", TUNNELED_DOWNLOAD, gateways=1),
-    Comparison("Plain HTTP/1.1, relative to nginx", _ONE_PROCESS, (VARIED, "nginx")),
-    Comparison("Plain HTTP/1.1, relative to Envoy", _ONE_PROCESS, (VARIED, "envoy")),
-    Comparison("Page load, relative to Envoy", (PAGE_LOAD, OURS), (PAGE_LOAD, "envoy")),
-    Comparison("Two workers, relative to one process", (VARIED, "smartgw_workers"), _ONE_PROCESS),
-    Comparison(
-        "Forward over TLS, relative to two Envoys in a row",
-        (VARIED, "smartgw_forward-tls"),
-        (VARIED, "envoy_forward-tls"),
-    ),
-    *(
-        Comparison(
-            f"Tunnel, 1 gateway, relative to {plot.PROXIES[proxy]} with `ssh -R`",
-            (TUNNELED, "smartgw_init-1"),
-            (TUNNELED, f"{proxy}_ssh"),
-        )
-        for proxy in ("nginx", "caddy")
-    ),
-)
 ROWS = frozenset(
     {
         *(setup.key(proxy) for setup in plot.SETUPS for proxy in plot.PROXIES),
-        *(key for comparison in COMPARISONS for key in (comparison.row, comparison.baseline)),
         _UNCOMPILED,
     }
 )
@@ -152,9 +113,8 @@ def render(root: Path) -> dict[Path, str]:
         ("conditions", _conditions),
     ):
         page = with_section(page, name, section(results) if rows else _NO_RESULTS)
-    if rows:
-        page = history.with_release(page, results.run["release"], rows)
-    return {root / CHART: plot.svg(rows), root / PAGE: page}
+    readme = with_section((root / README).read_text(), "ratios", _ratios(results))
+    return {root / CHART: plot.svg(rows), root / PAGE: page, root / README: readme}
 
 
 def with_section(page: str, name: str, text: str) -> str:
@@ -192,20 +152,14 @@ def _results(results: Results) -> str:
 
 
 def _ratios(results: Results) -> str:
+    """Return our CPU time in each setup, as a multiple of each other proxy's."""
+    others = {proxy: title for proxy, title in plot.PROXIES.items() if proxy != OURS}
     lines = []
-    for comparison in COMPARISONS:
-        value = results.cpu_us(comparison.row)
-        base = results.cpu_us(comparison.baseline)
-        lines.append(
-            [
-                comparison.description,
-                _microseconds(value),
-                _microseconds(base),
-                _multiple(value, base),
-            ]
-        )
-    titles = ["Comparison", "Smart Gateway", "Baseline", "Ratio"]
-    return report.table(titles, lines)
+    for setup in plot.SETUPS:
+        ours = results.cpu_us(setup.key(OURS))
+        multiples = (_multiple(ours, results.cpu_us(setup.key(proxy))) for proxy in others)
+        lines.append([setup.title, *multiples])
+    return report.table(["CPU time per request, relative to", *others.values()], lines)
 
 
 def _sizing(results: Results) -> str:

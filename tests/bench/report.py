@@ -10,14 +10,11 @@ from dataclasses import asdict
 from smartgw_hosts.ownership.clusters import owner
 from tests.bench import plot
 from tests.bench.cases import (
-    APP,
-    CALLER_CASES,
     CASES,
     DIRECT,
     IDLE,
     IDLE_DESCRIPTION,
     MAX_CLUSTERS,
-    RULES_CASES,
     SCALE_CASES,
     TUNNEL,
 )
@@ -31,12 +28,9 @@ OTHERS = {
     "caddy": "Caddy",
 }
 _FORWARDING = ("smartgw_forward", "smartgw_dead-owner", "nginx_forward", "envoy_forward")
-BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 CASE_DESCRIPTIONS = {
     **{case.name: case.description for case in CASES},
     IDLE: IDLE_DESCRIPTION,
-    **{case.name: case.description for case in RULES_CASES.values()},
-    **{name: caller_case.case.description for name, caller_case in CALLER_CASES.items()},
     **{scale_case.name: scale_case.description for scale_case in SCALE_CASES},
 }
 _COLUMN_TITLES = (
@@ -103,8 +97,6 @@ def overview(rows: Sequence[Row]) -> str:
     proxies = tuple(dict.fromkeys(map(family, rows)))
     lines = []
     for case in dict.fromkeys(row.case for row in rows):
-        if case.startswith(("rules-", "callers-")):
-            continue  # These cases have their own tables.
         our_value = comparison_value(rows, case, "smartgw")
         values = [_number(comparison_value(rows, case, proxy)) for proxy in proxies]
         lines.append(
@@ -175,34 +167,6 @@ def tunnel(rows: Sequence[Row]) -> str:
     return (
         f"A request to a host that dials the gateway costs {ratio_text} times one to a direct host."
     )
-
-
-def rules(rows: Sequence[Row]) -> str:
-    """Format the per-request cost of an app's rules, if it was measured."""
-    plain = _row(rows, RULES_CASES[APP].name, "smartgw")
-    found = [(case.description, _row(rows, case.name, "smartgw")) for case in RULES_CASES.values()]
-    base = None if plain is None else plain.cpu_us
-    lines = [
-        [description, _number(row.cpu_us), ratio(row.cpu_us, base)]
-        for description, row in found
-        if row is not None
-    ]
-    return table(["case", "CPU µs a request", "x without rules"], lines) if lines else ""
-
-
-def callers(rows: Sequence[Row]) -> str:
-    """Format the per-request cost of callers and budgets, if it was measured."""
-    cost = {row.case: row.cpu_us for row in rows}
-    lines = [
-        [
-            caller_case.case.description,
-            _number(cost[name]),
-            ratio(cost[name], cost.get(caller_case.baseline)),
-        ]
-        for name, caller_case in CALLER_CASES.items()
-        if name in cost
-    ]
-    return table(["case", "CPU µs a request", "x without"], lines) if lines else ""
 
 
 def _row(rows: Sequence[Row], case: str, proxy: str) -> Row | None:
@@ -281,16 +245,12 @@ def document(
         ]
     if section := tunnel(rows):
         parts.append(section)
-    if section := rules(rows):
-        parts += ["Routes and plugins, which only apps with rules have:", section]
-    if section := callers(rows):
-        parts += ["Callers and budgets, which only apps have whose record names them:", section]
     for case in dict.fromkeys(row.case for row in rows):
         parts += [f"### {case}: {CASE_DESCRIPTIONS[case]}", case_table(rows, case)]
     return "\n\n".join(parts) + "\n"
 
 
-def replace_section(page: str, text: str, markers: tuple[str, str] = (BEGIN, END)) -> str:
+def replace_section(page: str, text: str, markers: tuple[str, str]) -> str:
     """Replace the text between a page's markers. Raises ValueError if they are missing."""
     before, begin, rest = page.partition(markers[0])
     _, end, after = rest.partition(markers[1])

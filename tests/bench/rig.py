@@ -23,12 +23,11 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.bench.cases import (
-    CALLER_CASES,
+    APP,
     ECHO_APP,
     HOSTNAME,
     HOT_HOSTS,
     IDENTICAL_PATH,
-    RULES_CASES,
     SIZES,
     TUNNEL,
     TUNNEL_APP,
@@ -157,7 +156,6 @@ class Rig:
         self._nats = self._port()
         self.running: list[RunningProxy] = []
         self.skipped: dict[str, str] = {}
-        self.helpers: list[int] = []  # Processes of this stage that were started elsewhere.
 
     def __enter__(self) -> Self:
         return self
@@ -173,7 +171,7 @@ class Rig:
     @property
     def pids(self) -> list[int]:
         """The roots of all process trees."""
-        return [child.pid for child in self._children] + self.helpers
+        return [child.pid for child in self._children]
 
     def start(
         self, launches: Sequence[tuple[Proxy, ScaleCase | None]], *, tunnels: bool = False
@@ -289,14 +287,9 @@ class Rig:
         """Return the hosts to announce, and the enrollments of those and of the tunnel host."""
         hosts = []
         enrollments = []
-        chats = [name for name, caller_case in CALLER_CASES.items() if caller_case.case.body]
         for host_id, apps, port in (
-            (
-                "host-1",
-                [*RULES_CASES, *(name for name in CALLER_CASES if name not in chats)],
-                self._upstream,
-            ),
-            ("host-2", [ECHO_APP, *chats], self._signer),
+            ("host-1", [APP], self._upstream),
+            ("host-2", [ECHO_APP], self._signer),
             (TUNNEL_HOST, [TUNNEL_APP], 0),
         ):
             seed = self._folder / f"{host_id}.seed"

@@ -14,8 +14,8 @@ _Key = TypeVar("_Key")
 _Result = TypeVar("_Result")
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add `--rounds` and `--chart`."""
+def add_options(parser: argparse.ArgumentParser, *, publishes: bool = True) -> None:
+    """Add `--rounds`, and `--chart` if a page has the results."""
     parser.add_argument(
         "--rounds",
         type=int,
@@ -24,7 +24,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="how often to measure each figure (default: 3)",
     )
-    parser.add_argument("--chart", action="store_true", help="compile, and update the docs")
+    parser.set_defaults(chart=False)
+    if publishes:
+        parser.add_argument("--chart", action="store_true", help="compile, and update the docs")
 
 
 def prepare(args: argparse.Namespace, detail: str) -> str:
@@ -64,7 +66,7 @@ def repeat(
     return results
 
 
-def write_section(root: Path, name: str, *paragraphs: str, page: str = publish.PAGE) -> None:
+def write_section(root: Path, name: str, *paragraphs: str, page: str) -> None:
     """Replace a section of a page in the repository at `root`."""
     path = root / page
     path.write_text(publish.with_section(path.read_text(), name, "\n\n".join(paragraphs)))

@@ -1,4 +1,4 @@
-"""The upstream's companion, which announces hosts, answers challenges, and serves echo and chat.
+"""The upstream's companion, which announces hosts, answers challenges, and echoes messages.
 
 `python -m tests.bench.signer PLAN.json` runs until it is stopped, and creates PLAN.ready once all
 hosts are announced. nginx serves the measured requests and passes only challenges to this process.
@@ -23,25 +23,19 @@ import uvloop
 
 from smartgw_hosts import keyfile
 from smartgw_hosts.agent import HostAgent
-from smartgw_hosts.http.chunked import chunk, last_chunk
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.challenge import PATH, ChallengeResponder
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
 from smartgw_hosts.protocol.refusals import ChallengeRefusal, error_body
-from tests.bench.cases import CHAT_EVENTS, CHAT_PATH, MESSAGE_BYTES
+from tests.bench.cases import MESSAGE_BYTES
 from tests.bench.websocket import HEAD_BYTES
 
 _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455 1.3
 _MASK_BYTES = 4
 _FRAME = HEAD_BYTES + _MASK_BYTES + MESSAGE_BYTES
 
-_STREAM = b"HTTP/1.1 200 \r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
-_EVENT = b'data: {"id":"chatcmpl-1","object":"chat.completion.chunk","model":"m",%b}\n\n'
-_WORD = chunk(_EVENT % b'"choices":[{"index":0,"delta":{"content":" word"}}],"usage":null')
-_USAGE = chunk(_EVENT % b'"choices":[],"usage":{"prompt_tokens":9,"completion_tokens":200}')
-_EVENT_SECONDS = 0.001
 
 MAX_UNVERIFIED = 900
 """The maximum number of announced but unverified hosts. Must be below discovery.max_provisional."""
@@ -77,15 +71,11 @@ class Signer(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._buffer = b""
         self._echoing = False
-        self._prompt_bytes_left = 0  # Unread bytes of a chat request's body.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._prompt_bytes_left:
-            self._skip_prompt(len(data))
-            return
         self._buffer += data
         if self._echoing:
             self._echo()
@@ -100,12 +90,6 @@ class Signer(asyncio.Protocol):
             ]
             headers_by_name = {name.lower(): value for name, value in headers}
             stop = end + 4 + int(headers_by_name.get(b"content-length", b"0"))
-            if CHAT_PATH.encode() in line:
-                self._prompt_bytes_left = stop
-                buffered = len(self._buffer)
-                self._buffer = b""
-                self._skip_prompt(buffered)
-                return
             if len(self._buffer) < stop:
                 return
             body, self._buffer = self._buffer[end + 4 : stop], self._buffer[stop:]
@@ -134,23 +118,6 @@ class Signer(asyncio.Protocol):
             b"HTTP/1.1 %d \r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
             % (status, len(body), body)
         )
-
-    def _skip_prompt(self, size: int) -> None:
-        """Discard part of a chat request's body, and respond after the last part."""
-        self._prompt_bytes_left -= size
-        if not self._prompt_bytes_left:
-            self._transport.write(_STREAM)
-            self._chat(CHAT_EVENTS)
-
-    def _chat(self, remaining: int) -> None:
-        """Send the remaining events one at a time, as a model does."""
-        if self._transport.is_closing():
-            return
-        if remaining:
-            self._transport.write(_WORD)
-            asyncio.get_running_loop().call_later(_EVENT_SECONDS, self._chat, remaining - 1)
-        else:
-            self._transport.write(_USAGE + chunk(b"data: [DONE]\n\n") + last_chunk([]))
 
     def _upgrade(self, key: bytes) -> None:
         accept = base64.b64encode(hashlib.sha1(key + _GUID, usedforsecurity=False).digest())

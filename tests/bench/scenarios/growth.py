@@ -249,7 +249,9 @@ class _Benchmark:
 
 def write_results(root: Path, results: Results, conditions: str) -> None:
     """Update the page in the repository at `root`."""
-    rounds.write_section(root, "growth", table(_HEADING, results), conditions)
+    rounds.write_section(
+        root, "growth", table(_HEADING, results), conditions, page=growth_machines.PAGE
+    )
 
 
 def main(argv: Sequence[str]) -> int:

@@ -6,7 +6,6 @@ root.
 
 import argparse
 import contextlib
-import json
 import math
 import multiprocessing
 import os
@@ -15,20 +14,16 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict, astuple
 from functools import partial
 from pathlib import Path
 
 from smartgw.base.os.parent import die_with
 from tests.bench import compare, plot, report, rounds
-from tests.bench.load import ROOT
 from tests.bench.network_stage import PAGE_TIMEOUT, PROGRAMS, Figures, Site, Stage
 from tests.bench.stats import Spread
 from tests.support.children import ProcessGuard
 from tests.support.slow_link import Conditions, SlowLink
 
-_DATA = "docs/assets/network.json"
-_CHART = "docs/assets/network.svg"
 _LINKS = {
     "distant": Conditions(megabits=100, round_trip=0.08, queue=0.08),
     "lossy": Conditions(megabits=100, round_trip=0.04, queue=0.04, loss=0.005),
@@ -52,19 +47,9 @@ _COLUMNS = {
     "eight_downloads": "Eight downloads, Mbit/s",
     "upload": "Upload, Mbit/s",
 }
-_TITLE = (
-    "Emulated links. Shorter is better for times (ms), and longer is better for rates (Mbit/s)."
-)
-_LEGEND = "Bars are medians. Lines span the lowest and highest round."
-_LEFT = 250
-_COLUMN_WIDTH = 175
-_BAR_WIDTH = 110
-_LINE_HEIGHT = 22
 
 Rows = Mapping[str, Sequence[Figures]]
 """The figures of each round on one link, by setup."""
-Results = Mapping[str, Rows]
-"""The rows of each link."""
 
 
 def _measure_links(
@@ -126,75 +111,9 @@ def _cells(runs: Sequence[Figures]) -> list[str]:
     return [report.with_range(_spread(runs, column), _label) for column in _COLUMNS]
 
 
-def _table(name: str, rows: Rows) -> str:
+def table(name: str, rows: Rows) -> str:
     lines = [[_SETUPS[setup][0], *_cells(runs)] for setup, runs in rows.items()]
     return report.table([_heading(name), *_COLUMNS.values()], lines)
-
-
-def _capped(spread: Spread) -> Spread:
-    """Replace infinite times with the timeout, so that they can be drawn."""
-    return Spread(*(min(value, 1_000 * PAGE_TIMEOUT) for value in astuple(spread)))
-
-
-def _section(rows: Rows, top: int) -> list[str]:
-    """Draw a line for each setup and a column, with its own scale, for each workload."""
-    titles = [_SETUPS[setup][0] for setup in rows]
-    parts = [
-        plot.text(8, top + line * _LINE_HEIGHT + 14, title) for line, title in enumerate(titles)
-    ]
-    for index, (column, heading) in enumerate(_COLUMNS.items()):
-        x = _LEFT + index * _COLUMN_WIDTH
-        parts.append(plot.text(x, top - 8, heading))
-        spreads = [_spread(runs, column) for runs in rows.values()]
-        lengths = [_capped(spread) for spread in spreads]
-        scale = _BAR_WIDTH / (max(length.high for length in lengths) or 1)
-        for line, title in enumerate(titles):
-            y = top + line * _LINE_HEIGHT
-            label = _label(spreads[line].median)
-            ours = title.startswith(_OURS)
-            parts += plot.bar(lengths[line], label, x=x, y=y, scale=scale, ours=ours)
-    return parts
-
-
-def _svg(results: Results) -> str:
-    parts = [plot.text(8, 22, f"{_TITLE} {_LEGEND}")]
-    y = 54
-    for name, rows in results.items():
-        parts.append(plot.text(8, y, _heading(name), bold=True))
-        parts += _section(rows, top=y + 28)
-        y += 28 + (len(rows) + 1) * _LINE_HEIGHT
-    width = _LEFT + len(_COLUMNS) * _COLUMN_WIDTH
-    frame = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {y}" '
-        'font-family="sans-serif" font-size="13">',
-        f'<rect width="{width}" height="{y}" fill="white"/>',
-    ]
-    return "\n".join([*frame, *parts, "</svg>", ""])
-
-
-def _rounded(figures: Figures) -> dict[str, float | None]:
-    """Return the figures for the data file, in which null stands for a timeout."""
-    return {
-        column: None if math.isinf(value) else round(value, 1)
-        for column, value in asdict(figures).items()
-    }
-
-
-def write_results(root: Path, results: Results, machine: Mapping[str, str], method: str) -> None:
-    """Write the data file and the chart, and update the page, in the repository at `root`."""
-    rows = [
-        {"link": name, "setup": setup, "round": number, **_rounded(figures)}
-        for name, setups in results.items()
-        for setup, runs in setups.items()
-        for number, figures in enumerate(runs, 1)
-    ]
-    links = {name: asdict(_LINKS[name]) for name in results}
-    data = {"method": method, "machine": dict(machine), "links": links, "rows": rows}
-    (root / _DATA).write_text(json.dumps(data, indent=1) + "\n")
-    (root / _CHART).write_text(_svg(results))
-    chart = "![Page load times and transfer rates on three emulated links](../assets/network.svg)"
-    source = "The raw results are in [network.json](../assets/network.json)."
-    rounds.write_section(root, "network", chart, f"{source}\n{report.conditions(machine, method)}")
 
 
 def main(argv: Sequence[str]) -> int:
@@ -203,12 +122,10 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--links", nargs="+", choices=_LINKS, default=list(_LINKS))
     parser.add_argument("--setups", nargs="+", choices=_SETUPS, default=list(_SETUPS))
     parser.add_argument("--seconds", type=float, default=6, help="for each workload (default: 6)")
-    rounds.add_options(parser)
+    rounds.add_options(parser, publishes=False)
     args = parser.parse_args(argv)
     links = [name for name in _LINKS if name in args.links]
     setups = [name for name in _SETUPS if name in args.setups]
-    if args.chart and (links != list(_LINKS) or setups != list(_SETUPS)):
-        parser.error("--chart needs all links and setups")
     if os.geteuid() != 0:
         sys.exit("bench: emulating a link requires root")
     if missing := [program for program in PROGRAMS if not shutil.which(program)]:
@@ -216,7 +133,6 @@ def main(argv: Sequence[str]) -> int:
     method = rounds.prepare(args, f"of {args.seconds:g} s per workload")
     runs = rounds.repeat(args.rounds, partial(_measure_links, links, setups, args.seconds))
     results = {link: {setup: runs[link, setup] for setup in setups} for link in links}
-    print("\n\n".join(_table(name, rows) for name, rows in results.items()))
-    if args.chart:
-        write_results(ROOT, results, compare.machine(), method)
+    print("\n\n".join(table(name, rows) for name, rows in results.items()))
+    print(f"\n{report.conditions(compare.machine(), method)}")
     return 0

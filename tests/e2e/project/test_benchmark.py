@@ -1,4 +1,4 @@
-"""Tests that the two-hop benchmark cases run and count what they claim to."""
+"""Tests that the benchmarks run and count what they claim to."""
 
 import contextlib
 import os
@@ -19,6 +19,7 @@ from tests.bench.proxies import PROXIES
 from tests.bench.rig import Cores, Rig, RunningProxy
 from tests.support.children import ProcessGuard
 from tests.support.gateway import wait_until
+from tests.support.internet import can_create_namespaces
 from tests.support.servers import alive
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("nginx"), pytest.mark.needs("wrk")]
@@ -93,3 +94,18 @@ def test_the_model_benchmark_runs_without_litellm() -> None:
     command = [sys.executable, "-m", "tests.bench", "models", "--rounds=2"]
     output = subprocess.check_output(command, cwd=load.ROOT, text=True)
     assert re.search(r"^\| Smart Gateway \|( \S+ ms \|){3}$", output, re.MULTILINE)
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+@pytest.mark.needs("haproxy")
+@pytest.mark.needs("h2load")
+@pytest.mark.needs("nsd")
+@pytest.mark.needs("dnsperf")
+def test_the_feature_benchmark_runs_each_kind_of_load_next_to_its_peers() -> None:
+    if not can_create_namespaces():
+        pytest.skip("creating network namespaces requires root")
+    rows = ("keys", "jwt", "zstd-20k", "websocket-100", "grpc-100", "model-small", "sdk", "dns-udp")
+    command = [sys.executable, "-m", "tests.bench", "features", "--rounds=1", *rows]
+    output = subprocess.check_output(command, cwd=load.ROOT, text=True)
+    assert len(re.findall(r"^\| .* \d+ ms \|$", output, re.MULTILINE)) == len(rows)
+    assert re.search(r"^\| JWT \| .*s \| Envoy, .*x plain \|", output, re.MULTILINE)

@@ -20,7 +20,7 @@ from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol.challenge import Challenge, request, verify_response
 from smartgw_hosts.protocol.challenge import ChallengeResponder as ChallengeResponder
 from smartgw_hosts.protocol.identity import Identity
-from tests.bench import history, report
+from tests.bench import publish, report
 from tests.bench.cases import (
     APP,
     CASES,
@@ -195,12 +195,12 @@ def test_the_json_has_the_fields_in_the_contract() -> None:
 
 def test_only_what_is_between_the_markers_is_replaced() -> None:
     """The command generates the tables in the docs."""
-    page = f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n"
-    fresh = report.replace_section(page, "new\n")
-    assert fresh == f"before\n{report.BEGIN}\n\nnew\n\n{report.END}\nafter\n"
-    assert report.replace_section(fresh, "new\n") == fresh
-    with pytest.raises(ValueError, match="bench: begin"):
-        report.replace_section("no markers", "new")
+    begin, end = "<!-- rows: begin -->", "<!-- rows: end -->"
+    fresh = publish.with_section(f"before\n{begin}\nold\n{end}\nafter\n", "rows", "new")
+    assert fresh == f"before\n{begin}\n\nnew\n\n{end}\nafter\n"
+    assert publish.with_section(fresh, "rows", "new") == fresh
+    with pytest.raises(ValueError, match="rows: begin"):
+        publish.with_section("no markers", "rows", "new")
 
 
 def test_a_failure_loses_only_its_own_sample(
@@ -298,17 +298,6 @@ def test_the_upstream_varies_every_response(tmp_path: Path) -> None:
     sizes = {size for _, size in responses}
     assert sizes <= set(VARIED_SIZES)
     assert len(sizes) > 20
-
-
-def test_the_history_has_one_column_for_each_release() -> None:
-    """A second run of a release replaces its first, and earlier releases stay."""
-    page = f"{report.BEGIN}\n{report.table(['case', '1.0'], [['gone', '1.90']])}\n{report.END}"
-    rows = [Row(VARIED, "nginx", cpu_us=16.0), Row(VARIED, "smartgw", cpu_us=24.0)]
-    page = history.with_release(page, "1.1", rows)
-    assert "| case | 1.0 | 1.1 |" in page
-    assert "| gone | 1.90 |  |\n| Direct host, plain HTTP/1.1 |  | 1.50 |" in page
-    page += f"\n{report.table(['other', 'table'], [['is', 'kept']])}"
-    assert history.with_release(page, "1.1", rows) == page
 
 
 def test_more_clusters_forward_more() -> None:

@@ -14,24 +14,21 @@ import pytest
 
 from tests.bench import compare as bench
 from tests.bench import plot, publish
-from tests.bench.cases import DIRECT, PAGE_LOAD, VARIED, VARIED_TLS
+from tests.bench.cases import DIRECT, PAGE_LOAD, VARIED
 from tests.bench.rig import Cores
 from tests.bench.stats import Row
 from tests.support.paths import REPO
 
 pytestmark = pytest.mark.extended
 
-FILES = (publish.DATA, publish.CHART, publish.PAGE)
+FILES = (publish.DATA, publish.CHART, publish.PAGE, publish.README)
 CPU_US = {
     "nginx": 50.0,
     "envoy": 160.0,
-    "smartgw_workers": 120.0,
     "smartgw_init-1": 300.0,
     "smartgw_init-3": 600.0,
     "envoy_chain": 200.0,
     "smartgw_python": 250.0,
-    "smartgw_forward-tls": 240.0,
-    "envoy_forward-tls": 400.0,
 }
 ROWS = [
     Row(case, proxy, cpu_us=CPU_US.get(proxy, 100.0), rps=10_000.0, pss_mib=80.0, samples=5)
@@ -93,19 +90,18 @@ def test_the_chart_run_measures_exactly_the_published_rows(root: Path) -> None:
 
 
 def test_one_run_updates_every_figure(root: Path) -> None:
-    """The chart, the tables, the ratios and the history."""
+    """The chart, the tables, and the ratios in the README."""
     assert run_chart(ROWS) == 0
     files = contents(root)
     page = files[publish.PAGE]
-    assert "| Direct host, TLS, 2 workers | 50 µs | 100 µs | 120 µs | 160 µs |" in page
-    assert "to nginx | 100 µs | 50 µs | 2.00x |\n" in page
-    assert "to Envoy | 100 µs | 160 µs | 0.62x |\n" in page
-    assert "in a row | 240 µs | 400 µs | 0.60x |\n" in page
+    assert "| Direct host, plain HTTP/1.1 | 50 µs | 100 µs | 100 µs | 160 µs | 100 µs |" in page
+    for text in (page, files[publish.README]):
+        assert "| Direct host, plain HTTP/1.1 | 2.00x | 1.00x | 0.62x | 1.00x |\n" in text
+        assert "3 gateways, 32 connections | 6.00x | 6.00x | 3.00x | 6.00x |\n" in text
     assert "| Direct host, plain HTTP/1.1 | 5,000 | 80 MiB |" in page
     assert "250 µs instead of 100 µs (2.50x)" in page
     assert "`./run bench --chart`." in page
-    assert " 2.40 |" in page
-    assert "120 (2.4x)" in files[publish.CHART]
+    assert "100 (2.0x)" in files[publish.CHART]
     assert not any("no result" in text.lower() for text in files.values())
 
 
@@ -139,8 +135,8 @@ def test_a_failed_stage_keeps_the_earlier_results(root: Path) -> None:
     page = (root / publish.PAGE).read_text()
     assert "plain HTTP/1.1 | 50 µs | 100 µs | 100 µs |" in page
     for setup in plot.SETUPS:
-        assert (f"| {setup.title} |{' no result |' * 6}" in page) == (setup.case != VARIED)
-    assert f"| Page load, relative to Envoy |{' no result |' * 3}" in page
+        assert (f"| {setup.title} |{' no result |' * 5}" in page) == (setup.case != VARIED)
+    assert f"page load |{' no result |' * 4}\n" in (root / publish.README).read_text()
     assert f"`envoy` was not measured in `{PAGE_LOAD}`." in page
 
 
@@ -173,15 +169,15 @@ def test_an_uncompiled_or_empty_run_changes_nothing(
 def test_the_bars_of_a_section_share_one_scale() -> None:
     """Other cases and variants are left out, and a busy machine is disclosed."""
     rows = [
-        Row(VARIED_TLS, "smartgw_workers", cpu_us=30.0),
-        Row(VARIED_TLS, "smartgw", cpu_us=28.0),
+        Row(PAGE_LOAD, "smartgw", cpu_us=30.0),
+        Row(PAGE_LOAD, "smartgw_python", cpu_us=28.0),
         Row(VARIED, "smartgw", cpu_us=50.0, cpu_us_min=40.0, cpu_us_max=60.0),
         Row(VARIED, "nginx", cpu_us=20.0),
         Row(DIRECT, "smartgw", cpu_us=25.0),
     ]
     chart = plot.svg(rows)
     _, *bars = ET.fromstring(chart).iter("{http://www.w3.org/2000/svg}rect")
-    assert [bar.get("width") for bar in bars] == ["60", "150", "90"]
+    assert [bar.get("width") for bar in bars] == ["105", "262", "158"]
     assert "50 (2.5x)" in chart
     assert "busy machine" not in chart
     assert "busy machine" in plot.svg([replace(rows[0], noisy=True)])

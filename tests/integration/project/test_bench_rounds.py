@@ -1,6 +1,5 @@
 """Tests what the stand-alone benchmarks publish from their rounds."""
 
-import json
 import math
 import shutil
 import xml.etree.ElementTree as ET
@@ -22,9 +21,9 @@ from tests.support.paths import REPO
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    page = tmp_path / publish.PAGE
-    page.parent.mkdir(parents=True)
-    shutil.copy(REPO / publish.PAGE, page)
+    (tmp_path / "docs/concepts").mkdir(parents=True)
+    for page in (publish.RECOVERY_PAGE, growth_machines.PAGE):
+        shutil.copy(REPO / page, tmp_path / page)
     (tmp_path / "docs/assets").mkdir()
     return tmp_path
 
@@ -39,24 +38,23 @@ def test_failover_is_the_first_table_and_shows_rounds_without_a_recovery(root: P
     good = Impact(recovery=4, failed_reads=0, failed_writes=math.inf, slowest=4.12)
     runs = [good, replace(good, recovery=math.inf, failed_reads=7), replace(good, recovery=5)]
     failover.write_results(root, {"A region is lost": runs}, "The method.")
-    rows = [line for line in (root / publish.PAGE).read_text().splitlines() if line.startswith("|")]
+    rows = [
+        line
+        for line in (root / publish.RECOVERY_PAGE).read_text().splitlines()
+        if line.startswith("|")
+    ]
     assert rows[2] == "| A region is lost | 5.0 (4.0 to > 110) | 0 (0 to 7) | all | 4.1 |"
 
 
-def test_overload_shows_medians_ranges_and_rounds_without_responses(root: Path) -> None:
+def test_overload_shows_medians_ranges_and_rounds_without_responses() -> None:
     good = Result(requests=900, rps=300, p50_us=1_000, p99_us=20_000, errors=0)
     silent = Result(requests=0, rps=0, p50_us=0, p99_us=0, errors=7, socket_errors=7)
     runs = [replace(good, rps=2_000, p99_us=5_000), silent, good]
     proxies = ("smartgw_init-1", "envoy_chain", "caddy_chain", "nginx_chain")
     results = {(proxy, size): runs for proxy in proxies for size in (32, 4_000)}
-    overload.write_results(root, results, "The method.")
-    page = (root / publish.PAGE).read_text()
+    page = overload.tables(results)
     assert "| 4,000 connections | 300 (0 to 2,000), 7 errors in all |" in page
     assert "| 4,000 connections | 20 (5 to no responses) |" in page
-    chart = ET.parse(root / "docs/assets/overload.svg")
-    paths = chart.iter("{http://www.w3.org/2000/svg}path")
-    ranges = [path for path in paths if "V" in path.attrib["d"]]
-    assert len(ranges) == 2 * len(results)
 
 
 def test_degraded_shows_every_row_even_if_another_proxy_wins(root: Path) -> None:
@@ -64,7 +62,7 @@ def test_degraded_shows_every_row_even_if_another_proxy_wins(root: Path) -> None
     apps = [App(fault, rate) for fault in FAULTS for rate in (10, 1)]
     results = {(app, proxy): runs[proxy] for app in apps for proxy in runs}
     degraded.write_results(root, results, "The method.")
-    page = (root / publish.PAGE).read_text()
+    page = (root / publish.RECOVERY_PAGE).read_text()
     assert page.count("| 3.0% (2.0 to 9.0) | 0.0% | 50.0% |") == len(apps)
     labels = list(ET.parse(root / "docs/assets/degraded.svg").getroot().itertext())
     assert labels.count("3.0%") == labels.count("50.0%") == len(apps)
@@ -74,7 +72,7 @@ def test_cold_hosts_are_shown_with_and_without_avoidance(root: Path) -> None:
     runs = {True: [[0.2, 0.2, 0.2, 3.0]], False: [[0.2, 0.2, 3.0, math.inf]]}
     results = {app: runs[app.avoids_bad_hosts] for app in degraded_cold.APPS}
     degraded_cold.write_results(root, results, "The method.")
-    page = (root / publish.PAGE).read_text()
+    page = (root / publish.RECOVERY_PAGE).read_text()
     for title in ("Scaling out", "Rolling reload"):
         assert f"| {title} | 0.0% | 25.0% | 3.0 s |" in page
         assert f"| {title}, with `--avoid-bad-hosts no` | 25.0% | 50.0% | 15.0 s |" in page
@@ -84,12 +82,11 @@ def test_growth_shows_medians_and_ranges(root: Path) -> None:
     memory = Figure("Memory (PSS)", " MiB")
     results: Results = {100: {memory: [150, 140, 190]}, 1_000: {memory: [200, 200.2, 200]}}
     growth.write_results(root, results, "The method.")
-    page = (root / publish.PAGE).read_text()
+    page = (root / growth_machines.PAGE).read_text()
     assert "| Memory (PSS) | 150 MiB (140 to 190) | 200 MiB |\n\nThe method." in page
 
 
 def test_growth_with_machines_updates_the_scaling_page_and_its_chart(root: Path) -> None:
-    shutil.copy(REPO / growth_machines.PAGE, root / growth_machines.PAGE)
     whole, nats = growth_machines.TRAFFIC, growth_machines.NATS_TRAFFIC
     results: Results = {1: {whole: [0], nats: [0]}, 3: {whole: [20, 18, 40], nats: [10]}}
     growth_machines.write_results(root, results, "The method.")
@@ -101,18 +98,10 @@ def test_growth_with_machines_updates_the_scaling_page_and_its_chart(root: Path)
     assert {"20 GB, in all", "10 GB, NATS alone"} <= set(chart.itertext())
 
 
-def test_network_shows_medians_and_keeps_every_round(root: Path) -> None:
-    """A timeout is published as a timeout."""
+def test_network_shows_medians_ranges_and_timeouts() -> None:
     figures = Figures(
         page_load=259, one_download=84, eight_downloads=95, upload=0, page_during_downloads=math.inf
     )
     runs = [replace(figures, page_load=900), figures, replace(figures, page_load=100)]
-    network.write_results(root, {"lossy": {"tunnel": runs}}, {"cores": "2"}, "The method.")
-    rows = json.loads((root / "docs/assets/network.json").read_text())["rows"]
-    assert [row["page_load"] for row in rows] == [900, 259, 100]
-    assert rows[0]["page_during_downloads"] is None
-    chart = (root / "docs/assets/network.svg").read_text()
-    assert ">259<" in chart
-    assert ">&gt; 15,000<" in chart
-    assert '<line x1="262" y1="91" x2="360"' in chart
-    assert "The method. cores: 2." in (root / publish.PAGE).read_text()
+    table = network.table("lossy", {"tunnel": runs})
+    assert "tunnel | 259 (100 to 900) | > 15,000 | 84 | 95 | 0.0 |" in table

@@ -6,6 +6,7 @@ import pytest
 
 from tests.bench import catalog, compare
 from tests.bench.__main__ import main
+from tests.bench.cases import NAMES
 
 
 def test_only_the_chosen_scenario_is_imported(
@@ -25,8 +26,8 @@ def test_only_the_chosen_scenario_is_imported(
 def test_the_help_lists_the_scenarios(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--help"])
-    assert "Measures the rate limiter's cost" in capsys.readouterr().out
+    assert "longest stall of each feature" in capsys.readouterr().out
 
 
 def test_no_scenario_hides_a_case_or_proxy() -> None:
-    assert not catalog.scenarios().keys() & {*compare.ALL_NAMES, *compare.SERVER_NAMES}
+    assert not catalog.scenarios().keys() & {*NAMES, *compare.PROXY_NAMES}
