@@ -1,15 +1,15 @@
 """Formats numbers and names for messages."""
 
-from collections.abc import Sequence
-
-MAX_LISTED_NAMES = 5
-"""The maximum number of names listed in an error message."""
+from collections.abc import Iterable
 
 
-def quoted_names(names: Sequence[str]) -> str:
-    """Return the first few names as a list for an error message."""
-    listed = ", ".join(f"'{name}'" for name in names[:MAX_LISTED_NAMES])
-    return f"{listed}, ..." if len(names) > MAX_LISTED_NAMES else listed
+def summarize_names(names: Iterable[str], limit: int = 5, *, is_partial: bool = False) -> str:
+    """Return a short list, such as "a, b and 3 more". A partial list gets no count."""
+    listed = list(names)
+    if len(listed) <= limit:
+        return ", ".join(listed)
+    more = "more" if is_partial else f"{len(listed) - limit:,} more"
+    return f"{', '.join(listed[:limit])} and {more}"
 
 
 def pluralize(number: int, noun: str) -> str:

@@ -10,18 +10,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from smartgw.base.wording import pluralize
 from smartgw.client import client, installation, local_gateway
 from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.client.errors import CommandError
-from smartgw.client.output import (
-    duration,
-    plural,
-    print_lines,
-    print_result,
-    redraw,
-    table,
-    with_label,
-)
+from smartgw.client.output import duration, print_lines, print_result, redraw, table, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.tables import (
     MAX_ROWS,
@@ -303,7 +296,7 @@ def _memory_summary(memory: Mapping[str, Any]) -> Iterable[str]:
 
 def _state_summary(shared: Mapping[str, Any]) -> Iterable[str]:
     """Yield the summary of the shared state."""
-    yield plural(shared["records"], "records")
+    yield pluralize(shared["records"], "record")
     yield f"revision {shared['revision']}"
     yield f"digest {shared['digest'][:12]}"
     if shared["age_seconds"] is None:

@@ -145,11 +145,6 @@ def listing(headings: Sequence[str], rows: Sequence[Sequence[str]], empty: str) 
     yield from table([headings, *rows]) if rows else [empty]
 
 
-def plural(count: int, noun: str) -> str:
-    """Format a count with a plural noun, dropping the final "s" if the count is 1."""
-    return f"{count} {noun.removesuffix('s') if count == 1 else noun}"
-
-
 def duration(seconds: float) -> str:
     """Return a duration with at most two units: "3 s", "2 m 5 s", "4 h 12 m", "3 d 1 h"."""
     total = int(seconds)
@@ -157,11 +152,6 @@ def duration(seconds: float) -> str:
         if total >= size:
             return f"{total // size} {unit} {total % size // minor_size} {minor_unit}"
     return f"{total // 60} m {total % 60} s" if total >= 60 else f"{total} s"
-
-
-def abbreviate(values: Sequence[str], limit: int) -> str:
-    """Join the first `limit` values, followed by "..." if there are more."""
-    return ", ".join(values[:limit]) + (", ..." if len(values) > limit else "")
 
 
 def cell_text(value: object) -> str:

@@ -7,10 +7,11 @@ from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.wording import summarize_names
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, print_list, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.names import check_existence, check_tenants, not_found
-from smartgw.client.output import abbreviate, cell_text, field_lines, listing, print_result
+from smartgw.client.output import cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
 
@@ -104,7 +105,7 @@ class Resource:
         if len(ids) > 1:
             raise CommandError(
                 f'{len(ids)} {self.plural} are named "{name}"; use one of these IDs: '
-                + abbreviate(ids, 20)
+                + summarize_names(ids, 20)
             )
         return ids[0] if ids else None
 

@@ -4,7 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.client.output import abbreviate, duration, table, with_label
+from smartgw.base.wording import summarize_names
+from smartgw.client.output import duration, table, with_label
 
 AVOIDED = "avoided"
 MAX_ROWS = 60
@@ -63,7 +64,7 @@ def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         kind = "down or read-only apps" if problem["id"] == "app_down" else problem["id"]
         names[kind].append("other apps" if is_shared else problem["subject"]["name"])
     if names:
-        parts = (f"{kind} ({abbreviate(each, MAX_PROBLEMS)})" for kind, each in names.items())
+        parts = (f"{kind} ({summarize_names(each, MAX_PROBLEMS)})" for kind, each in names.items())
         yield from with_label(_INDENT, f"Includes: {', '.join(parts)}")
 
 

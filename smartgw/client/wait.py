@@ -4,9 +4,10 @@ import argparse
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from smartgw.base.wording import pluralize
 from smartgw.client.client import TIMEOUT, ApiClient, connect
 from smartgw.client.durations import duration_option
-from smartgw.client.output import plural, print_result, with_label
+from smartgw.client.output import print_result, with_label
 from smartgw.client.parser import argument
 
 _DEFAULT_WAIT_SECONDS: Final = 15
@@ -62,7 +63,7 @@ def _ack_lines(result: Mapping[str, Any]) -> Iterator[str]:
     if "acked" not in result:
         return
     acked, refused, silent = result["acked"], result["refused"], result["silent"]
-    total = plural(len(acked) + len(refused) + len(silent), "gateways")
+    total = pluralize(len(acked) + len(refused) + len(silent), "gateway")
     yield f"Applied on {len(acked)}/{total}."
     for rejection in refused:
         yield from with_label(

@@ -6,12 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
+from smartgw.base.wording import pluralize
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
 from smartgw.cli.host.placement import InstallationClusters
 from smartgw.client.client import ApiClient, action, connect, segment
 from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import plural, print_error, print_secret
+from smartgw.client.output import print_error, print_secret
 from smartgw.client.parser import Command, Parser, address, argument, argument_type, int_in_range
 from smartgw.features.apps.cli.access import (
     POLICY_HELP,
@@ -127,7 +128,7 @@ def _invite_gateway(args: argparse.Namespace) -> int:
     notes = [
         f"Run this as root on the new machine, which joins cluster {result['cluster']} unless you "
         "add --cluster NAME. A machine that was removed returns to its own cluster.",
-        f"It admits {plural(args.uses, 'machines')} until {result['expires']}."
+        f"It admits {pluralize(args.uses, 'machine')} until {result['expires']}."
         + _dns_hint(result, command)
         + f" Joining opens {_ports(result)} on the gateways. Close them to strangers, and allow "
         f"them and the peer port between the gateways. For the rules, see {_FIREWALL_GUIDE}.",

@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
+from smartgw.base.wording import summarize_names
 from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.changes import ReportedChange
-from smartgw.control.health.events import summarize_names
 from smartgw.state.interface import ChangeOwners, RecordVersions, authorship
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 

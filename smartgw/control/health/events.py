@@ -7,8 +7,9 @@ from enum import StrEnum
 from itertools import chain
 from typing import Final
 
+from smartgw.base.wording import summarize_names
+
 MAX_EVENTS: Final = 1000
-MAX_LISTED_SUBJECTS: Final = 5
 """The maximum number of subjects listed in an event. Identical events within a second
 are merged.
 """
@@ -90,11 +91,3 @@ class EventLog:
     def after(self, number: int) -> Sequence[OperatorEvent]:
         """Return the events after this number, oldest first."""
         return [event for event in self._events if event.number > number]
-
-
-def summarize_names(names: Iterable[str], limit: int = MAX_LISTED_SUBJECTS) -> str:
-    """Format names as a short list, such as "a, b and 3 more"."""
-    listed = list(names)
-    if len(listed) <= limit:
-        return ", ".join(listed)
-    return f"{', '.join(listed[:limit])} and {len(listed) - limit} more"

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from smartgw.control.health.events import summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.state.problems import NATS_DEGRADED
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 

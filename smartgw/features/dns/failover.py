@@ -9,8 +9,8 @@ import time
 from functools import cache, partial
 from typing import Final
 
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, DnsReport, GatewayReport
 from smartgw.features.dns.pool import (
     STOPPED,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
-from smartgw.control.health.events import summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.store import ZoneStore

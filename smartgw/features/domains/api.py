@@ -56,7 +56,6 @@ from smartgw.features.domains.proofs import (
     cname_target,
     delegation_target,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix, registered_domain
 from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, DomainLabels, get_claim
 from smartgw.features.domains.serving import with_mapping
 from smartgw.features.domains.settings import DomainsConfig
@@ -69,6 +68,7 @@ from smartgw.state.interface import Conflict, StateStore
 from smartgw.state.kinds import Record, key_of
 from smartgw.state.lookups import BY_APP, BY_TENANT, Keys
 from smartgw.state.service import reserved_names
+from smartgw_dns.public_suffixes import is_public_suffix, registered_domain
 
 _MAX_CURSOR_LENGTH = 2_000
 

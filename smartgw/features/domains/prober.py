@@ -27,9 +27,9 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
 )
-from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw_dns.authority import NameServerClient, ZoneAnswers
 from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.public_suffixes import registered_domain
 
 FETCH_TIMEOUT: Final = 5.0
 """Seconds allowed for fetching the file, including redirects."""

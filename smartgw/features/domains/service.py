@@ -33,7 +33,6 @@ from smartgw.features.domains.proofs import (
     ProofVerdict,
     combine_verdicts,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import (
     MAX_SEEN_CHARS,
     PROBERS,
@@ -52,6 +51,7 @@ from smartgw.state.interface import (
     StateUnavailable,
     without_authorship,
 )
+from smartgw_dns.public_suffixes import is_public_suffix
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 

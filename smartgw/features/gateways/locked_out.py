@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from smartgw.control.health.events import summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.features.gateways.problems import HOSTS_NEED_INVITATION
 from smartgw.features.gateways.records import Cluster
 from smartgw.features.hosts.records import TOKENS

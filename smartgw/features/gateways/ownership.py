@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from smartgw.client.output import abbreviate, plural
+from smartgw.base.wording import pluralize, summarize_names
 from smartgw.features.apps.placement import changing_owner
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
@@ -84,7 +84,7 @@ def pinned_to(state: ConfigState, cluster: str) -> list[str]:
 def choice_required(moving: Sequence[Move]) -> ChangeRefused:
     """Return the error that lists the apps that would move and asks what to do with them."""
     lines = [
-        f"This changes the owner cluster of {plural(len(moving), 'apps')}:",
+        f"This changes the owner cluster of {pluralize(len(moving), 'app')}:",
         *(f"  {m.app_id}: {m.owner} -> {m.next_owner}" for m in moving[:MAX_LISTED_APPS]),
         *(["  ..."] if len(moving) > MAX_LISTED_APPS else []),
         "Add --pin to keep each app in its current cluster, or --rebalance to move the apps. An "
@@ -97,8 +97,9 @@ def still_owns_apps(cluster: str, apps: Sequence[str], *, pinned: bool) -> Chang
     """Return the error for the last machine of a cluster that apps still depend on."""
     message = (
         f'This is the last machine of cluster "{cluster}", which owns '
-        f"{plural(len(apps), 'pinned apps' if pinned else 'apps')}: "
-        f"{abbreviate(apps, MAX_LISTED_APPS)}. Move each app first with `smartgw apps move APP "
+        f"{pluralize(len(apps), 'pinned app' if pinned else 'app')}: "
+        f"{summarize_names(apps, MAX_LISTED_APPS)}. Move each app first with "
+        f"`smartgw apps move APP "
         "--to CLUSTER`"
     )
     alternative = "." if pinned else ", or use --rebalance instead of --pin."

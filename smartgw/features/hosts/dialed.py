@@ -22,6 +22,7 @@ from itertools import count
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.base.wording import pluralize
 from smartgw.features.hosts.container_table import ContainerTable, Tenancy
 from smartgw.features.hosts.containers import AgentContainers
 from smartgw.features.hosts.registry.anomalies import Duplicates
@@ -626,10 +627,10 @@ class TunneledHosts:
 
     def _describe(self, host: _Host) -> str:
         """Return the `detail` of a healthy host."""
-        tunnels = _count(len(host.tunnels), "tunnel")
+        tunnels = pluralize(len(host.tunnels), "tunnel")
         if not host.handshake.description.agent:
             return tunnels
-        containers = _count(len(self.containers(host.record.host_id)), "container")
+        containers = pluralize(len(self.containers(host.record.host_id)), "container")
         return f"agent with {containers}, {tunnels}"
 
 
@@ -656,7 +657,3 @@ def _stand_in_handshake(known: KnownHost) -> TunnelHandshake:
         signed=b"",
         signature=b"",
     )
-
-
-def _count(number: int, noun: str) -> str:
-    return f"1 {noun}" if number == 1 else f"{number} {noun}s"

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from smartgw.control.health.events import EventKind, EventLog, summarize_names
+from smartgw.base.wording import summarize_names
+from smartgw.control.health.events import EventKind, EventLog
 from smartgw.features.hosts.problems import (
     HOST_CLOCK_SKEW,
     HOST_DUPLICATE,

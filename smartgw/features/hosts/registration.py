@@ -35,9 +35,9 @@ from typing import Final, NamedTuple
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved, default_label
+from smartgw.base.wording import summarize_names
 from smartgw.control.api.wait import ROUTING_TIMEOUT
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.deleted import (
     CONTROLLER_PREFIXES,
     DELETED_APPS,

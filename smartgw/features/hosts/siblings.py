@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.known_hosts import KnownHosts, with_drain_state

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from smartgw.base import slices
-from smartgw.control.health.events import summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
 from smartgw.features.hosts.registry.discovery import Discovery

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, Literal, Protocol
 from pydantic import BeforeValidator, Field
 
 from smartgw.base.permissions import Permission
+from smartgw.base.wording import summarize_names
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
     Access,
@@ -28,7 +29,6 @@ from smartgw.control.api.resources import no_state
 from smartgw.control.api.responses import ApiError, BadBody, require_permission, rfc3339, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.changes import PLATFORM_AUTHOR
-from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.deleted import rollout_markers
 from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import apps_of_keys, get_app

@@ -7,11 +7,12 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from smartgw.base.wording import pluralize
 from smartgw.client import progress
 from smartgw.client.client import ApiClient, action, connect, segment
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import duration, listing, plural, print_lines, print_result, with_label
+from smartgw.client.output import duration, listing, print_lines, print_result, with_label
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Columns, Item, item_table
 
@@ -217,7 +218,7 @@ def _lines(rollout: Item) -> Iterator[str]:
         headings = ("GATEWAY", "FROM WAVE", "CALLERS", "STATUS")
         yield from listing(headings, rows, "no gateways remain")
     if hidden:
-        yield f"Not listed: {plural(hidden, 'gateways')} operated by the platform."
+        yield f"Not listed: {pluralize(hidden, 'gateway')} operated by the platform."
     steps = [f"smartgw rollouts {action} {rollout['id']}" for action in rollout["actions"]]
     if steps:
         silent = (

@@ -17,10 +17,11 @@ from typing import Any, Final
 
 from smartgw.base.permissions import UNRESTRICTED
 from smartgw.base.secrets import SECRETS
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
 from smartgw.control.extensions import RecentTraffic
 from smartgw.control.health.changes import ReportedChange
-from smartgw.control.health.events import EventKind, summarize_names
+from smartgw.control.health.events import EventKind
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRollout
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.sync.nacks import NackReason

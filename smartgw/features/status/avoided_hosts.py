@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from smartgw.base import slices
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import MAX_AVOIDED, MAX_NAME_LENGTH, ReportedAvoidance
 from smartgw.control.live_status import AvoidedHost
 from smartgw.features.hosts.known_hosts import KnownHosts

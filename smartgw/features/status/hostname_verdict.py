@@ -18,10 +18,10 @@ from smartgw.features.domains import hints
 from smartgw.features.domains.lifecycle import ENDED_STATES, GRACE_SECONDS, ClaimState
 from smartgw.features.domains.names import proof_domain
 from smartgw.features.domains.proofs import ProofFailure, cname_target
-from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.features.domains.records import DomainClaim
 from smartgw.telemetry.status_reasons import OwnershipReason, RoutingReason
 from smartgw_dns.dns_answer import NO_PUBLIC_ADDRESS
+from smartgw_dns.public_suffixes import registered_domain
 
 if TYPE_CHECKING:
     from smartgw_certs.trust import Trust

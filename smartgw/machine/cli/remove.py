@@ -5,10 +5,11 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from smartgw.base.wording import pluralize, summarize_names
 from smartgw.client import terminal
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.errors import CommandError
-from smartgw.client.output import abbreviate, plural, print_error, print_result, report, table
+from smartgw.client.output import print_error, print_result, report, table
 from smartgw.client.parser import Command, argument, argument_type, check_cluster
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.ownership import MAX_LISTED_APPS
@@ -128,7 +129,9 @@ class _Removal:
         yield ""
         for owner in sorted({app["next_owner"] for app in apps}):
             names = [app["app_id"] for app in apps if app["next_owner"] == owner]
-            yield f"Now owned by {owner}: {abbreviate(names, MAX_LISTED_APPS)}"
+            yield (
+                f"Now owned by {owner}: {summarize_names(names, MAX_LISTED_APPS, is_partial=True)}"
+            )
         yield ""
 
     def next_steps(self) -> Iterator[str]:
@@ -204,14 +207,14 @@ def _has_final_key(membership: Membership) -> bool:
 def _preview(effects: Mapping[str, Any], rejoining: Sequence[str]) -> Iterator[str]:
     if apps := effects["apps"]:
         lost = " and ".join(effects["lost_clusters"])
-        yield f"Removing cluster {lost} affects {plural(effects['app_count'], 'apps')}:"
+        yield f"Removing cluster {lost} affects {pluralize(effects['app_count'], 'app')}:"
         yield from (f"  {line}" for line in table([_row(app) for app in apps]))
         if unlisted := effects["app_count"] - len(apps):
             yield f"  ... and {unlisted:,} more"
         if missing := [app["app_id"] for app in apps if not app["has_standby"]]:
             yield (
                 "These apps have no standby, and stay down until their new owner has a healthy "
-                f"host: {abbreviate(missing, MAX_LISTED_APPS)}"
+                f"host: {summarize_names(missing, MAX_LISTED_APPS, is_partial=True)}"
             )
         yield (
             "Promote the apps' databases first, because their writes go to the new owner at once. "

@@ -37,11 +37,11 @@ from smartgw.features.domains.proofs import (
     proof_file,
     wrong_names,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.kinds import Record
 from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.public_suffixes import is_public_suffix
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.cases.files import Outcome, lines, rows
 from tests.support.domains.stores import WatchedStore

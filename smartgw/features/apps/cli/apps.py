@@ -7,11 +7,12 @@ from contextlib import ExitStack
 from functools import cache
 from typing import Any
 
+from smartgw.base.wording import pluralize
 from smartgw.client import traffic
 from smartgw.client.client import action, connect, print_list
 from smartgw.client.edits import changed_fields, option_arguments
 from smartgw.client.errors import CommandError
-from smartgw.client.output import cell_text, field_lines, plural, print_result
+from smartgw.client.output import cell_text, field_lines, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Item, Resource
 from smartgw.client.tables import status_cell
@@ -96,7 +97,7 @@ def _show(args: argparse.Namespace) -> int:
     live = traffic.fetch_traffic(api, args.name)
     answer = api.request("GET", f"{path}/rules")
     rules = {} if answer.status == 404 else api.result(answer)
-    routes = plural(len(rules.get("routes") or ()), "routes")
+    routes = pluralize(len(rules.get("routes") or ()), "route")
     status = app["status"]
     hosts = live["hosts"]
     facts = {
@@ -114,7 +115,7 @@ def _show(args: argparse.Namespace) -> int:
     }
     shown = {name: value for name, value in facts.items() if value} | _changed_settings(app)
     if "max_body" in shown:
-        shown["max_body"] = plural(app["max_body"], "bytes")
+        shown["max_body"] = pluralize(app["max_body"], "byte")
     lines = (
         *field_lines(shown, _NAME_WIDTH),
         *traffic.traffic_lines(live, _NAME_WIDTH),

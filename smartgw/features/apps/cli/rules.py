@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.source_lines import SourceLines
+from smartgw.base.wording import pluralize
 from smartgw.client.client import action, response_body, segment
 from smartgw.client.edits import diff_lines
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_source
-from smartgw.client.output import listing, plural, print_result
+from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw_hosts.text import read_text
@@ -192,7 +193,7 @@ def _dry_run(args: argparse.Namespace, table: "RouteTable") -> int:
     ]
     headings = ("COUNT", "REQUEST", "BEFORE", "AFTER")
     lines = [*notes, *listing(headings, rows, "no requests would be routed differently")]
-    lines.append(f"{rerouted.total()} of {plural(total, 'requests')} would be routed differently")
+    lines.append(f"{rerouted.total()} of {pluralize(total, 'request')} would be routed differently")
     if uncertain:
         lines.append(
             f"{uncertain} more may be affected, depending on headers, cookies or queries that are "

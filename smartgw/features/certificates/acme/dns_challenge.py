@@ -15,12 +15,12 @@ from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.proofs import ProofFailure, cname_target
-from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.dns_provider import ProviderFailed
 from smartgw_certs.schedule import spread_delay
 from smartgw_dns.authority import NameServerClient
 from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.public_suffixes import registered_domain
 from smartgw_dns.update import UpdatedZone, UpdateRefused, put_txt
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.records import read_name

@@ -31,7 +31,6 @@ from smartgw.features.certificates.data.records import (
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site, is_retired
 from smartgw.features.domains.names import proof_domain
-from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw.settings.gateway import Settings
 from smartgw.state.interface import Conflict
 from smartgw_certs.admission import (
@@ -44,6 +43,7 @@ from smartgw_certs.checks import load_upload
 from smartgw_certs.identifier import identifier
 from smartgw_certs.schedule import DAY, SECONDS_PER_REPAIR_CHECK, ca_index
 from smartgw_certs.selection import Certificate
+from smartgw_dns.public_suffixes import registered_domain
 from smartgw_hosts.backoff import backoff_delay
 
 RECHECK_SECONDS: Final = 60.0

@@ -7,11 +7,11 @@ from typing import Final
 
 from smartgw.features.certificates.data.records import CertificateRecord
 from smartgw.features.domains.names import proof_domain
-from smartgw.features.domains.public_suffixes import registered_domain
 from smartgw_certs import limits
 from smartgw_certs.admission import LEASE_TTL_SECONDS, Obstacle
 from smartgw_certs.limits import Limit, Refusal, Usage, allowed_at, refused_limit
 from smartgw_certs.schedule import CLOCK_TOLERANCE
+from smartgw_dns.public_suffixes import registered_domain
 
 _ANY_DOMAIN: Final = ""
 _CLEANING_SECONDS: Final = 600

@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from smartgw.base.permissions import DEFAULT_TENANT, Permission
+from smartgw.base.wording import summarize_names
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -34,7 +35,6 @@ from smartgw.control.api.responses import (
     unknown,
 )
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.domain_keys import claim_of_key
 from smartgw.features.apps.queries import app_tenant, get_app

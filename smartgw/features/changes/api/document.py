@@ -65,7 +65,6 @@ from smartgw.features.domains.api import (
     restored_claim,
 )
 from smartgw.features.domains.names import canonical_domain
-from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.serving import with_mapping
 from smartgw.features.domains.shared_target import SharedTarget
@@ -85,6 +84,7 @@ from smartgw.state.effects import Effect, name_some
 from smartgw.state.interface import MAX_CHANGE, warn
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
 from smartgw.state.settings import SETTINGS, SETTINGS_KEY, SharedSettings, stored_settings
+from smartgw_dns.public_suffixes import is_public_suffix
 from smartgw_dns.zones.records import absolute, read_name
 from smartgw_dns.zones.zone import text_of
 from smartgw_hosts.protocol.enrollment import Enrollment

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from smartgw.control.health.events import summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.control.tenants.records import tenant_key
 from smartgw.features.apps.queries import policy_keys_of
 from smartgw.features.apps.records import App, app_key, app_of_rules_key, rules_key

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.source_lines import SourceLines
+from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, response_body
 from smartgw.client.edits import diff_lines
 from smartgw.client.errors import CommandError
 from smartgw.client.files import MAX_DOCUMENT_BYTES, NOT_YAML, YAML_SUFFIXES, read_file, read_source
-from smartgw.client.output import plural
 from smartgw.client.parser import argument
 
 FILES = argument(
@@ -327,15 +327,17 @@ def describe_change(applied: Mapping[str, Any]) -> Iterator[str]:
     orphaned = applied.get("orphaned", ())
     yield from (f"? {name}" for name in (orphaned if dry_run else orphaned[:_MAX_LISTED_RECORDS]))
     if orphaned:
-        yield f"no longer in the files: {plural(len(orphaned), 'records')}; to delete, add --prune"
+        yield (
+            f"no longer in the files: {pluralize(len(orphaned), 'record')}; to delete, add --prune"
+        )
     yield from (f"note: {text}" for text in applied["advice"])
     unchanged_note = f", {applied['unchanged']} unchanged" if applied["unchanged"] else ""
     if not changed:
-        yield f"nothing to change: {plural(applied['unchanged'], 'records')} up to date"
+        yield f"nothing to change: {pluralize(applied['unchanged'], 'record')} up to date"
     elif dry_run:
-        yield f"{plural(len(changed), 'records')} would change{unchanged_note}"
+        yield f"{pluralize(len(changed), 'record')} would change{unchanged_note}"
     elif "rollout" not in applied:
         yield (
-            f"generation {applied['generation']}: {plural(len(changed), 'records')} "
+            f"generation {applied['generation']}: {pluralize(len(changed), 'record')} "
             f"changed{unchanged_note}"
         )

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
+from smartgw.base.wording import pluralize, summarize_names
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_file
-from smartgw.client.output import abbreviate, listing, plural, print_error, print_result, table
+from smartgw.client.output import listing, print_error, print_result, table
 from smartgw.client.parser import Command, argument, argument_type, check_cluster
 from smartgw.client.suggest import did_you_mean
 from smartgw.features.gateways.clusters.forecast import moves, share
@@ -138,14 +139,14 @@ def _print_forecast(
         f"after  {_describe_clusters(after)}",
         (
             f"moves  {moved_share:.1%} of all apps; {len(moving)} of the "
-            f"{plural(len(apps), 'apps')} known"
+            f"{pluralize(len(apps), 'app')} known"
         ),
     ]
     if pins:
-        lines.append(f"stays  {plural(len(pins), 'apps')} pinned")
+        lines.append(f"stays  {pluralize(len(pins), 'app')} pinned")
     if stranded:
         lines.append(
-            f"writes would fail for {abbreviate(stranded, 8)}, pinned to a removed cluster; "
+            f"writes would fail for {summarize_names(stranded, 8)}, pinned to a removed cluster; "
             "first run: smartgw apps move APP --to CLUSTER"
         )
     if moving:
@@ -155,7 +156,9 @@ def _print_forecast(
 
 
 def _describe_clusters(ids: Sequence[str]) -> str:
-    return f"{plural(len(ids), 'clusters')}: {abbreviate(ids, 8)} · hash {directory_hash(ids)}"
+    return (
+        f"{pluralize(len(ids), 'cluster')}: {summarize_names(ids, 8)} · hash {directory_hash(ids)}"
+    )
 
 
 # ---- input ----

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from itertools import chain
 
-from smartgw.control.health.events import summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.control.health.heartbeat import ReportTable, gateway_subject
 from smartgw.control.health.outages import Outage
 from smartgw.control.health.problems import outage_key

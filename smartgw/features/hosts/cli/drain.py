@@ -7,11 +7,12 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from smartgw.base.wording import pluralize
 from smartgw.client import progress
 from smartgw.client.client import ApiClient, Unreachable, action, connect, segment
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
-from smartgw.client.output import plural, print_result, report
+from smartgw.client.output import print_result, report
 from smartgw.client.parser import argument
 
 _GATEWAY_HELP = """\
@@ -144,9 +145,9 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
 
 
 def _requests(counts: Mapping[str, Any]) -> str:
-    text = f"{plural(counts['requests'], 'requests')} in flight"
+    text = f"{pluralize(counts['requests'], 'request')} in flight"
     if counts["websockets"]:
-        text += f" (including {plural(counts['websockets'], 'WebSockets')})"
+        text += f" (including {pluralize(counts['websockets'], 'WebSocket')})"
     return text
 
 

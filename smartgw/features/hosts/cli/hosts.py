@@ -5,9 +5,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from smartgw.base.wording import summarize_names
 from smartgw.client.client import ApiClient, action, segment, select_gateway
 from smartgw.client.errors import CommandError
-from smartgw.client.output import abbreviate, duration, print_result, with_label
+from smartgw.client.output import duration, print_result, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.tables import AVOIDED, hosts_table, shown_state
 from smartgw.client.traffic import failed_requests, failed_requests_table, warn_about_coverage
@@ -69,7 +70,7 @@ def _list_lines(hosts: Sequence[Mapping[str, Any]], state: str | None) -> Iterat
             members = [host for host in hosts if host["cluster"] == cluster]
             yield from (f"cluster {cluster}", *hosts_table(members, len(members)), "")
     if outdated := [host["host_id"] for host in hosts if host["outdated"]]:
-        yield f"Outdated hosts: {abbreviate(outdated, 10)}"
+        yield f"Outdated hosts: {summarize_names(outdated, 10)}"
         yield "To get the command that upgrades a host, run: smartgw invite upgrade"
 
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit
 
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.control.health.heartbeat import MAX_IDLE
 from smartgw.features.apps.deleted import was_deleted
 from smartgw.features.apps.exposure import access_view, direct_access, other_states

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.registry.pool import Pool

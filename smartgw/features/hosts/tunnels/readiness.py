@@ -5,8 +5,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.problems import TUNNELS_MISSING

@@ -17,7 +17,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.wording import pluralize, quoted_names
+from smartgw.base.wording import pluralize, summarize_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.balances import BalanceReader
 from smartgw.features.models.data.body_reader import BadCall
@@ -1018,7 +1018,7 @@ def _over_budget_detail(call: MeteredCall, limit: int) -> str:
 
 def _forbidden_model(exchange: Exchange, model: str) -> Reason:
     assert exchange.consumer is not None
-    allowed = quoted_names(exchange.consumer.models)
+    allowed = summarize_names(map(repr, exchange.consumer.models))
     exchange.detail = f"the API key may use {allowed}, but not '{model[:MAX_TEXT]}'"
     return Reason.NOT_ALLOWED
 
@@ -1031,7 +1031,7 @@ def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None
     request = exchange.request
     model = retrieved_model(request.method, request.target)
     if model is not None and not may_use_model(consumer, model):
-        exchange.detail = f"the API key may use {quoted_names(consumer.models)}"
+        exchange.detail = f"the API key may use {summarize_names(map(repr, consumer.models))}"
         return Reason.MODEL_NOT_FOUND
     call.model_list = list_filter(consumer, request.method, request.target)
     if call.model_list is not None:

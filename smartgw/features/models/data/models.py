@@ -6,12 +6,11 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
-from itertools import islice
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from smartgw.base.errors import Reason
-from smartgw.base.wording import MAX_LISTED_NAMES, quoted_names
+from smartgw.base.wording import summarize_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.models.data.model_list import retrieved_model
@@ -327,10 +326,10 @@ def _allowed_models(catalog: ModelCatalog, consumer: Consumer | None) -> Iterato
 
 def _describe_available_models(catalog: ModelCatalog, consumer: Consumer | None) -> str:
     """Return the error detail for an unknown model. It is the same for every name."""
-    names = list(islice(_allowed_models(catalog, consumer), MAX_LISTED_NAMES + 1))
+    names = list(_allowed_models(catalog, consumer))
     if not names:
         return "no models are available to this caller"
-    return f"choose one of {quoted_names(names)} (see GET /v1/models)"
+    return f"choose one of {summarize_names(map(repr, names))} (see GET /v1/models)"
 
 
 def content_type(request: RequestHead) -> bytes:

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from smartgw.base import slices
+from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
-from smartgw.control.health.events import summarize_names
 from smartgw.control.health.problems import outage_key
 from smartgw.control.live_status import HOST_FAULTS, LiveState, Status
 from smartgw.features.hosts.feature import HostsFeature

@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.base.pasted import MAX_PASTED, request_id_in, split_url, unwrapped
+from smartgw.base.wording import pluralize
 from smartgw.client import installation, traffic
 from smartgw.client.api_keys import KEYS, key_id
 from smartgw.client.client import (
@@ -23,7 +24,7 @@ from smartgw.client.client import (
     select_gateway,
 )
 from smartgw.client.errors import CommandError
-from smartgw.client.output import plural, print_result, table, width, with_label
+from smartgw.client.output import print_result, table, width, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.suggest import nearest
 from smartgw.client.tables import hosts_table, problem_lines
@@ -361,7 +362,7 @@ def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
         *([f"host {request['host_id']}"] if request["host_id"] else []),
         *([f"forwarded by {request['from_cluster']}"] if request["from_cluster"] else []),
         *([f"answered by {request['cluster']}"] if request["cluster"] else []),
-        plural(request["attempts"], "attempts"),
+        pluralize(request["attempts"], "attempt"),
     ]
     yield from with_label("  routing    ", ", ".join(details))
 

@@ -23,12 +23,12 @@ from smartgw.features.domains.proofs import (
     ProofFinding,
     ProofVerdict,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.config_state import Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns import authority
+from smartgw_dns.public_suffixes import is_public_suffix
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.domains.stores import WatchedStore
 from tests.support.fast_clock import FastClock

@@ -22,8 +22,8 @@ from smartgw.features.domains.proofs import (
     proof_file,
     wrong_names,
 )
-from smartgw.features.domains.public_suffixes import is_public_suffix
 from smartgw_dns.dns_answer import DnsAnswer
+from smartgw_dns.public_suffixes import is_public_suffix
 from tests.support.cases import domains as domain_cases
 from tests.support.paths import REPO
 
