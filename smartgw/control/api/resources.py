@@ -6,7 +6,7 @@ It is applied atomically, or rejected with 409, 412 or 503.
 
 import asyncio
 import time
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from smartgw.base import slices
 from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import split_hostname_key
-from smartgw.base.persistent_map import PersistentMap
+from smartgw.base.sorted_keys import SortedKeys
 from smartgw.control.api.models import Page, SearchedPage, page_of
 from smartgw.control.api.operations import (
     Access,
@@ -44,7 +44,6 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import (
     ConfigState,
-    Entry,
     Skipped,
     StateChange,
     Stored,
@@ -112,8 +111,7 @@ class Records:
         self._shown = shown
         self._with_etag = with_etag
         self._exists = exists
-        self._sorted: tuple[PersistentMap[str, Entry], list[str]] = PersistentMap(), []
-        """The keys of this kind in the records that were last listed."""
+        self._sorted = SortedKeys(lambda key: key.startswith(f"{kind}."))
 
     def json(self, state: ConfigState, stored: Stored) -> dict[str, Any]:
         """Return a record's JSON representation for responses and the audit log."""
@@ -172,7 +170,7 @@ class Records:
         if among is None:
             among = self._candidates(call, state)
         is_few = among is not None and len(among) <= _MAX_UNSLICED_KEYS
-        keys = sorted(among or ()) if is_few else await self._keys_in(state)
+        keys = sorted(among or ()) if is_few else await self._sorted.of(state.records)
         counted = {}
         if isinstance(call.query, SearchedPage) and call.query.count:
             keys = await slices.select(keys, is_listed)
@@ -209,27 +207,6 @@ class Records:
         if "=" in label and BY_LABEL in kind_at(self._kind).lookups:
             return state.find_keys(self._kind, BY_LABEL, label)
         return None
-
-    async def _keys_in(self, state: ConfigState) -> list[str]:
-        """Return all keys of this kind in order, at the cost of the changes since the last call."""
-        before, keys = self._sorted
-        if state.records is before:
-            return keys
-        prefix = f"{self._kind}."
-        changed = await slices.select(
-            state.records.changed_keys(before), lambda key: key.startswith(prefix)
-        )
-        if len(changed) > _RECORDS_PER_BATCH:
-            present = await slices.select({*keys, *changed}, state.records.__contains__)
-            keys = await slices.sort(present, key=str)
-        elif changed:
-            keys = keys.copy()  # another call may still be reading the list
-            for key in changed:
-                position = bisect_left(keys, key)
-                end = position + (key in before)
-                keys[position:end] = [key] if key in state.records else []
-        self._sorted = state.records, keys
-        return keys
 
     async def put(self, call: ApiRequest, record: Record, subject: dict[str, str]) -> Reply:
         """Create or replace a record. Writing an identical record is a no-op.
