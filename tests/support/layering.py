@@ -44,7 +44,7 @@ DOES_IO = _patterns("""
     smartgw.features.certificates.remote: receiver source
     smartgw.features.certificates.supplied: checks
     smartgw.features.changes: backup earlier_history history stored_history
-    smartgw.features.credentials: join_tokens
+    smartgw.features.credentials: host_revocation join_tokens
     smartgw.features.credentials.keys: budget_groups_api
     smartgw.features.credentials.remote: authentication client
     smartgw.features.credentials.tokens: delegation expiry kinds oidc records sessions sessions_api
@@ -65,7 +65,7 @@ DOES_IO = _patterns("""
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence store
     smartgw.features.tenants: admission deletion memory records
-    smartgw.features.traffic: collector inventory messages models peers
+    smartgw.features.traffic: collector inventory lost_hosts messages models peers verdict
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch

@@ -54,7 +54,7 @@ class RevokedHost(Model):
     cluster: str = Field(examples=["eu-1"])
 
 
-class HostRevocationApi(Endpoints, tag="hosts"):
+class HostRevocationApi(Endpoints, tag="enrollments"):
     """Revokes hosts."""
 
     def __init__(self, context: Context, hosts: KnownHosts) -> None:

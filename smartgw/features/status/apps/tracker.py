@@ -34,6 +34,7 @@ from smartgw.features.status.apps.routes import (
     destinations,
 )
 from smartgw.features.status.apps.upstreams import Upstreams
+from smartgw.routing.app_config import AppState
 from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.lookups import BY_TENANT
@@ -48,7 +49,6 @@ _MAX_INLINE_RULES_BYTES: Final = 8_192
 _MAX_IMPAIRED: Final = 10
 _MAX_INLINE_UPDATES: Final = 20
 _WORST_FIRST: Final = (LiveState.DOWN, LiveState.READ_ONLY, LiveState.DEGRADED, LiveState.PENDING)
-_TURNED_OFF: Final = ("app_suspended", "app_retired")
 
 _log = logging.getLogger(__name__)
 
@@ -176,7 +176,7 @@ class AppStatuses(BackgroundService):
                 (app.app_id, status)
                 for tenant in tenants
                 for app in state.find(App, BY_TENANT, tenant)
-                if (status := self._statuses.get(app.app_id)) and _is_impaired(status)
+                if (status := self._statuses.get(app.app_id)) and _is_impaired(app, status)
             ]
         found.sort(key=lambda item: (_WORST_FIRST.index(item[1].state), item[0]))
         return ImpairedApps(
@@ -330,7 +330,7 @@ class AppStatuses(BackgroundService):
             if failing is not None:
                 self._failing[app_id] = replace(failing, since=self._serving[app_id].since)
             self._counts[after.state] += 1
-            if _is_impaired(after) and after.reason != "tenant_suspended":
+            if _is_impaired(app, after) and after.reason != "tenant_suspended":
                 self._impaired[after.state][app_id] = after
         self._have_problems_changed |= (
             had_problem or app_id in self._down or app_id in self._failing
@@ -418,8 +418,8 @@ def _for_hostnames(app_id: str, status: Status) -> Status:
     return status
 
 
-def _is_impaired(status: Status) -> bool:
-    return status.state is not LiveState.LIVE and status.reason not in _TURNED_OFF
+def _is_impaired(app: App, status: Status) -> bool:
+    return status.state is not LiveState.LIVE and app.state is AppState.ACTIVE
 
 
 def _dated(status: Status, before: Status | None) -> Status:
