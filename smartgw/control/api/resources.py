@@ -202,7 +202,10 @@ class Records:
     def _candidates(self, call: ApiRequest, state: ConfigState) -> Keys | None:
         """Return the keys that a list's tenants or label narrow it down to, or None for all."""
         if (tenants := tenants_listed(call)) is not None:
-            return {key for name in tenants for key in state.find_keys(self._kind, BY_TENANT, name)}
+            # A list may cover only part of a kind, such as the tokens of remote gateways.
+            prefix = self._kind.partition(".")[0]
+            keys = (key for name in tenants for key in state.find_keys(prefix, BY_TENANT, name))
+            return {key for key in keys if key.startswith(f"{self._kind}.")}
         label = getattr(call.query, "label", None) or ""
         if "=" in label and BY_LABEL in kind_at(self._kind).lookups:
             return state.find_keys(self._kind, BY_LABEL, label)
