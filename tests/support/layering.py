@@ -31,6 +31,7 @@ def _patterns(table: str) -> list[str]:
 DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
     smartgw.base: allowance backlog build certificate_keys encryption http_client os pacing slices
+        sorted_keys
     smartgw.control: api core credential_use handover limit_table monitor readiness recovery
         settings staleness status workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
@@ -64,15 +65,15 @@ DOES_IO = _patterns("""
     smartgw.features.sign_in: failures form logins
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence store
-    smartgw.features.tenants: admission deletion memory records
+    smartgw.features.tenants: admission deletion memory names_api records
     smartgw.features.traffic: collector inventory lost_hosts messages models peers verdict
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
-    smartgw.proxy: access_log api_responses app_rules chooser destination_guards explain filters
-        hooks https local_reply proxy readmission response_headers router selection targets
-        trace_exporter tracer upstreams usage_meter waiting worker write_fence
-    smartgw.proxy.auth: filter token_cache
+    smartgw.proxy: access_log api_responses app_rules chooser destination_guards encoded_bodies
+        explain filters hooks https local_reply proxy readmission response_headers router selection
+        targets trace_exporter tracer upstreams usage_meter waiting worker write_fence
+    smartgw.proxy.auth: filter token_cache verified_tokens
     smartgw.proxy.limits: budget_counters counter deferred filter meter redis_client
         redis_connection redis_counter redis_discovery selector shared_counters shared_table
         table_counter

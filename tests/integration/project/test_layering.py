@@ -31,7 +31,7 @@ LAZY_IMPORTS = {
     "smartgw.routing.rules.reader": {"cryptography"},
     "smartgw.routing.rules.regex": {"re2"},
     "smartgw.cli.completion": {"shtab"},
-    "smartgw.features.domains.public_suffixes": {"publicsuffixlist"},
+    "smartgw_dns.public_suffixes": {"publicsuffixlist"},
     "smartgw.proxy.plugins.compress": {"backports", "brotli", "compression"},
     "smartgw.proxy.plugins.scrypt": {"bcrypt"},
 }
