@@ -40,7 +40,7 @@ class NameMatch(Model):
     tenant: str = Field(examples=["acme"], description="The app's tenant, or the tenant itself.")
 
 
-class Names(Model):
+class NameSuggestions(Model):
     """The names that fit a text."""
 
     names: list[str] = Field(
@@ -62,7 +62,7 @@ class NamesApi(Endpoints, tag="tenants"):
         self._apps = SortedKeys(lambda key: app_of_key(key) is not None, _app_order)
         self._tenants_by_kind: dict[str, SortedKeys] = {}
 
-    @endpoint("GET", "/api/v3/names", Names, scope=OperationScope.TENANTS, for_apps=True)
+    @endpoint("GET", "/api/v3/names", NameSuggestions, scope=OperationScope.TENANTS, for_apps=True)
     async def list_names(self, call: ApiRequest, query: NamesQuery) -> Reply:
         """Complete and check the name of an app or a tenant.
 
@@ -82,7 +82,7 @@ class NamesApi(Endpoints, tag="tenants"):
             match = NameMatch(name=name, tenant=name if app is None else app.effective_tenant)
         else:
             similar = nearest(text, nearby, cutoff=0.75)
-        return Reply(Names(names=names[:_MAX_NAMES], match=match, similar=similar))
+        return Reply(NameSuggestions(names=names[:_MAX_NAMES], match=match, similar=similar))
 
     async def _apps_near(
         self, state: ConfigState, permissions: Permissions, text: str
