@@ -70,12 +70,12 @@ CALLS = (
         """/metrics /metrics/apps status problems events keys join-tokens tokens apps domains
         tenants certificates traffic traffic/history traffic/apps hosts usage budgets enrollments
         changes domains?status=down domains?match=c7. certificates?match=c7.
-        traffic/apps?match=app7""",
+        traffic/apps?match=app7 gateways gateways/gw-1 cluster-keys""",
         covers_all=True,
     ),
     *_reads(
         """/healthz /readyz openapi.json whoami installer settings policies secrets
-        budget-groups webhooks rollouts rotations gateways gateways/gw-1 cluster-keys listeners
+        budget-groups webhooks rollouts rotations listeners
         listener-pool requests dns/zones discovery/clusters discovery/owner?app={app_id}
         apps/{app_id} apps/{app_id}/rules apps/{app_id}/rules/formatted apps/{app_id}/routes
         apps?label=customer={tenant} apps/{app_id}/domains/{domain} apps/{app_id}/domain-target

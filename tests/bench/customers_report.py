@@ -124,7 +124,8 @@ def capacity(columns: Mapping[int, Readings], machine_mib: int) -> int:
         points = [(size, columns[size][row].value) for size in sorted(columns)]
         above = next((n for n, (_, mib) in enumerate(points) if n and mib > limit), len(points) - 1)
         (few, low), (many, high) = points[above - 1], points[above]
-        counts.append(few + (many - few) * (limit - low) / (high - low))
+        if high > low:  # between close sizes, noise can hide the growth
+            counts.append(few + (many - few) * (limit - low) / (high - low))
     count = int(min(counts))
     return count - count % 10 ** (len(str(count)) - 2)  # two significant digits
 

@@ -31,6 +31,7 @@ def test_capacity_follows_the_nearest_sizes_and_the_tighter_limit() -> None:
     assert capacity(columns, 512) == 5_100  # the gateway reaches 264 MiB
     assert capacity(columns, 2_048) == 37_000  # 1,272 MiB, on the steeper part
     assert capacity({100: memory(164, 348), 1_100: memory(165, 448)}, 512) == 1_100
+    assert capacity({50: memory(164, 169), 150: memory(264, 168)}, 512) == 150
     refused_early = {100: memory(140, 200), 1_100: memory(141, 201, charged=1_024)}
     assert 100 <= capacity(refused_early, 512) < 352
 
