@@ -226,7 +226,7 @@ class Core(Context):
             as_json=self._as_json,
         )
         self._direct_queries = DirectQueries(plane.local.proxy, self.api_listeners.call_public)
-        plane.local.proxy.targets.answer_directly = self._direct_queries.take
+        plane.local.proxy.serve_api_directly(self._direct_queries.take)
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
