@@ -46,6 +46,8 @@ class ReportedChange(ReportModel):
         summary: What changed, in words that its tenants may read.
         rollout: The ID of the rollout that it is a step of.
         undoes: The generation of the change that it rolls back.
+        deleted_tenants: The tenants that it deleted.
+        restores: The Unix time of the backup from which it restored the configuration.
     """
 
     gateway: Name
@@ -67,6 +69,8 @@ class ReportedChange(ReportModel):
     summary: Line = ""
     rollout: Name = ""
     undoes: int | None = None
+    deleted_tenants: tuple[str, ...] = ()
+    restores: float | None = None
 
     @property
     def id(self) -> str:

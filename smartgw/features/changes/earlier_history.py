@@ -1,4 +1,7 @@
-"""Reconstructs the changes of version 0.1.0, which stored only an author with each write."""
+"""Reconstructs the changes that the stored history lacks, from the author of each write.
+
+Version 0.1.0 stored no history, and a gateway can crash between a change and its entry.
+"""
 
 import asyncio
 import contextlib
@@ -10,6 +13,7 @@ from smartgw.features.apps.queries import apps_of_keys
 from smartgw.features.changes.history import (
     MAX_CHANGES,
     READ_BATCH_SIZE,
+    ChangeLog,
     annotated,
     past_change,
 )
@@ -32,24 +36,35 @@ _COMPLETES: Final = re.compile(r"(?:^|\()rollout (r-[0-9]+)(?:, approved by .*)?
 _KEEPS_GUARDS: Final = re.compile(r"the guards of rollout (r-[0-9]+), ")
 
 
-async def earlier_changes(durable: StateStore) -> list[ReportedChange]:
-    """Return the recent API changes that are not in the stored history. Raises StateUnavailable."""
+async def earlier_changes(
+    durable: StateStore, log: ChangeLog, started: float
+) -> list[ReportedChange]:
+    """Return the recent API changes that `log` lacks. Raises StateUnavailable.
+
+    The entries of changes made after the Unix time `started` may still be on their way.
+    """
+    known = log.request_ids()
+
+    def is_missing(write: PastWrite) -> bool:
+        if write.by is None or not write.is_in_history:
+            return write.by is not None
+        is_unknown = write.by.request_id[:256] not in known
+        return is_unknown and log.horizon(write.by.owners.only_tenants) < write.time < started
+
     revision, changes, scanned = durable.state.revision, list[ReportedChange](), 0
     for _ in range(_MAX_SCANNED_REVISIONS // READ_BATCH_SIZE):
         if revision < 1 or scanned >= MAX_CHANGES:
             break
         batch = range(revision, max(0, revision - READ_BATCH_SIZE), -1)
         writes = [*filter(None, await asyncio.gather(*map(durable.past_write, batch)))]
-        authored = [write for write in writes if write.by is not None]
-        scanned += len(authored)
-        changes += await asyncio.gather(
-            *(_reconstruct(durable, write) for write in authored if not write.is_in_history)
-        )
+        scanned += sum(write.by is not None for write in writes)
+        found = (_reconstruct(durable, write) for write in filter(is_missing, writes))
+        changes += filter(None, await asyncio.gather(*found))
         revision = min([batch[-1] - 1, *(write.revision - write.position for write in writes)])
     return changes
 
 
-async def _reconstruct(durable: StateStore, write: PastWrite) -> ReportedChange:
+async def _reconstruct(durable: StateStore, write: PastWrite) -> ReportedChange | None:
     assert write.by is not None
     generation = write.revision + durable.state.generation_offset
     records = {}
@@ -57,6 +72,8 @@ async def _reconstruct(durable: StateStore, write: PastWrite) -> ReportedChange:
         with contextlib.suppress(ChangeRefused):
             past = await past_change(durable, generation) or ()
             records = {item.key: (item.before, item.after) for item in past}
+    if write.is_in_history and not records:
+        return None  # not every write has an entry, but those that can be rolled back do
     cluster, _, gateway = write.by.gateway.partition("/")
     suffix = f" and {write.position - 1} more" if write.position > 1 else ""
     fields: dict[str, Any] = {

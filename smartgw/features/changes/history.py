@@ -12,6 +12,8 @@ from typing import Final, Literal
 
 from smartgw.base.permissions import UNRESTRICTED, Permissions
 from smartgw.control.health.changes import MAX_OWNERS, ReportedChange
+from smartgw.control.health.heartbeat import MAX_BYTES
+from smartgw.control.tenants.records import TENANTS
 from smartgw.features.apps.queries import apps_with_policies, get_app
 from smartgw.features.apps.records import (
     POLICIES,
@@ -27,6 +29,7 @@ from smartgw.features.domains.shared_target import SHARED_TARGETS
 from smartgw.features.hosts.former_hosts import lost_grant
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.rollouts.records import RolloutState, rollout_in
+from smartgw.features.tenants.records import DELETED_TENANTS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import (
     MAX_CHANGE,
@@ -40,13 +43,15 @@ from smartgw.state.kinds import Record, UnreadableRecord, decode, kind_of
 MAX_CHANGES: Final = 1000
 MAX_RETAINED_BYTES: Final = 8 << 20
 """The maximum total size of the retained changes."""
+_FAIR_SHARE: Final = MAX_RETAINED_BYTES // 10
+"""How much of the log an owner can use before its changes are dropped ahead of older ones."""
 _REVERSIBLE: Final = frozenset(DESCRIBED_KINDS)
 READ_BATCH_SIZE: Final = 16
 """Maximum number of concurrent history reads, which share a connection with writes."""
 
 Content = Record | bytes | None
 """A record, a complete rules document, or None if the record does not exist."""
-ChangeStatus = Literal["applied", "in_progress", "aborted", "undone"]
+ChangeStatus = Literal["applied", "in_progress", "aborted", "undone", "superseded"]
 
 
 def annotated(
@@ -60,8 +65,19 @@ def annotated(
             "summary": summarize(change, records),
             "policies": tuple(policies),
             "apps": (*change.apps, *users)[:MAX_OWNERS],
+            "deleted_tenants": _deleted_tenants(records),
         }
     )
+
+
+def _deleted_tenants(records: RecordVersions) -> tuple[str, ...]:
+    # A tenant needs no record, and then only the marker shows its deletion.
+    names = {
+        key.partition(".")[2]
+        for key, (_, after) in records.items()
+        if kind_of(key) == (TENANTS if after is None else DELETED_TENANTS)
+    }
+    return tuple(sorted(names))
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,14 +88,23 @@ class Outcomes:
         undone: The generation of the rollback that has undone each change.
         completed: The generation of each completed rollout's change, by the rollout's ID.
         aborted: The IDs of the rollouts that were aborted or have failed.
+        discarded: The periods that restores have discarded, from the backup to the restore.
     """
 
     undone: dict[int, int]
     completed: dict[str, int]
     aborted: set[str]
+    discarded: list[tuple[float, float]]
+
+    def is_superseded(self, change: ReportedChange) -> bool:
+        """Return whether a restore has returned the configuration to before a change."""
+        is_configuration = bool(change.generation or change.rollout or change.restores)
+        return is_configuration and any(start < change.time < end for start, end in self.discarded)
 
     def of(self, change: ReportedChange, state: ConfigState) -> tuple[ChangeStatus, int | None]:
         """Return a change's status, and the generation of the rollback that has undone it."""
+        if self.is_superseded(change):
+            return "superseded", None
         generation = change.generation
         if change.rollout:
             # The state has only the most recent rollouts, but knows of those in progress.
@@ -112,6 +137,17 @@ class ChangeLog:
         """Return the generations of the changes."""
         return {change.generation for _, change in self._changes}
 
+    def request_ids(self) -> set[str]:
+        """Return the IDs of the requests that made the changes."""
+        return {change.request_id for _, change in self._changes}
+
+    def horizon(self, tenants: tuple[str, ...]) -> float:
+        """Return the Unix time before which changes of these owners may have been evicted."""
+        if len(self._changes) < MAX_CHANGES and self._size + MAX_BYTES <= MAX_RETAINED_BYTES:
+            return 0.0
+        times = (change.time for _, change in self._changes if change.tenants == tenants)
+        return next(times, float("inf"))
+
     def append(self, change: ReportedChange, size: int) -> None:
         """Add a change whose encoding has `size` bytes, unless it is already known."""
         if self.has(change_id := change.id):
@@ -129,25 +165,33 @@ class ChangeLog:
             self._evict()
 
     def _evict(self) -> None:
-        """Drop the oldest change of the owner that uses the most, which protects quiet tenants."""
-        # Of equal owners, the one with the oldest change loses it, as on every other gateway.
-        most = max(self._usage.values())
-        index = next(
-            n for n, (_, change) in enumerate(self._changes) if self._usage[change.tenants] == most
-        )
-        size, change = self._changes.pop(index)
+        size, change = self._changes.pop(self._least_needed())
         self._ids.remove(change.id)
         self._size -= size
         self._usage[change.tenants] -= _weight(size)
         if not self._usage[change.tenants]:
             del self._usage[change.tenants]
 
+    def _least_needed(self) -> int:
+        """Return the index of the oldest change, or of a busy owner's, to protect quiet tenants."""
+        if (most := max(self._usage.values())) <= _FAIR_SHARE:
+            return 0
+        changes = [change for _, change in self._changes]
+        # Of equal owners, the one with the oldest change loses it, as on every other gateway.
+        index = next(n for n, change in enumerate(changes) if self._usage[change.tenants] == most)
+        # Without a deletion or a restore, the changes that it has ended would count again.
+        return next((n for n in range(index) if _ends(changes[index], changes[n])), index)
+
     def outcomes(self) -> Outcomes:
         """Work out which changes were aborted or undone."""
-        outcomes = Outcomes(undone={}, completed={}, aborted=set())
+        outcomes = Outcomes(undone={}, completed={}, aborted=set(), discarded=[])
         rollbacks = []
         for _, change in reversed(self._changes):
-            if change.action == "rollout.complete" and change.generation:
+            if outcomes.is_superseded(change):
+                continue
+            if change.restores is not None:
+                outcomes.discarded.append((change.restores, change.time))
+            elif change.action == "rollout.complete" and change.generation:
                 outcomes.completed[change.rollout] = change.generation
             elif change.action in ("rollout.abort", "rollout.rolled_back"):
                 outcomes.aborted.add(change.rollout)
@@ -165,7 +209,15 @@ class ChangeLog:
         return outcomes
 
     def _seen_by(self, permissions: Permissions) -> list[ReportedChange]:
-        return [seen for _, change in self._changes if (seen := change.seen_by(permissions))]
+        if permissions.can_access(None):
+            return [change for _, change in self._changes]
+        # The next tenant of the same name may be another customer.
+        visible, deleted = list[ReportedChange](), set[str]()
+        for _, change in reversed(self._changes):
+            deleted.update(change.deleted_tenants)
+            if deleted.isdisjoint(change.tenants) and (seen := change.seen_by(permissions)):
+                visible.append(seen)
+        return visible[::-1]
 
     def find(
         self,
@@ -201,6 +253,13 @@ class ChangeLog:
     ) -> list[ReportedChange]:
         """Return the changes that a request made, oldest first."""
         return [change for change in self._seen_by(permissions) if change.request_id == request_id]
+
+
+def _ends(change: ReportedChange, earlier: ReportedChange) -> bool:
+    """Return whether a change deleted an earlier one's tenant, or restored an older backup."""
+    if change.restores is not None:
+        return earlier.time > change.restores
+    return any(tenant in change.deleted_tenants for tenant in earlier.tenants)
 
 
 def _searched_text(change: ReportedChange) -> str:

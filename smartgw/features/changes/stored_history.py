@@ -56,6 +56,7 @@ class StoredHistory:
         self.is_complete = False
         self._store = store
         self._config = config
+        self._started = time.time()
         self._unsaved: deque[ReportedChange] = deque(maxlen=MAX_CHANGES)
         self._writes = 0
         self._fetched: set[str] = set()
@@ -131,7 +132,7 @@ class StoredHistory:
         with contextlib.suppress(*_UNAVAILABLE):  # the next request tries again
             await self._fetch(self._bucket(store))
             if not self.is_complete:
-                earlier = await earlier_changes(store)
+                earlier = await earlier_changes(store, self.log, self._started)
                 known = self.log.generations()
                 for change in earlier:
                     if change.generation not in known:

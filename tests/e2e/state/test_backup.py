@@ -262,6 +262,8 @@ def test_restoring_older_backup_needs_force(
     wait_until(lambda: site.data() == data, description=site.data)
     site.wait_writable()
     wait_until(lambda: site.call("/api/v3/changes?app=mistake&match=restored")["found"] == 1)
+    changes = site.call("/api/v3/changes?app=mistake")["changes"]
+    assert [change["status"] for change in changes] == ["applied", "superseded"]
 
 
 def test_a_restore_without_the_encryption_key_is_refused(

@@ -62,7 +62,9 @@ class ChangeSummary(models.Model):
     time: models.Time
     summary: str = Field(examples=["Suspended app shop"], description="What changed, in words.")
     status: ChangeStatus = Field(
-        examples=["applied"], description="Each step of a rollout has the status of that rollout."
+        examples=["applied"],
+        description="Each step of a rollout has the status of that rollout. `superseded` means "
+        "that an earlier backup has been restored since, which keeps only closed access.",
     )
     undone_by: int | None = Field(
         examples=[None], description="The generation of the rollback that has undone the change."

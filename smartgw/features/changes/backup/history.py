@@ -54,6 +54,7 @@ async def record_restore(
         subject=subject,
         summary=f"Restored {subject}",
         after=counts,
+        restores=sources.backup.created if sources.backup and state else None,
         apps=tuple(sorted(apps)[:MAX_OWNERS]),
     )
     if await client.info(BucketKind.USAGE) is None:

@@ -207,3 +207,42 @@ async def test_the_stored_history_is_bounded(monkeypatch):
         for number in range(20):
             await gateway.ok(f"PUT apps/app-{number}", {})
         await eventually(lambda: bucket.keys("*.change.*"), lambda keys: len(keys) < 10)
+
+
+async def test_a_new_tenant_does_not_see_the_changes_of_its_namesake(nats):
+    async def summaries(gateway, token=""):
+        return [row["summary"] for row in await rows(gateway, "", token)]
+
+    async with in_process_gateway({}, server=nats) as gateway:
+        await gateway.ok("PUT tenants/acme", {})
+        await gateway.ok("PUT apps/notes", {"tenant": "acme"})
+        await gateway.ok("DELETE apps/notes?force=true")
+        await gateway.ok("DELETE tenants/acme?force=true")
+        await gateway.ok("PUT tenants/acme?force=true", {})
+        assert await summaries(gateway, ACME) == ["Created tenant acme"]
+    async with in_process_gateway({}, server=nats) as gateway:
+        assert await summaries(gateway, ACME) == ["Created tenant acme"]
+        assert "Deleted app notes" in await summaries(gateway)
+
+
+async def test_a_change_is_listed_if_its_gateway_crashed_before_storing_it(nats):
+    async with in_process_gateway({}, server=nats) as gateway:
+        await gateway.ok("PUT apps/notes", {"tenant": "acme"})
+        gateway.core.changes.on_local_change.clear()
+        await gateway.ok("PATCH apps/notes", {"state": "retired"})
+        before = told(await rows(gateway, token=ACME))
+    async with in_process_gateway({}, server=nats) as gateway:
+        assert told(await rows(gateway, token=ACME)) == before
+        assert before[-1] == ("Retired app notes", "applied", "Resume app notes")
+
+
+async def test_a_kept_edit_hides_password_hashes_from_readers():
+    reader = issuer.token(tenants=["acme"], permissions=["read"])
+    policy = {"plugins": [{"sign_in": {"users": {"ann": HASHES[1]}}}]}
+    async with in_process_gateway({}) as gateway:
+        await set_people(gateway, ann=HASHES[0])
+        rollout = await roll_out(gateway, {"policies": {"acme/notes": policy}}, "abort")
+        shown = (await gateway.call(f"GET rollouts/{rollout['id']}?diff=true", token=reader)).body
+        assert "ann" in json.dumps(shown["edit"])
+        assert "scrypt" not in json.dumps(shown)
+        await gateway.ok("POST changes", {**rollout["edit"], "dry_run": True})

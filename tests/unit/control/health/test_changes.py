@@ -2,6 +2,7 @@
 
 import pytest
 
+from smartgw.base.permissions import Permissions
 from smartgw.control.health.changes import (
     CONTEXT,
     ChangeFeed,
@@ -11,6 +12,7 @@ from smartgw.control.health.changes import (
 from smartgw.control.health.heartbeat import CONTEXT as REPORT
 from smartgw.control.health.heartbeat import sign_message, subject_of
 from smartgw.features.changes.history import MAX_CHANGES, MAX_RETAINED_BYTES, ChangeLog
+from smartgw.state.config_state import ConfigState
 from tests.support.problems.report import EAST, SUBJECT
 
 
@@ -72,3 +74,35 @@ def test_a_busy_tenant_evicts_only_its_own_changes(count: int, size: int) -> Non
         log.append(entry, size)
     retained = [bool(log.for_request(f"r{number}")) for number in (0, 1, 2, count + 1)]
     assert retained == [True, True, False, True]
+
+
+def log_of(*changes):
+    """Return a log with a change for each set of fields, one per second."""
+    log = ChangeLog()
+    for number, fields in enumerate(changes):
+        log.append(change(number).model_copy(update={"time": float(number), **fields}), 1)
+    return log
+
+
+def test_many_quiet_tenants_leave_room_for_new_changes():
+    imported = ({"tenants": (f"t{number}",)} for number in range(MAX_CHANGES))
+    log = log_of(*imported, *[{"tenants": ("acme",)}] * 20)
+    assert log.find("", 1, tenant="acme")[1] == 20
+
+
+def test_a_deleted_tenants_changes_stay_hidden_when_the_log_is_full():
+    log = log_of({"tenants": ("acme",)}, {"deleted_tenants": ("acme",)}, *[{}] * MAX_CHANGES)
+    assert log.find("", 1, permissions=Permissions(frozenset({"acme"})))[1] == 0
+
+
+def test_a_restore_supersedes_the_changes_since_its_backup():
+    def statuses(*changes):
+        log = log_of(*changes)
+        found = log.find("", MAX_CHANGES, tenant="acme")[0][::-1]
+        return [log.outcomes().of(entry, ConfigState())[0] for entry in found]
+
+    first, rollback = ({"tenants": ("acme",), "generation": number} for number in (1, 2))
+    changes = (first, {**rollback, "undoes": 1}, {"restores": 0.5})
+    assert statuses(*changes) == ["applied", "superseded"]
+    assert statuses(*changes, {"restores": 1.5}) == ["undone", "applied"]
+    assert statuses(*changes, *[{}] * MAX_CHANGES) == ["applied"]

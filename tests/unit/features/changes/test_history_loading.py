@@ -25,7 +25,7 @@ async def test_a_failed_load_is_retried_without_delaying_later_requests(monkeypa
     released = asyncio.Event()
     attempts = AsyncMock(side_effect=[StateUnavailable("down"), None])
 
-    async def earlier_changes(store):
+    async def earlier_changes(store, log, started):
         await attempts()
         await released.wait()
         return [CHANGE]

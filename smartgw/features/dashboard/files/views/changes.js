@@ -23,6 +23,7 @@ const STATUSES = {
   in_progress: ["info", "In progress"],
   aborted: ["warning", "Aborted"],
   undone: ["neutral", "Undone"],
+  superseded: ["neutral", "Superseded by a restore"],
 };
 
 /** @type {import("../core/router.js").View} */
