@@ -58,6 +58,16 @@ def call(method: str, *path: str, body: Any = None, create: bool = False, **quer
     raise Refused(503, "the API is unavailable")
 
 
+def get_or_create(*path: str, body: Any) -> Any:
+    """Create a resource, or return the existing one, whose settings a plain PUT would reset."""
+    try:
+        return call("PUT", *path, body=body, create=True)
+    except Refused as refusal:
+        if refusal.status != 412:
+            raise
+        return call("GET", *path)
+
+
 def list_all(resource: str, field: str, **filters: str) -> list[Any]:
     items: list[Any] = []
     cursor = ""
@@ -79,8 +89,10 @@ def notify(customer: str, message: str) -> None:
 
 def sign_up(customer: str, app: str) -> None:
     """Safe to repeat. It fails if another customer has the app's name."""
-    call("PUT", "tenants", customer, body={"apps": 1})
-    created = call("PUT", "apps", app, body={"tenant": customer})
+    get_or_create("tenants", customer, body={"apps": 1})
+    created = get_or_create("apps", app, body={"tenant": customer})
+    if created["tenant"] != customer:
+        raise Refused(409, f"another customer has the name {app}")
     notify(customer, f"your site will be at https://{created['served'][0]}/")
 
 
@@ -99,14 +111,8 @@ def create_token(customer: str) -> None:
 
 
 def add_domain(customer: str, app: str, name: str) -> None:
-    path = ("apps", app, "domains", name)
-    try:
-        # In a shared app, the condition protects a domain that another customer has.
-        domain = call("PUT", *path, body={"labels": {"customer": customer}}, create=True)
-    except Refused as refusal:
-        if refusal.status != 412:
-            raise
-        domain = call("GET", *path)
+    # In a shared app, another customer may already have the domain.
+    domain = get_or_create("apps", app, "domains", name, body={"labels": {"customer": customer}})
     if domain["labels"].get("customer") != customer:
         raise Refused(409, f"another customer has {name}")
     for record in domain["records"]:

@@ -42,6 +42,7 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
         onboarding = [guide.next("sign-up"), guide.next("invite-host")]
         for command in onboarding:
             operator.run(command)
+        assert_sign_up_overwrites_nothing(operator, onboarding[0])
         for step in ("useradd", "mkdir", "ln -s", "systemctl enable"):
             operator.run(guide.next(step))
         host = guide.next("--install")
@@ -110,6 +111,16 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
     assert operator.get(DOMAIN) not in ("v2", "apps-2")
     assert "acme" not in operator.type("backend", "python3 backend.py show c1001")
     assert_no_alert(operator)
+
+
+def assert_sign_up_overwrites_nothing(operator: Operator, sign_up: Command) -> None:
+    operator.type("gw-1", "smartgw apps set acme --budget day=987654")
+    operator.type("gw-1", "smartgw tenants set c1001 --apps 876")
+    operator.run(sign_up)
+    rival = sign_up.line.replace("c1001", "c2001")
+    assert "another customer has the name acme" in operator.type("backend", f"{rival} 2>&1 || true")
+    assert "987654" in operator.type("gw-1", "smartgw apps show acme --json")
+    assert re.search(r'"apps": ?876', operator.type("gw-1", "smartgw tenants show c1001 --json"))
 
 
 def assert_no_alert(operator: Operator) -> None:
