@@ -7,6 +7,7 @@ from typing import Final
 from smartgw.features.domains import proofs
 from smartgw.features.domains.names import is_wildcard, proof_domain
 from smartgw.features.domains.proofs import DomainProof, ProofFailure, ProofFinding
+from smartgw_dns.dns_answer import NO_PUBLIC_ADDRESS
 
 # Platforms show this advice to their customers, who have neither the CLI nor the settings.
 ASK_SUPPORT: Final = "contact support if this lasts"
@@ -192,6 +193,11 @@ def hint(
                 why = "the gateway cannot reach the domain's name servers on outbound port 53"
                 return f"{why}, although they answer its resolver", PLATFORM_FAULT
             return "the gateway's own DNS resolver does not answer", PLATFORM_FAULT
+        case ProofFailure.NO_ANSWER if seen == NO_PUBLIC_ADDRESS:
+            return (
+                "the domain's name servers have no public address",
+                "check the names of the domain's name servers, and their A and AAAA records",
+            )
         case ProofFailure.NO_ANSWER:
             return (
                 f"the domain's name servers do not answer ({seen or 'timeout'})",

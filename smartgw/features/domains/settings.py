@@ -28,8 +28,8 @@ class DomainsConfig(FeatureSection):
         description=(
             "Private networks in which a domain's name servers and web servers are allowed. "
             "Empty by default, because a tenant's DNS records could point to any of your "
-            "machines. If `smartgw init` runs on a private address and does not use Let's "
-            "Encrypt, it allows the private networks around that address."
+            "machines. If `smartgw init` runs on a private address with an `--acme-directory` "
+            "other than `letsencrypt`, it allows the private networks around that address."
         ),
     )
     quorum: Annotated[int, Field(ge=1, le=64)] | None = Field(

@@ -15,6 +15,7 @@ import pytest
 from smartgw.features.domains import hints, proofs
 from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw_dns.authority import LOCAL_SERVER_NAME, NameServerClient
+from smartgw_dns.dns_answer import NO_PUBLIC_ADDRESS
 from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.zones import zone
@@ -241,3 +242,12 @@ def respond_servfail(query: dns.message.Message) -> dns.message.Message:
     response = dns.message.make_response(query, recursion_available=True)
     response.set_rcode(dns.rcode.SERVFAIL)
     return response
+
+
+def test_name_servers_that_were_never_asked_are_not_called_silent() -> None:
+    finding = proofs.ProofFinding(
+        proofs.ProofVerdict.UNCLEAR, proofs.ProofFailure.NO_ANSWER, NO_PUBLIC_ADDRESS
+    )
+    records = hints.expected_records("example.com", "shop", TOKEN, BASE, "example.com")
+    problem, _ = hints.hint(finding, proofs.DomainProof.TXT, records)
+    assert problem == "the domain's name servers have no public address"
