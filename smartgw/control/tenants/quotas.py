@@ -90,7 +90,7 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
     Quota.MEMORY_BYTES: QuotaSpec(
         64 << 20,
         "bytes of memory that the tenant's records take in each gateway",
-        "Delete apps, or use fewer routes, shorter paths or smaller policies",
+        "Use fewer or simpler regular expressions, or fewer apps, routes and plugins",
         protects_traffic=True,
     ),
     Quota.APP_SECRET_BYTES: QuotaSpec(
