@@ -14,7 +14,7 @@ from smartgw.proxy.plugins.registry import PLUGINS
 
 _Fields = dict[str, Any]
 
-_TABLE: Final = 2_600
+_TABLE: Final = 3_000
 _TEXT_COPIES: Final = 6
 _ROUTE: Final = 300
 _MATCH: Final = 450

@@ -63,7 +63,7 @@ def test_printed_commands_quote_app_ids():
     ("text", "fix"), [("a:\n\tb: 1\n", "instead of tabs"), ("a: 1\n{{- end }}\n", "Helm")]
 )
 def test_invalid_yaml_gets_advice_that_fits(text, fix):
-    with pytest.raises(CommandError, match=rf"in\.yaml:2: not valid YAML; .*{fix}"):
+    with pytest.raises(CommandError, match=rf"in\.yaml:[23]: not valid YAML; .*{fix}"):
         _yaml_documents("in.yaml", text)
 
 

@@ -196,6 +196,10 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 20)
     # Otherwise, all added apps would change their status in the middle of a later walk.
     monkeypatch.setattr("smartgw.features.status.apps.enrolled.CONNECT_SECONDS", 0.0)
+    # The first checks of the added domains would outlast several walks, and overlap each slow call.
+    monkeypatch.setattr(
+        "smartgw.features.domains.service.DomainWatcher._start_due", lambda *_: None
+    )
     counter = LineCounter()
     listen = {name: [f"127.0.0.1:{free_port()}"] for name in ("http", "https")}
     with counter.installed():
