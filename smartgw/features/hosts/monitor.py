@@ -222,11 +222,14 @@ class HostMonitor:
         reasons = sorted({entry.reason.removeprefix(_VERIFICATION) for entry in records})
         fixes = {_FIXES.get(entry.reason, _HOST_FIX) for entry in records}
         addresses = sorted(entry.address.partition("://")[2] for entry in records if entry.address)
-        # Hosts that have never been verified are excluded from the total.
-        unverified_count = sum(entry.verified_at is None for entry in self._unhealthy.values())
+        # Hosts that were revoked or have never been verified are excluded from the total.
+        excluded = sum(
+            entry.verified_at is None or entry.host_id in self._revoked
+            for entry in self._unhealthy.values()
+        )
         facts = {
             "lost": len(records),
-            "all": len(self._hosts) - unverified_count,
+            "all": len(self._hosts) - excluded,
             "cluster": self._cluster,
             "hosts": _names(records),
             "at": f" ({summarize_names(addresses)})" if addresses else "",

@@ -40,6 +40,10 @@ def test_a_host_with_two_processes() -> None:
             ["warning 1 of 2 hosts in east are unavailable: h1 (bad_status)."],
         ),
         (
+            ["verified", "not_enrolled", "lease_expired"],
+            ["warning 1 of 2 hosts in east are unavailable: h2 (lease_expired)."],
+        ),
+        (
             ["verified", "key_changed"],
             ["warning Announcements from h1 are not trusted: key_changed."],
         ),
