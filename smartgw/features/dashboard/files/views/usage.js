@@ -159,7 +159,7 @@ function costHint(total) {
 function totals(total) {
   const cached = total.cached ? `${percent(total.cached / total.input)} cached` : "None cached";
   const traffic = [
-    stat({ label: "Calls", value: count(total.calls), hint: `${count(total.refusals)} rejected` }),
+    stat({ label: "Calls", value: count(total.calls), hint: `${count(total.refusals)} refused` }),
     stat({ label: "Data sent", value: bytes(total.bytes_sent), hint: "To clients" }),
     stat({ label: "Data received", value: bytes(total.bytes_received), hint: "From clients" }),
   ];
@@ -234,7 +234,7 @@ function breakdownTable({ by, breakdown }, route) {
   const columns = [
     { title: label, sort: field, cell: (/** @type {any} */ row) => nameCell(by, row) },
     amountColumn("Calls", "calls"),
-    amountColumn("Rejected", "refusals"),
+    amountColumn("Refused", "refusals"),
     amountColumn("Sent", "bytes_sent", bytes),
     amountColumn("Received", "bytes_received", bytes),
   ];
