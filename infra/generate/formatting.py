@@ -4,7 +4,6 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 
-_CONTRACT_CITATION = re.compile(r" \((?:contract \d[^)]*|\d+\.\d+(?:, \d+\.\d+)*)\)")
 _PAGE = re.compile(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)")
 
 
@@ -34,11 +33,8 @@ def literal(value: object) -> str:
 
 
 def prose(text: str) -> str:
-    """Convert a description from the code to one line of Markdown.
-
-    Page names become links, and citations of the contract, which are for developers, are dropped.
-    """
-    parts = _CONTRACT_CITATION.sub("", " ".join(text.split())).split("`")
+    """Convert a description from the code to one line of Markdown, where page names are links."""
+    parts = " ".join(text.split()).split("`")
     parts[::2] = [
         _PAGE.sub(r"[\1](../\1)", part.replace("*", r"\*").replace("<", "&lt;"))
         for part in parts[::2]

@@ -1,4 +1,4 @@
-"""Formats the results as Markdown tables and as the JSON that the contract specifies.
+"""Formats the results as Markdown tables and as JSON.
 
 Ratios are relative to the best variant of each other proxy in the same case.
 """
@@ -260,7 +260,7 @@ def replace_section(page: str, text: str, markers: tuple[str, str]) -> str:
 
 
 def results(machine: Mapping[str, str], rows: Sequence[Row]) -> dict[str, object]:
-    """Return the JSON object that the contract specifies, with some additional fields."""
+    """Return the results as a JSON object."""
 
     def rounded(row: Row) -> dict[str, object]:
         values: Mapping[str, object] = asdict(row)

@@ -1,4 +1,4 @@
-"""Injects random faults into a new installation, and checks the history against the contract."""
+"""Injects random faults into a new installation, and checks the history against the guarantees."""
 
 import argparse
 import os

@@ -1,4 +1,4 @@
-"""Checks a history against the guarantees in section 20 of the contract.
+"""Checks a history against the guarantees in docs/guarantees.md.
 
 Each check yields one value for every fact that it examines: None if the fact is in order, and
 otherwise a description of the violation. Counting the facts shows when a check had nothing to do.

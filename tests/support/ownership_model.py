@@ -199,7 +199,7 @@ class Model:
             if record.pin:
                 yield "pause to unpin", step._replace(moving_to=hashed, unpinning=True)
         for lost, successor in permutations(record.directory, 2):
-            if lost != self.cluster:  # contract 20.6 excuses a removed machine until it stops
+            if lost != self.cluster:  # the guarantee excuses a removed machine until it stops
                 yield f"{successor} takes over from {lost}", _taken_over(record, lost, successor)
 
     def _gateway_events(self, state: State) -> Iterator[tuple[str, State]]:

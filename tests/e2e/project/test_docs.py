@@ -630,6 +630,13 @@ def test_documented_settings_exist() -> None:
                 assert key in sections[table], f"{path.name}: {table}.{key}"
 
 
+def test_each_guarantee_names_a_test() -> None:
+    sources = "".join(path.read_text() for path in tracked_files(REPO / "tests", ".py"))
+    names = re.findall(r"`(test_\w+)`", read("guarantees.md"))
+    assert names
+    assert [name for name in names if f"def {name}(" not in sources] == []
+
+
 def test_documented_files_exist() -> None:
     """Layout: every backticked path exists in the repository or one of its packages."""
     packages = ("smartgw", "hosts/smartgw_hosts", "dns/smartgw_dns", "certs/smartgw_certs")

@@ -1,4 +1,4 @@
-"""Tests every timeout in the contract, using a dedicated gateway with one-second timeouts."""
+"""Tests every documented timeout, using a dedicated gateway with one-second timeouts."""
 
 from __future__ import annotations
 

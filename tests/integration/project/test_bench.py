@@ -183,8 +183,8 @@ def test_the_overview_has_a_line_for_each_case() -> None:
     assert lines[4] == "| get-1k-c32 |  |  | 25.0 |  |  |  |  |  |"
 
 
-def test_the_json_has_the_fields_in_the_contract() -> None:
-    """The JSON output describes the machine and has the row fields in the contract."""
+def test_the_json_has_its_fields() -> None:
+    """The JSON output describes the machine and has each row's fields."""
     results = report.results({"cores": "2"}, ROWS)
     rows = results["rows"]
     assert results["machine"] == {"cores": "2"}

@@ -324,14 +324,14 @@ def test_referenced_exceptions_exist() -> None:
 
 
 def test_only_tests_that_run_alone_assert_a_time_limit() -> None:
-    """Upper bounds depend on the machine's load, so only the contract's limits are tested."""
+    """Upper bounds depend on the machine's load, so only guaranteed limits are tested."""
     violations: dict[str, list[int]] = {}
     for path in SOURCES:
         if path.name.startswith("test_"):
             source = path.read_text()
             if "pytest.mark.alone" not in source and (lines := time_limit_lines(source)):
                 violations[str(path.relative_to(REPO))] = lines
-    assert violations == {}, "count instead, or use the marker `alone` for a limit in the contract"
+    assert violations == {}, "count instead, or use the marker `alone` for a guaranteed limit"
 
 
 def test_possessive_groups_are_atomic() -> None:

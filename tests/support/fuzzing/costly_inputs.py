@@ -69,7 +69,7 @@ RESPONSE_HEADERS = (
 """The equivalent list for a host's response headers."""
 
 MAX_HEADER_BYTES, TARGET_BYTES, HEAD_BYTES, MAX_HEADERS = 16_384, 8_192, 32_768, 100
-"""The limits from the contract."""
+"""The documented limits."""
 
 
 @dataclass(frozen=True, slots=True)

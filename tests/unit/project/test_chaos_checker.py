@@ -1,4 +1,4 @@
-"""The chaos checker accepts what the contract allows, and rejects everything else."""
+"""The chaos checker accepts what the guarantees allow, and rejects everything else."""
 
 from collections.abc import Iterable
 from dataclasses import replace

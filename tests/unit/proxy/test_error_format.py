@@ -70,7 +70,7 @@ def test_every_reason_has_a_response(reason: Reason) -> None:
         (Reason.CONNECT_TIMEOUT, 504),
     ],
 )
-def test_statuses_match_the_contract(reason: Reason, status: int) -> None:
+def test_statuses_are_stable(reason: Reason, status: int) -> None:
     """Each gateway error has its status, such as 404 for an unknown hostname."""
     assert ERROR_SPECS[reason].status == status
 

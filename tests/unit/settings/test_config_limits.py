@@ -70,7 +70,7 @@ def test_wrong_rates_are_refused(values: dict[str, Any]) -> None:
         RateLimitsConfig.model_validate(values)
 
 
-def test_defaults_match_the_contract() -> None:
+def test_defaults_are_stable() -> None:
     """600 per 60 s for apps and gateway hostnames, 100 for unknown names."""
     rates = RateLimitsConfig()
     assert (rates.requests, rates.api_requests, rates.unknown_hostname_requests, rates.window) == (

@@ -29,7 +29,7 @@ def serve_then_close(connection: Connection) -> None:
 
 
 def strict_responder(host: Host) -> ChallengeResponder:
-    """Sign challenges only for the host's current address, as the contract specifies."""
+    """Sign challenges only for the host's current address, as the protocol specifies."""
     return Host.default_responder(host)
 
 

@@ -13,7 +13,7 @@ from tests.support.gateway import Cluster, wait_until
 from tests.support.rate_limits import rate_limit_values, send_gets, statuses
 from tests.support.servers import Nats
 
-# The two seconds of the contract, plus a margin for a busy machine.
+# The guaranteed two seconds, plus a margin for a busy machine.
 APPLY_TIMEOUT = 6.0
 
 

@@ -1,4 +1,4 @@
-"""Tests each row of the contract's failover table, using three real gateways and real hosts
+"""Tests each row of the failover table, using three real gateways and real hosts
 connected through fault-injecting wires.
 """
 

@@ -165,7 +165,7 @@ class FaultScenario:
     # ---- invariants ----
 
     def violations(self) -> list[str]:
-        """Return one line for each contract violation."""
+        """Return one line for each broken guarantee."""
         found = []
         for outcome in self.outcomes:
             request_arrivals = self.arrivals.get(outcome.number, [])

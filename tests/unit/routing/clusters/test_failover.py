@@ -1,4 +1,4 @@
-"""Tests the contract's failover table: which cluster is tried next, and when to stop."""
+"""Tests the failover table: which cluster is tried next, and when to stop."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -12,7 +12,7 @@ from smartgw.state.kinds import encode
 
 
 def reference_version(values: dict[str, bytes]) -> str:
-    """Compute the version exactly as the contract describes."""
+    """Compute the version independently of the product."""
     lines: dict[str, str] = {}
     for key in sorted(values):
         name = key.split(".")[0]
