@@ -184,5 +184,6 @@ def test_commands_explain_an_app_of_another_tenant(
 
     platform.call_ok("PUT", "apps/owned", {"tenant": "owner"})
     assert "taken by another tenant" in smartgw("apps create owned", token(tenants=["late"]))
-    assert "has no app" in smartgw("api-keys create --app owned", token())
+    assert "is for owned in tenant owner." in smartgw("api-keys create --app owned", token())
+    assert "has no app" in smartgw("api-keys create --app owned --tenant default", token())
     assert "has no app" not in smartgw("api-keys create --app owned --tenant owner", token())

@@ -1,13 +1,13 @@
 """`smartgw api-keys`: creates, lists, updates, rotates and revokes API keys."""
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.api_keys import KEYS
-from smartgw.client.client import action, connect, response_body
+from smartgw.client.client import ApiClient, action, connect, response_body, segment
 from smartgw.client.durations import duration_option, parse_expiry
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
 from smartgw.client.names import check_tenants
@@ -35,8 +35,18 @@ def _create(args: argparse.Namespace) -> int:
     labels = {"labels": {"name": args.name}} if args.name else {}
     api = connect(args)
     check_tenants(api, vars(args).get("tenant"))
-    key = api.post(KEYS.path, labels | changed_fields(_OPTIONS, args, {}))
+    fields = labels | changed_fields(_OPTIONS, args, {})
+    if "tenant" not in fields and (tenant := _tenant_of(api, args.apps)):
+        fields["tenant"] = tenant
+    key = api.post(KEYS.path, fields)
     return print_secret(args, key, key["key"], _notes(key))
+
+
+def _tenant_of(api: ApiClient, apps: Sequence[str]) -> str | None:
+    """Return the tenant that owns all of these apps, since a key opens only its tenant's apps."""
+    answers = (api.request("GET", f"/api/v3/apps/{segment(app)}") for app in apps)
+    tenants = {answer.body["tenant"] if answer.status == 200 else None for answer in answers}
+    return tenants.pop() if len(tenants) == 1 else None
 
 
 def _set(args: argparse.Namespace) -> int:
@@ -102,7 +112,9 @@ _OPTIONS: Final = (
         'when the key expires, such as 30d or 2027-01-31T12:00:00Z, or "never"',
         or_unset(lambda text: parse_expiry(text).timestamp, "never"),
     ),
-    Option("tenant", "ID", "owner of the key (default: your token's only tenant, or `default`)"),
+    Option(
+        "tenant", "ID", "owner of the key (default: its apps' tenant, your token's, or `default`)"
+    ),
 )
 
 COMMAND = Command(
