@@ -15,7 +15,7 @@ from typing import Final
 
 from smartgw.base.client_ip import pack_ipv4
 from smartgw.routing.consumer import Consumer, ConsumerKind
-from smartgw.routing.rules.document import Glob, HostSubset
+from smartgw.routing.rules.document import MAX_EXCLUDED_UPSTREAMS, Glob, HostSubset
 from smartgw.telemetry.labels import TokenFault, TokenKind
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import MAX_APP_ID_BYTES, check_app_id, check_id
@@ -49,8 +49,7 @@ _pack_lengths: Final = Struct(">IIII").pack
 _to_base64: Final = binascii.b2a_base64
 _from_base64: Final = binascii.a2b_base64
 _are_equal: Final = hmac.compare_digest
-_MAX_EXCLUSIONS = 16
-_MAX_PATTERNS = 2 * (1 + _MAX_EXCLUSIONS)
+_MAX_PATTERNS = 2 * (1 + MAX_EXCLUDED_UPSTREAMS)
 _CONSUMER_KINDS = (None, ConsumerKind.KEY, ConsumerKind.TOKEN, ConsumerKind.SESSION)
 _ANONYMOUS: Final = b"\0"
 _INTERNAL_FLAG = 128

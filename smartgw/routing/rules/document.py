@@ -11,7 +11,7 @@ from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.regex import Regex
 
-MAX_EXCLUDED_UPSTREAMS: Final = 4
+MAX_EXCLUDED_UPSTREAMS: Final = 16
 """The number of upstreams that `hosts` excludes, unless more have weight 0. Exclusions are limited
 because they must fit in a forward token.
 """

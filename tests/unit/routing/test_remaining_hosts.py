@@ -11,11 +11,11 @@ from smartgw.routing.rules.weights import remaining_hosts
 VERSIONS = {f"v{number}": HostSubset(version=(b"%d." % number, b"")) for number in range(2, 12)}
 
 
-def test_every_version_with_weight_zero_is_excluded():
+def test_every_version_of_a_large_split_is_excluded():
     to = [("hosts", 1), *((name, int(index < 4)) for index, name in enumerate(VERSIONS))]
     remaining = remaining_hosts(to, VERSIONS)
     assert remaining.selects(b"1.0", b"")
-    assert not any(remaining.selects(b"%d.0" % number, b"") for number in range(6, 12))
+    assert not any(remaining.selects(b"%d.0" % number, b"") for number in range(2, 12))
 
 
 def test_a_sibling_with_only_an_excluded_version_is_not_tried():
