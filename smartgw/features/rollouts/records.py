@@ -191,7 +191,7 @@ KINDS: Final = (
         listed=lambda _: True,
         versioned=False,
         remote_keys=lambda state, tenants: keys_for(state, tenants),
-        implied=lambda state, change: _edits_of_deleted_tenants(state, change),
+        implied=lambda state, change: _rollouts_of_deleted_tenants(state, change),
     ),
 )
 
@@ -297,14 +297,16 @@ def keys_for(desired: ConfigState, tenants: Collection[str]) -> Iterator[str]:
             yield from map(key_of, stored_pieces(desired, rollout.id))
 
 
-def _edits_of_deleted_tenants(desired: ConfigState, change: StateChange) -> StateChange:
-    """Delete a tenant's kept edits with it, so that the next tenant of that name lacks them."""
+def _rollouts_of_deleted_tenants(desired: ConfigState, change: StateChange) -> StateChange:
+    """Delete a tenant's ended rollouts with it, so that a namesake cannot read them."""
     deleted = {key for key, record in change.items() if record is None and kind_of(key) == TENANTS}
     return {
         key: None
         for rollout in (rollouts_in(desired) if deleted else ())
         if not deleted.isdisjoint(map(tenant_key, rollout.tenants or ()))
-        and (key := piece_key(rollout.id, EDIT_PIECE)) in desired.records
+        and piece_key(rollout.id, FIRST_PINNED_PIECE) not in desired.records
+        for number in (HEAD_PIECE, EDIT_PIECE)
+        if (key := piece_key(rollout.id, number)) in desired.records and key not in change
     }
 
 

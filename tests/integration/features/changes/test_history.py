@@ -157,7 +157,7 @@ async def test_rollouts_are_listed_with_their_outcome(nats, monkeypatch, version
         assert (await gateway.ok(f"GET rollouts/{first}?diff=true"))["edit"] == aborted["edit"]
 
 
-async def test_a_failed_rollout_has_a_row_and_its_edit_ends_with_the_tenant():
+async def test_a_failed_rollout_has_a_row_and_ends_with_the_tenant():
     async with in_process_gateway({}) as gateway:
         await gateway.ok("PUT tenants/acme", {})
         await gateway.ok("PUT apps/notes", {"tenant": "acme"})
@@ -169,7 +169,9 @@ async def test_a_failed_rollout_has_a_row_and_its_edit_ends_with_the_tenant():
         assert row["status"] == "aborted"
         await gateway.ok("DELETE apps/notes?force=true")
         await gateway.ok("DELETE tenants/acme?force=true")
-        assert (await gateway.ok(f"GET rollouts/{failed['id']}?diff=true"))["diff"] == []
+        await gateway.ok("PUT tenants/acme?force=true", {})
+        assert (await gateway.call("GET rollouts", token=ACME)).body["rollouts"] == []
+        assert (await gateway.call(f"GET rollouts/{failed['id']}?diff=true")).status == 404
 
 
 async def test_a_rollback_that_would_be_refused_is_not_offered():
