@@ -15,6 +15,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.operations import ApiRequest, with_arguments
 from smartgw.control.api.responses import REQUEST_ID, ApiError
+from smartgw.control.extensions import Extensions
 from smartgw.features.apps.queries import changed_apps, get_app, routing_update
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
@@ -91,6 +92,7 @@ class TenantWrites:
             settings=self._proxy.settings,
             audit=Audit("off", "gw", "c1"),
             heartbeat=SimpleNamespace(report_now=lambda: None),
+            extensions=Extensions(),
         )
         tracker = _SingleGatewayReports(GATEWAY, 0.0, lambda _: True)
         rollouts: Any = SimpleNamespace(tracker=tracker, lease=None)

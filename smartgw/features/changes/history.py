@@ -259,7 +259,9 @@ def _ends(change: ReportedChange, earlier: ReportedChange) -> bool:
     """Return whether a change deleted an earlier one's tenant, or restored an older backup."""
     if change.restores is not None:
         return earlier.time > change.restores
-    return any(tenant in change.deleted_tenants for tenant in earlier.tenants)
+    return bool(change.deleted_tenants) and not {*change.deleted_tenants}.isdisjoint(
+        earlier.tenants
+    )
 
 
 def _searched_text(change: ReportedChange) -> str:

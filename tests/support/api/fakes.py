@@ -236,7 +236,9 @@ class FakeGateway:
         self.local = SimpleNamespace(
             proxy=SimpleNamespace(limits=self), listeners=SimpleNamespace(certificates=None)
         )
-        self.readiness = SimpleNamespace(check=lambda: self.current_readiness)
+        self.readiness = SimpleNamespace(
+            check=lambda: self.current_readiness, discovery_complete=True
+        )
         self.shared = SimpleNamespace(wait_until_saved=AsyncMock())
         self.listeners = SimpleNamespace(dns=(), pool_ports=[])
         self.nats = SimpleNamespace(buckets=[])

@@ -54,6 +54,7 @@ _ID = re.compile(r"[\w:-]+")
 
 
 def run(args: argparse.Namespace) -> int:
+    args.host.encode()  # `main` reports an argument that is not UTF-8.
     is_request = request_id_in(args.host) is not None
     args.host = request_id_in(args.host) or args.host
     is_id = is_request or bool(_ID.fullmatch(args.host.strip()))

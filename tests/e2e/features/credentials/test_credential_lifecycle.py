@@ -46,6 +46,7 @@ FILTERED_OPERATIONS = {
 APP_OPERATIONS = {
     "list_apps",
     "list_hosts",
+    "list_names",
     "list_outages",
     "read_traffic_history",
     "discover_owner",

@@ -26,8 +26,6 @@ from tests.support.state_stores import until
 FEW, ADDED = 5, 300
 ATTEMPTS = 6
 """Periodic work may coincide with a call, but only a scan by the call itself does so every time."""
-BOUNDED = ":ReportedProblem.of"
-"""Reports name only the first apps that have no hosts, but more than `FEW` of them."""
 OLD = Customer(1)
 GUARD = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
 DOMAIN = "apps/NEW/domains/NEW.example.org"
@@ -200,6 +198,8 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
     monkeypatch.setattr(
         "smartgw.features.domains.service.DomainWatcher._start_due", lambda *_: None
     )
+    # The added apps have no hosts. Their problems would fill the capped list at some point in time.
+    monkeypatch.setattr("smartgw.control.health.history.ProblemHistory.update", lambda *_: ([], []))
     counter = LineCounter()
     listen = {name: [f"127.0.0.1:{free_port()}"] for name in ("http", "https")}
     with counter.installed():
@@ -222,7 +222,7 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
                     (step, function)
                     for step, counts in many.items()
                     for function, lines in (counts - few[step]).items()
-                    if lines >= ADDED and not function.endswith(BOUNDED)
+                    if lines >= ADDED
                 }
                 scans = found if scans is None else scans & found
                 if not scans:
