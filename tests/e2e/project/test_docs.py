@@ -631,7 +631,7 @@ def test_documented_settings_exist() -> None:
 
 
 def test_each_guarantee_names_a_test() -> None:
-    sources = "".join(path.read_text() for path in tracked_files(REPO / "tests", ".py"))
+    sources = "".join(path.read_text() for path in (REPO / "tests").rglob("test_*.py"))
     names = re.findall(r"`(test_\w+)`", read("guarantees.md"))
     assert names
     assert [name for name in names if f"def {name}(" not in sources] == []
