@@ -556,9 +556,12 @@ class Authenticator:
             if access is None:
                 self._strip_api_keys(exchange)
             reason = self.authenticate(exchange, config)
-            may_use_key = access is None and key_id and self.stale is None
-            if may_use_key and self._predict_key(exchange, _ANY_CREDENTIAL, key_id) is not None:
-                exchange.consumer = None
+            if access is None and sends_key and presented.valid and self.stale is None:
+                used = key_id or parse_key_id((credential or b"").decode("latin-1")) or ""
+                if self._predict_key(exchange, _ANY_CREDENTIAL, used) is not None:
+                    exchange.consumer = None
+                elif not key_id:
+                    return FilterAction.WAIT  # With the right secret, the key's limits apply.
             return CallerRefusal(reason, exchange.detail) if isinstance(reason, Reason) else None
         exchange.request = headers.with_lines(exchange.request, presented.lines)
         if credential is None:

@@ -158,7 +158,7 @@ def test_header_values_are_forwarded_unchanged(
     host = make_any_host(respond_raw(raw))
     answer = gateway.request(host.hostname, "/", "GET", "X-B: \xe4\xff")
     # Tunnels use HTTP/2, which has no reason phrases.
-    reason = b"" if isinstance(host, TunneledHost) else b"Sonder \xe4"
+    reason = b"Unknown" if isinstance(host, TunneledHost) else b"Sonder \xe4"
     assert (answer.status, answer.reason) == (299, reason)
     assert answer.header_values("x-a") == [b"\xe4\xff"]
     assert host.upstream.requests[0].header_values("x-b") == [b"\xe4\xff"]

@@ -1,6 +1,5 @@
 """After `smartgw login`, `smartgw host PORT` publishes an app without an invitation."""
 
-import io
 import json
 import os
 import shutil
@@ -21,6 +20,7 @@ from tests.e2e.cli.host.test_host_service import calls, command_of
 from tests.support.api.issuer import token
 from tests.support.cli.host import host
 from tests.support.gateway import wait_until
+from tests.support.stdin import piped
 from tests.support.tenant_gateways import Platform, run_platform
 from tests.support.upstreams import Upstream, serve
 
@@ -48,7 +48,7 @@ def _home(calls: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def log_in(platform: Platform, name: str = "work", **claims: Any) -> str:
     bearer = token(**claims)
-    with patch("sys.stdin", io.StringIO(bearer)):
+    with patch("sys.stdin", piped(bearer)):
         assert main(["login", platform.url, "--name", name]) == 0
     return bearer
 
@@ -106,7 +106,7 @@ def test_a_policy_is_in_place_before_the_host_connects(
     known = set(apps_of(platform, bearer))
     if was_public:
         main(["host", port, "--check"])
-    with patch("sys.stdin", io.StringIO("secret\n")):
+    with patch("sys.stdin", piped("secret\n")):
         main(["host", port, "--policy", "user:anna", "--check"])
     (app,) = set(apps_of(platform, bearer)) - known
     assert platform.call_ok("GET", f"apps/{app}")["access"]["level"] == "private"

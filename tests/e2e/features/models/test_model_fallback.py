@@ -547,9 +547,10 @@ def test_usage_counts_each_call_once(models: Models) -> None:
     def usage_by_app() -> dict[str, tuple[int, int]]:
         rows = json.loads(models.gateway.internal("/api/v3/usage?model=m&group_by=app")[1])["usage"]
         usage = {row["app_id"]: (row["calls"], row["input"]) for row in rows}
-        return {app: usage[app] for app in expected if app in usage}
+        return {app: usage[app] for app in expected if usage.get(app, (0,))[0]}
 
-    # The peer answered the last call, so its earlier attempts are in the report by then.
+    # The peer answered the last call, so its earlier attempts are in the report by then. Until
+    # then, an app can have a row with only the bytes that the first gateway has counted.
     wait_until(
         lambda: usage_by_app().keys() == expected.keys(), description="the usage of both clusters"
     )
