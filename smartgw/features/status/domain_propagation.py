@@ -73,7 +73,8 @@ class DomainPropagation:
 
     def is_complete(self, domain: str, app_id: str) -> bool:
         """Return whether the other gateways have this gateway's claim and certificate."""
-        if not self._progress:
+        # A peer's first report counts at once, because a domain that is called ready stays ready.
+        if not self._progress and not self.update():
             return True
         tenant = self._context.apps.tenant_of(app_id)
         return has_reached_all(self._progress, self._needed(domain, app_id), tenant)
@@ -85,11 +86,12 @@ class DomainPropagation:
 
     def _needed(self, domain: str, app_id: str) -> Revisions:
         keys = [domain_key(domain, app_id)]
-        in_bucket = 0
+        in_bucket: float = 0
         if (certificate := self._served.find(domain)) is not None and certificate.record:
             if is_supplied(certificate):
                 keys.append(certificate.record)
             elif (service := self._certificates.service) is not None:
-                in_bucket = service.inventory.bucket.revision(certificate.record)
+                # No peer can be known to have a record whose revision is not known yet.
+                in_bucket = service.inventory.bucket.revision(certificate.record) or math.inf
         stored = filter(None, map(self._context.state.stored, keys))
         return Revisions(max((entry.revision for entry in stored), default=0), in_bucket)
