@@ -12,6 +12,7 @@ from typing import Any
 
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.servers import stop_listening
+from tests.support.servers import free_port
 
 
 def cluster_key(number: int) -> PublicKey:
@@ -64,13 +65,12 @@ class ScriptedValidator:
         self.pause = 0.0
         self.requests: list[bytes] = []
         self.url = ""
-        self.port = 0
+        self.port = free_port()
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
         """Start listening, reusing the previous port after a restart."""
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
         self.url = f"http://127.0.0.1:{self.port}"
 
     async def stop(self) -> None:

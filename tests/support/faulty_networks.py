@@ -17,6 +17,7 @@ from typing import Any
 from tests.support.federation import Federation
 from tests.support.gateway import Config, Host, wait_until
 from tests.support.raw_http import InvalidResponse, RawResponse
+from tests.support.servers import free_port
 from tests.support.upstreams import Connection, Script, per_request
 
 RESPONSE_TIMEOUT = 4.0
@@ -45,7 +46,7 @@ class FaultyRelay:
         self._ends: dict[tuple[socket.socket, socket.socket], int] = {}
         self._fillers: list[socket.socket] = []
         self._listener: socket.socket | None = None
-        self.port = 0
+        self.port = free_port()
         self.accepted = 0
         self.mode = "pass"
         self._listen()
@@ -80,7 +81,6 @@ class FaultyRelay:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(("127.0.0.1", self.port))
         listener.listen(backlog)
-        self.port = listener.getsockname()[1]
         self._listener = listener
         threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
 

@@ -22,7 +22,7 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateD
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.parts import ID_BYTES, part_name, split_content
 from smartgw.transport.listeners import HTTP, ListeningSocket
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 SETTINGS: dict[str, Any] = {
     "cluster": "c1",
@@ -126,7 +126,7 @@ async def local_plane(
     """Run a data plane that has loaded an empty state."""
     # This would tune the garbage collector of the test process.
     monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", free_port())) as listener:
         plane = data_plane(Settings.model_validate(SETTINGS | settings), listener)
         plane.local.start()
         try:

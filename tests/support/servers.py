@@ -62,7 +62,11 @@ _PORT_LOCK_FD = os.open(
 
 
 def free_port() -> int:
-    """Return a free loopback TCP port that no other test will be given."""
+    """Return a free loopback TCP port that no other test will be given.
+
+    Use it instead of port 0 for a port that is bound again, on any address, or that must refuse
+    connections later. The kernel may give an ephemeral port to any other socket in the meantime.
+    """
     for port in _PORTS:
         with contextlib.suppress(OSError):
             fcntl.lockf(_PORT_LOCK_FD, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from smartgw_hosts.servers import stop_listening
+from tests.support.servers import free_port
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 
@@ -15,7 +16,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 @asynccontextmanager
 async def listening(serve: Serve) -> AsyncIterator[int]:
     """Run a server on loopback during the block, and yield its port."""
-    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    server = await asyncio.start_server(serve, "127.0.0.1", free_port())
     try:
         yield server.sockets[0].getsockname()[1]
     finally:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from smartgw_hosts.protocol import challenge
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 HeaderList = list[tuple[bytes, bytes]]
 Script = Callable[["Connection"], object]
@@ -248,7 +248,7 @@ class Upstream:
         self._open: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
         self._socket: socket.socket | None = None
-        self.port = port
+        self.port = port or free_port()
         self.listen()
 
     @property
@@ -267,7 +267,6 @@ class Upstream:
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)
         listener.bind(("127.0.0.1", self.port))
         listener.listen(1024)
-        self.port = listener.getsockname()[1]
         self._socket = listener
         thread = threading.Thread(target=self._accept, args=(listener,), daemon=True)
         self._threads.append(thread)

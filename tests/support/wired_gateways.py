@@ -46,7 +46,7 @@ from smartgw_hosts.write_guard import WriteGuard
 from tests.support.gateway import identity_of, seed_file
 from tests.support.local_plane import SETTINGS, register_apps, until
 from tests.support.raw_peer import entry, list_text
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 APPS = ("shop", "blog")
 
@@ -84,7 +84,7 @@ class WiredHost:
         await self.runner.setup()
         stack.push_async_callback(self.runner.cleanup)
         stack.callback(self.release.set)
-        await web.TCPSite(self.runner, "127.0.0.1", 0).start()
+        await web.TCPSite(self.runner, "127.0.0.1", free_port()).start()
         port: int = self.runner.addresses[0][1]
         self.address = f"http://127.0.0.1:{port}"
         return port
@@ -108,7 +108,7 @@ class WiredGateway:
         load_kinds()
         self._stack = stack
         self.cluster = cluster
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", free_port())))
         self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         identity = {"seed_file": str(seed_file(folder / cluster, f"cluster {cluster}"))}
         settings = settings_model().model_validate(

@@ -31,16 +31,12 @@ from smartgw.transport.listeners import Listeners
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.features import find_feature
 from tests.support.gateway import identity_of
+from tests.support.servers import free_port
 
 
 def settings_in(folder: Path) -> Settings:
     """Return the settings of a gateway whose NATS server is down."""
-    with (
-        socket.create_server(("127.0.0.1", 0)) as http,
-        socket.create_server(("127.0.0.1", 0)) as internal,
-        socket.create_server(("127.0.0.1", 0)) as nats,
-    ):
-        ports = [sock.getsockname()[1] for sock in (http, internal, nats)]
+    ports = [free_port() for _ in range(3)]
     return settings_model().model_validate(
         {
             "cluster": "east",

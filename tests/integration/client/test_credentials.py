@@ -25,6 +25,7 @@ from smartgw.settings.sections.timeouts import TimeoutsConfig
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.demo import plant_demo
 from tests.support.gateway import operator_token
+from tests.support.servers import free_port
 
 SECRET = "production.service.token"
 UNAUTHORIZED = "HTTP/1.1 401 No\r\nContent-Length: 0\r\n"
@@ -35,7 +36,7 @@ class UntrustedServer:
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._sock = socket.create_server((host, port), family=family)
+        self._sock = socket.create_server((host, port or free_port()), family=family)
         self.port: int = self._sock.getsockname()[1]
         self.address = f"[{host}]:{self.port}" if ":" in host else f"{host}:{self.port}"
         self.requests: list[bytes] = []
@@ -250,7 +251,9 @@ async def running(folder: Path, host: str = "127.0.0.1") -> AsyncIterator[Runnin
     api, credentials = make_fake_api(FakeGateway())
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.create_server(
-        (host, 0), family=family, dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6()
+        (host, free_port()),
+        family=family,
+        dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
     ) as sock:
         runner = await serve_on(api.internal("localhost"), sock, TimeoutsConfig(), 100)
         address = f"127.0.0.1:{sock.getsockname()[1]}"

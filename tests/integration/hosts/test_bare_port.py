@@ -14,6 +14,7 @@ from smartgw_hosts.sidecar.model_servers import read_server
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
+from tests.support.servers import free_port
 
 
 @pytest.mark.parametrize(
@@ -21,7 +22,7 @@ from smartgw_hosts.sidecar.upstream import AppPool
 )
 async def test_a_port_reaches_either_loopback_address(ip: str, family: int) -> None:
     try:
-        server = socket.create_server((ip, 0), family=family)
+        server = socket.create_server((ip, free_port()), family=family)
     except OSError:
         pytest.skip(f"this machine has no {ip}")
     with server:
@@ -48,7 +49,7 @@ async def test_a_host_keeps_to_the_address_that_answered_first(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     try:
-        app = socket.create_server(("::1", 0), family=socket.AF_INET6)
+        app = socket.create_server(("::1", free_port()), family=socket.AF_INET6)
     except OSError:
         pytest.skip("this machine has no ::1")
     port, file = app.getsockname()[1], tmp_path / "key.loopback"

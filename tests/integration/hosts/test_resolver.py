@@ -23,6 +23,7 @@ from smartgw_hosts.resolver import CachingResolver, system_lookup
 from smartgw_hosts.tunnel import dial
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.dns.resolvers import Resolver, respond_nxdomain, stub
+from tests.support.servers import free_port
 
 
 class Zone:
@@ -182,8 +183,8 @@ async def test_cached_addresses_are_shared_between_processes(zone: Zone) -> None
 
 async def test_a_connection_uses_the_first_address_that_accepts_it(zone: Zone) -> None:
     """Later connections start with the address that accepted the first connection."""
-    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", 0)
-    port = server.sockets[0].getsockname()[1]
+    port = free_port()
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.3", port)
     zone.addresses["app.test."] = ["127.0.0.2", "127.0.0.3"]
     names = CachingResolver(lookup=zone.lookup)
     async with server:
@@ -208,7 +209,7 @@ def test_a_silent_address_does_not_use_up_the_callers_timeout(new_loop: Any) -> 
         await asyncio.sleep(0)
         return ip
 
-    with socket.create_server(("127.0.0.2", 0), backlog=0) as silent:
+    with socket.create_server(("127.0.0.2", free_port()), backlog=0) as silent:
         port = silent.getsockname()[1]
         with (
             socket.create_connection(("127.0.0.2", port)),  # fills the queue, so SYNs are dropped
@@ -239,7 +240,7 @@ async def test_a_host_finds_a_gateways_new_address_after_a_second(
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 20.0)
     monkeypatch.setattr(dial, "CachingResolver", partial(CachingResolver, lookup=zone.lookup))
     dialer = dial.GatewayDialer(PinnedKeys(configured=(), path=tmp_path / "pins"), tls=None)
-    with socket.create_server(("127.0.0.1", 0)) as old:
+    with socket.create_server(("127.0.0.1", free_port())) as old:
         port = old.getsockname()[1]
         with socket.create_server(("127.0.0.9", port)):
             for second, address in enumerate(("127.0.0.1", "127.0.0.9")):

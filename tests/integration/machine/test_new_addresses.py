@@ -25,6 +25,7 @@ from smartgw.machine.supervisor.address_change import GRACE_SECONDS, AddressFoll
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.steps import LocalMachine, SupervisedServices
 from tests.support.programs import run
+from tests.support.servers import free_port
 
 OLD = "10.0.0.5"
 NEW = "10.0.0.6"
@@ -135,7 +136,7 @@ async def test_new_ports_reach_the_settings_and_can_return(rig: Rig) -> None:
 
 
 def test_a_port_that_was_edited_in_the_file_is_rejected_until_the_fix_is_run(rig: Rig) -> None:
-    with socket.create_server(("0.0.0.0", 0)) as other_program:
+    with socket.create_server(("0.0.0.0", free_port())) as other_program:
         port = other_program.getsockname()[1]
         rig.edit_config(':443"', f':{port}"')
         with pytest.raises(CommandError, match="already in use"):
@@ -208,7 +209,7 @@ def test_a_dns_server_that_was_enabled_in_the_file_names_the_option(rig: Rig) ->
 def test_a_dns_port_that_is_taken_only_for_udp_is_refused(rig: Rig) -> None:
     rig.set_address("127.0.0.1")
     with socket.socket(type=socket.SOCK_DGRAM) as other_program:
-        other_program.bind(("127.0.0.1", 0))
+        other_program.bind(("127.0.0.1", free_port()))
         with pytest.raises(CommandError, match="already in use"):
             rig.run_command(port=[("dns", other_program.getsockname()[1])])
 

@@ -25,7 +25,7 @@ from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
 from smartgw_hosts.tunnel.handshake import NONCE_BYTES, Greeting, handshake_length, read_handshake
 from tests.support.http2 import Http2Client
 from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.servers import WAIT_TIMEOUT, free_port
 
 CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
 IDENTITY = Identity.from_seed(b"7" * 32)
@@ -57,7 +57,7 @@ class FakeTunnelGateway:
     """A fake gateway replica that accepts tunnels. Change `replica` to simulate a restart."""
 
     def __init__(self) -> None:
-        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.listener = socket.create_server(("127.0.0.1", free_port()))
         self.listener.settimeout(WAIT_TIMEOUT)
         self.replica = "0123456789abcdef"
         self.admissions: list[AcceptedTunnel] = []
