@@ -359,14 +359,9 @@ def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str])
         assert capsys.readouterr().out == output
 
 
-def test_example_cluster_lists_are_valid() -> None:
-    """The cluster lists in docs/features/clusters.md and infra/ both parse."""
+def test_the_example_cluster_list_is_valid() -> None:
     (text,) = blocks(REPO / "docs/features/clusters.md", "json")
     assert parse_clusters(text.encode(), strict=True).voters == ("east",)
-    example = (REPO / "infra/clusters/clusters.json").read_bytes()
-    parsed = parse_clusters(example, strict=True)
-    assert {cluster.state.value for cluster in parsed.clusters} == {"active", "draining"}
-    assert {len(cluster.keys) for cluster in parsed.clusters} == {1, 2}
 
 
 cached_parser = functools.cache(make_parser)

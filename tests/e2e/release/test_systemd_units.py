@@ -3,9 +3,11 @@
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
+from smartgw.client.systemd import unit_file
 from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
 from tests.support.generations import Successor, exit_code, restore, signal_and_wait
 from tests.support.paths import REPO
@@ -13,20 +15,19 @@ from tests.support.servers import Nats
 from tests.support.state_stores import BUCKET
 from tests.support.upstreams import Upstream, serve
 
-UNITS = REPO / "infra/systemd"
 REQUESTS = 200
 
 
-def filtered_command(unit: str, argv: Sequence[str]) -> list[str]:
+def filtered_command(unit: Path, argv: Sequence[str]) -> list[str]:
     """Wrap a command so that it runs under a unit's filter."""
-    return [sys.executable, "-m", "tests.support.syscall_filter", str(UNITS / unit), *argv]
+    return [sys.executable, "-m", "tests.support.syscall_filter", str(unit), *argv]
 
 
 class UnitGateway(Gateway):
     """A gateway restricted by the filter of smartgw@.service."""
 
     def command(self) -> list[str]:
-        return filtered_command("smartgw@.service", super().command())
+        return filtered_command(REPO / "infra/systemd/smartgw@.service", super().command())
 
 
 class UnitSuccessor(UnitGateway, Successor):
@@ -34,10 +35,14 @@ class UnitSuccessor(UnitGateway, Successor):
 
 
 class UnitSidecar(Sidecar):
-    """A sidecar restricted by the filter of smartgw-host@.service."""
+    """A sidecar restricted by the filter of the unit that `smartgw host --install` writes."""
 
     def command(self) -> list[str]:
-        return filtered_command("smartgw-host@.service", super().command())
+        command, unit = super().command(), self.folder / "host.service"
+        unit.write_text(
+            unit_file(comment="", description="", command=command, user="root", settings="")
+        )
+        return filtered_command(unit, command)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 import pytest
 
+from smartgw.cli.host.service import Service
 from smartgw.cli.main import make_parser
 from smartgw.client.parser import Parser
 from smartgw.machine.supervisor.systemd import UNIT
@@ -97,7 +98,8 @@ def test_suggested_commands_parse(texts: list[tuple[str, str]], errors_in: Check
 
 def test_suggested_units_exist(texts: list[tuple[str, str]]) -> None:
     shipped = {path.stem for path in (REPO / "infra/systemd").glob("*.service")}
-    known = {UNIT.removesuffix(".service"), *shipped}
+    installed = {unit.removesuffix(".service") for unit in (UNIT, Service("").name)}
+    known = installed | shipped
     named = [(place, unit) for place, text in texts for unit in systemd_units(text)]
     assert named
     assert [(place, unit) for place, unit in named if unit not in known] == []
