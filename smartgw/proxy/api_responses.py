@@ -12,7 +12,8 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.base.os import descriptors
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw_hosts.http.heads import ResponseHead
 
 _MAX_PER_TENANT: Final = 32

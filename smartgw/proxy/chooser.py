@@ -45,8 +45,9 @@ from smartgw.transport.exchange import (
     Exchange,
     Sent,
 )
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.peer_pool import PeerPools
-from smartgw.transport.upstream.pool import HostPool, Pools
+from smartgw.transport.upstream.pools import Pools
 
 MAX_HOSTS_TRIED: Final = 4
 """Maximum number of local hosts that are tried for a request."""

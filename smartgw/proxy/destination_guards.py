@@ -42,7 +42,8 @@ from smartgw.routing.rules.protection import WRITE_METHODS, Page, PageClosed, Pa
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.transport import headers
-from smartgw.transport.exchange import PENDING_LIMIT, Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.exchange import PENDING_LIMIT, Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import CHUNKED, RequestHead
 
 _Refusal = TypeVar("_Refusal", Reason, CallerRefusal)

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from typing import Final
 
 from smartgw.routing.rules.routed import Encoder, Routed
-from smartgw.transport.exchange import Exchange, ExchangeHandler
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler
 
 SLICE_BYTES: Final = 32 << 10
 """The most that is encoded in one step. The slowest coding takes about a millisecond for it."""

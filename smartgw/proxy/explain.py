@@ -40,8 +40,9 @@ from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import DeployedCall, Routed
 from smartgw.routing.snapshot import HostEntry, VirtualHost, reaches_tenant
 from smartgw.transport import headers
-from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, FilterAction
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange
+from smartgw.transport.exchange_handler import FilterAction
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import CHUNKED, HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof

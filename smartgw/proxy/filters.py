@@ -58,7 +58,8 @@ from smartgw.routing.snapshot import PAUSED, Snapshot, VirtualHost, has_catalog,
 from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_reserved
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw.transport.memory_limit import memory_limit
 from smartgw.transport.upstream.client_shares import AddressShares
 from smartgw_hosts.cache import MIB, Cache

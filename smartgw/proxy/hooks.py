@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from smartgw.base.errors import ERROR_SPECS, Reason
-from smartgw.transport.exchange import Exchange, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 
 
 class ExplanationRecorder:

@@ -7,7 +7,8 @@ from smartgw.base.errors import Reason
 from smartgw.base.hostnames import ACME_PATH
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.table import RouteMiss
-from smartgw.transport.exchange import Exchange, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 
 if TYPE_CHECKING:
     from smartgw_certs.pending import PendingOrder

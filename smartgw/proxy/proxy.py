@@ -66,15 +66,8 @@ from smartgw.routing.rules.routed import PluginResponse, Routed
 from smartgw.telemetry.app_refusal import decode_refusal
 from smartgw.telemetry.counters import Counters
 from smartgw.transport import headers
-from smartgw.transport.exchange import (
-    PENDING_LIMIT,
-    Exchange,
-    ExchangeHandler,
-    FilterAction,
-    ResponseState,
-    Sent,
-    UpstreamStream,
-)
+from smartgw.transport.exchange import PENDING_LIMIT, Exchange, ResponseState, Sent, UpstreamStream
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw.transport.headers import is_attachment
 from smartgw_hosts.http.heads import CHUNKED, HTTP_2, ResponseHead
 from smartgw_hosts.http.writer import FlushQueue
@@ -87,7 +80,7 @@ if TYPE_CHECKING:
     from smartgw.routing.snapshot import Snapshot, VirtualHost
     from smartgw.settings.gateway import Settings
     from smartgw.transport.upstream.peer_pool import PeerPools
-    from smartgw.transport.upstream.pool import Pools
+    from smartgw.transport.upstream.pools import Pools
 
 _PROBE_REASONS: Final = frozenset((Reason.RESERVED_PATH, Reason.UNKNOWN_HOST, Reason.NOT_READY))
 """Rejections that a probe could trigger. A stale gateway may not know its hostname."""

@@ -57,12 +57,12 @@ from smartgw.transport.exchange import (
     AttemptDestination,
     ConnectionPool,
     Exchange,
-    ExchangeHandler,
     ResponseState,
     Sent,
     UpstreamStream,
 )
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.exchange_handler import ExchangeHandler
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import ResponseHead
 
 _TIMER_SLACK: Final = 0.001

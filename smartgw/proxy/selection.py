@@ -24,7 +24,8 @@ from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport.exchange import SAFE_METHODS, ConnectionPool, Exchange
-from smartgw.transport.upstream.pool import HostPool, Pools
+from smartgw.transport.upstream.host_pool import HostPool
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 

@@ -32,9 +32,10 @@ from smartgw.routing.clusters.placement import is_behind, write_refusal
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
-from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
+from smartgw.transport.exchange import SAFE_METHODS, Exchange, Sent
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.upstream.peer_pool import PeerPools
-from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 

@@ -22,7 +22,7 @@ from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.routing.wellknown import is_reserved
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import RequestHead
 
 INACTIVE_REASONS: Final = {

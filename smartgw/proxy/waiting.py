@@ -33,14 +33,10 @@ from smartgw.routing.restarts import Restarts
 from smartgw.telemetry.labels import TokenKind
 from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport import headers
-from smartgw.transport.exchange import (
-    PENDING_LIMIT,
-    SAFE_METHODS,
-    AttemptDestination,
-    Exchange,
-    ExchangeHandler,
-)
-from smartgw.transport.upstream.pool import HostPool, Pools
+from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, AttemptDestination, Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler
+from smartgw.transport.upstream.host_pool import HostPool
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import CHUNKED
 
 POLL_SECONDS: Final = 0.05

@@ -12,7 +12,8 @@ from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
 from smartgw.routing.clusters.placement import DRAIN_SECONDS, STEPS_PER_MOVE, DrainedApp, is_behind
 from smartgw.routing.clusters.recent_moves import MissedMoves
-from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, Sent
+from smartgw.transport.exchange import SAFE_METHODS, Exchange, Sent
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.upgrade import UpgradeRelay
 
 _KEEP_SECONDS: Final = 3600.0

@@ -13,7 +13,8 @@ from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import Reason
 from smartgw.transport.body_memory import ClientMemory
 from smartgw.transport.client_address import ClientAddress
-from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, ExchangeHandler
+from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw_hosts.ticks import until_tick
 
 if TYPE_CHECKING:

@@ -13,8 +13,9 @@ from smartgw_hosts.containers.model import Container
 from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY
+from smartgw_hosts.sidecar.checks import AppFailure
 from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppFailure, AppPool
+from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppPool
 
 MAX_PROBE_INTERVAL: Final = 5.0
 PROBE_BACKOFF: Final = 1.05

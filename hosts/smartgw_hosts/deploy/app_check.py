@@ -9,16 +9,15 @@ from dataclasses import dataclass
 from smartgw_hosts.pinned_tls import key_hash, unverified_tls
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE
-from smartgw_hosts.sidecar.options import format_pinned_key
-from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.upstream import (
+from smartgw_hosts.sidecar.checks import (
     UNTRUSTED_CERTIFICATE_FIX,
-    AppPool,
     KeyMismatch,
     health_failure,
     host_header_advice,
-    speaks_http2,
 )
+from smartgw_hosts.sidecar.options import format_pinned_key
+from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.upstream import AppPool, speaks_http2
 
 
 @dataclass(frozen=True, slots=True)

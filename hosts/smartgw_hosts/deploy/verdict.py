@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from smartgw_hosts.sidecar.upstream import HOST_REJECTIONS
+from smartgw_hosts.sidecar.checks import HOST_REJECTIONS
 
 NO_RESPONSE: Final = 0
 STREAM_RESET: Final = 499

@@ -1,4 +1,4 @@
-"""The sidecar's keep-alive connections to the app, and its health checks.
+"""The sidecar's keep-alive connections to the app.
 
 A request is never sent twice.
 """
@@ -9,12 +9,10 @@ import errno
 import logging
 import math
 import re
-import socket
-import ssl
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, Protocol, TypeVar, cast
 
 from smartgw_hosts import system
 from smartgw_hosts.http.buffer_budget import BufferBudget
@@ -40,140 +38,23 @@ from smartgw_hosts.http.writer import UNBUFFERED, unread
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.headers import OWNER_HEADER, OWNER_UNKNOWN_HEADER
-from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, APP_UNRESPONSIVE
+from smartgw_hosts.protocol.messages import APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.sidecar.checks import (
+    HOST_REJECTIONS,
+    AppFailure,
+    KeyMismatch,
+    connect_failure,
+    health_failure,
+    host_header_advice,
+)
 from smartgw_hosts.sidecar.loopback import LOCALHOST, LoopbackAddresses
 from smartgw_hosts.sidecar.options import format_pinned_key
 from smartgw_hosts.sidecar.provider import Provider, blank_out
 from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
 from smartgw_hosts.tasks import wait_at_most
 from smartgw_hosts.write_guard import SAFE_METHODS
-
-FOREIGN_HOST: Final = "smartgw-host-check.example"
-HOST_REJECTIONS: Final = (400, 403, 421)
-_STATUS: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
-_LOCAL_REDIRECT: Final = re.compile(rb"\r\nlocation: *(/(?!/)[!-~]*)\r\n", re.IGNORECASE)
-
-Dial = Callable[
-    [Callable[[], asyncio.StreamReaderProtocol]],
-    Awaitable[tuple[asyncio.Transport, asyncio.StreamReaderProtocol]],
-]
-"""Opens a connection to the app with a protocol, as `AppPool.dial` does."""
-
-
-class _Response(NamedTuple):
-    """`status` is 0 without a valid response. `redirect` is a path at the same app, or empty."""
-
-    status: int
-    redirect: str = ""
-    timed_out: bool = False
-
-
-class AppFailure(NamedTuple):
-    """Why an app gets no requests: a `reason` for the gateways, and a `text` for the log.
-
-    The text consists of the `problem`, and of a `fix` that refers to a sidecar's options.
-    """
-
-    reason: str
-    problem: str
-    fix: str = ""
-
-    @property
-    def text(self) -> str:
-        return f"{self.problem}: {self.fix}" if self.fix else self.problem
-
-
-async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Response:
-    """Send a GET request on a new connection. Raises OSError if the connection cannot be opened."""
-    reader = asyncio.StreamReader()
-    transport, _protocol = await dial(lambda: asyncio.StreamReaderProtocol(reader))
-    lines = [
-        f"GET {path} HTTP/1.1".encode(),
-        f"Host: {host}".encode(),
-        b"User-Agent: smartgw-host-check",
-        b"Connection: close",
-        *provider.check_headers(host, time.monotonic()),
-    ]
-    try:
-        if not transport.is_closing():
-            transport.write(b"\r\n".join(lines) + b"\r\n\r\n")
-        async with asyncio.timeout(provider.check_timeout):
-            while match := _STATUS.match(head := await reader.readuntil(b"\r\n\r\n")):
-                if (status := int(match[1])) >= 200:
-                    redirect = _LOCAL_REDIRECT.search(head) if 300 <= status < 400 else None
-                    return _Response(status, redirect[1].decode() if redirect else "")
-    except TimeoutError:
-        return _Response(0, timed_out=True)
-    except (OSError, EOFError, asyncio.LimitOverrunError):
-        pass
-    finally:
-        transport.abort()
-    return _Response(0)
-
-
-async def health_failure(
-    dial: Dial, provider: Provider, warn: Callable[[str], None] = lambda _: None
-) -> AppFailure | None:
-    """Run the health check once. Return why it failed, or None if it passed.
-
-    Args:
-        warn: called with a text for the log if the check passes only with a redirect.
-
-    Raises:
-        OSError: the connection cannot be opened.
-    """
-    assert provider.check is not None
-    response = await _get(dial, provider, provider.check, provider.own_host)
-    # The query may contain a token.
-    path = provider.check.partition("?")[0]
-    if 300 <= response.status < 400:
-        warn(
-            f"redirects its health check at {path} (status {response.status}). A redirect passes "
-            "and is not followed, so the check may miss a broken app: use a path that answers "
-            "with status 200"
-        )
-    if 200 <= response.status < 400:
-        return None
-    if response.timed_out:
-        reason = APP_UNRESPONSIVE
-        result = f"no response within {provider.check_timeout:g} s"
-    else:
-        reason = APP_UNHEALTHY
-        result = f"status {response.status}" if response.status else "no valid response"
-    return AppFailure(reason, f"fails its health check at {path} ({result})")
-
-
-async def host_header_advice(dial: Dial, provider: Provider, host: str = FOREIGN_HOST) -> str:
-    """Return advice if the app rejects `host` in the Host header but accepts localhost, else "".
-
-    Raises:
-        OSError: the connection cannot be opened.
-    """
-    path = provider.address.base_path + "/"
-    foreign = await _get(dial, provider, path, host)
-    if foreign.redirect:
-        # Some apps redirect from their root before they check the header.
-        path = foreign.redirect
-        foreign = await _get(dial, provider, path, host)
-    if foreign.status not in HOST_REJECTIONS:
-        return ""
-    local = await _get(dial, provider, path, "localhost")
-    if local.status in (0, foreign.status):
-        return ""
-    if host != FOREIGN_HOST:
-        return (
-            f"rejects the Host header {host[:260]!a} with status {foreign.status}: allow that "
-            "hostname in the app's settings, or add --host-header localhost "
-            "(see docs/features/frameworks.md)"
-        )
-    return (
-        f"rejects an unknown Host header with status {foreign.status}. Unless the app's own "
-        "settings already allow its public hostname, add --host-header localhost "
-        "(see docs/features/frameworks.md)"
-    )
-
 
 CONNECT_TIMEOUT: Final = 5.0
 """Timeout for connecting to the app."""
@@ -209,11 +90,6 @@ _EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", 
 
 BOUNDS: Final = HeadLimits(head=65_536, fields=200, field_line=32_768, target=16_384)
 """Twice the gateway's limits, because the gateway adds its own headers to each request."""
-
-UNTRUSTED_CERTIFICATE_FIX: Final = (
-    "pin its key with --upstream-key (--check prints the value), or, if the certificate is for "
-    "the hostname in the URL, name its CA with --upstream-ca"
-)
 
 _log = logging.getLogger(__name__)
 _log_limited = RateLimitedLogger(60.0, _log)
@@ -593,31 +469,6 @@ async def speaks_http2(reader: asyncio.StreamReader, transport: asyncio.WriteTra
     return frame[3] == 4
 
 
-class KeyMismatch(OSError):
-    """The app's public key is not one of the pinned keys."""
-
-
-def _describe_connect_error(error: OSError) -> tuple[str, str]:
-    """Describe why connecting to the app failed, and how to fix it."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"has no valid certificate ({error.verify_message})", UNTRUSTED_CERTIFICATE_FIX
-    if isinstance(error, KeyMismatch):
-        return str(error), "if the key was replaced on purpose, update --upstream-key"
-    if isinstance(error, socket.gaierror):
-        return f"has a hostname that does not resolve ({error.strerror})", "correct its URL or DNS"
-    if isinstance(error, PermissionError):
-        return "cannot be reached (permission denied)", "give this user access to it"
-    refused = isinstance(error, ConnectionRefusedError)
-    problem = "refuses connections" if refused else "cannot be reached"
-    return problem, "waiting for it; start it, or correct its URL"
-
-
-def _connect_failure(error: OSError) -> AppFailure:
-    # A connection to a frozen app times out once the app's listen queue is full.
-    reason = APP_UNRESPONSIVE if isinstance(error, TimeoutError) else APP_UNREACHABLE
-    return AppFailure(reason, *_describe_connect_error(error))
-
-
 class AppPool:
     """A pool of connections to the app at `host` and `port`.
 
@@ -717,7 +568,7 @@ class AppPool:
         except OSError as error:
             # Ignore the failure if another connection has succeeded since this attempt started.
             if error.errno not in _LOCAL_ERRNOS and self._connected_at < started_at:
-                self._set_state(_connect_failure(error))
+                self._set_state(connect_failure(error))
             raise
         self._connected_at = time.monotonic()
         if not self.http2 and not self._has_health_check:
@@ -782,7 +633,7 @@ class AppPool:
                 if error.errno in _LOCAL_ERRNOS:
                     await asyncio.sleep(CHECK_INTERVAL)
                     continue
-                failure = _connect_failure(error)
+                failure = connect_failure(error)
             # An app that is still answering earlier requests has not reached the check yet.
             is_queued = self.last_answered != answered and self.last_answered <= sent
             if self.up and is_queued and failure is not None and failure.reason == APP_UNRESPONSIVE:

@@ -17,7 +17,8 @@ from smartgw.control.api.server import MAX_LINE_BYTES
 from smartgw.proxy.limits.budgets import METERED_PATHS
 from smartgw.proxy.local_reply import date_line
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw_hosts.http.heads import HeadLimits, parse_response_lines
 from smartgw_hosts.tasks import cancel_and_wait
 

@@ -51,7 +51,8 @@ from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import Routed
 from smartgw.routing.snapshot import VirtualHost, has_catalog, reaches_tenant
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.http.heads import RequestHead
 

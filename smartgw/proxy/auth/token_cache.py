@@ -27,7 +27,8 @@ from smartgw.proxy.auth.verified_tokens import (
 )
 from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.consumer import CallerRefusal, ValidCredential
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw_hosts.tasks import cancel_and_wait, spawn
 
 if TYPE_CHECKING:

@@ -29,7 +29,8 @@ from smartgw.proxy.limits.redis_counter import RedisCounter
 from smartgw.proxy.limits.selector import CounterSelector
 from smartgw.proxy.limits.span import Span
 from smartgw.routing.snapshot import VirtualHost
-from smartgw.transport.exchange import SAFE_METHODS, Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.exchange import SAFE_METHODS, Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw.transport.headers import CALLER, ORIGIN, first_value
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 from smartgw_hosts.http.heads import ResponseHead

@@ -17,17 +17,13 @@ from smartgw.proxy.plugins.forward_auth import AuthRequest, ServiceFailure
 from smartgw.proxy.plugins.plugin import ResultCallback
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.rules.routed import PluginAnswer
-from smartgw.transport.exchange import (
-    SAFE_METHODS,
-    Exchange,
-    ResponseHandler,
-    UpstreamStream,
-    placeholder_request,
-)
+from smartgw.transport.exchange import SAFE_METHODS, Exchange, UpstreamStream, placeholder_request
+from smartgw.transport.exchange_handler import ResponseHandler
 from smartgw.transport.timeouts import NEVER
 from smartgw.transport.upstream.dialer import DNS_FAILURE, TLS_FAILURE, UNTRUSTED_CERTIFICATE
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw.transport.upstream.pool import ExchangePool, PoolEndpoint, Pools
+from smartgw.transport.upstream.pool import ExchangePool, PoolEndpoint
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.cache import KIB
 from smartgw_hosts.http.heads import PASS, HeaderClassifier, HeadLimits, RequestHead, ResponseHead
 from smartgw_hosts.protocol.challenge import Proof, Verdict

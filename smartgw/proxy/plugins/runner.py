@@ -25,7 +25,8 @@ from smartgw.proxy.plugins.rate_limit import ChargeOperation, PluginLimits
 from smartgw.routing import cors
 from smartgw.routing.rules.routed import PluginAnswer, PluginResponse, Routed
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from smartgw.proxy.plugins.login_services import LoginServices
     from smartgw.proxy.plugins.python.process import PythonFiles
     from smartgw.settings.sections.plugins import PluginsConfig
-    from smartgw.transport.upstream.pool import Pools
+    from smartgw.transport.upstream.pools import Pools
 
 
 _LOG_INTERVAL_SECONDS: Final = 10.0

@@ -8,7 +8,7 @@ from smartgw.base import slices
 from smartgw.routing.host_score import HostFault
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.snapshot import Snapshot, VirtualHost
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.upstream.host_pool import HostPool
 
 _MAX_PER_TENANT: Final = 100
 

@@ -47,9 +47,11 @@ from smartgw.transport.downstream.proxy_protocol import HostProtocol, ProtocolFa
 from smartgw.transport.listeners import EDGE, HTTP, HTTPS, PEERS, POOL, PRIVATE, ListeningSocket
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import UNIX, ChallengeFields
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.peer_addresses import GatewayResolver
 from smartgw.transport.upstream.peer_pool import PeerPools
-from smartgw.transport.upstream.pool import HostPool, Pools, probe_after
+from smartgw.transport.upstream.pool import probe_after
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.handshake import REPLICA_ID_BYTES
@@ -483,7 +485,7 @@ class LocalDataPlane:
 def _create_pool(pools: Pools, host: HostEntry) -> HostPool:
     """Return the connection pool for a host."""
     if host.address == TUNNEL:
-        from smartgw.transport.upstream.tunnel_pool import create_tunnel_pool
+        from smartgw.transport.upstream.container_pool import create_tunnel_pool
 
         return create_tunnel_pool(pools, host)
     if not host.http2:

@@ -24,7 +24,8 @@ from smartgw.routing.table import AppUpdate, HostUpdate, PlatformUpdate, Routing
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw.transport.downstream.listener import Listener
-from smartgw.transport.upstream.pool import HostPool, Pools
+from smartgw.transport.upstream.host_pool import HostPool
+from smartgw.transport.upstream.pools import Pools
 
 if TYPE_CHECKING:
     from smartgw.transport.upstream.url_checks import UrlChecks

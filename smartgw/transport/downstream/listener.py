@@ -30,7 +30,8 @@ from smartgw.transport.client_address import (
 )
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.downstream.overload import ClosableConnection, OverloadManager
-from smartgw.transport.exchange import Exchange, ExchangeHandler, UpstreamStream
+from smartgw.transport.exchange import Exchange, UpstreamStream
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.headers import bounds_for_peers
 from smartgw.transport.scheduling import FairScheduler
 from smartgw.transport.timeouts import DeadlineChecker, Timeouts, Timing

@@ -26,7 +26,7 @@ from smartgw.transport.downstream.last_resort import (
     is_urgent,
 )
 from smartgw.transport.downstream.memory_levels import MemoryPressure
-from smartgw.transport.exchange import ExchangeHandler
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.memory_holder import Activity, Holder
 from smartgw.transport.memory_limit import CONNECTION_BYTES, memory_limit, socket_memory
 from smartgw.transport.sockets import (

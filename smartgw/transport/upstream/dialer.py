@@ -21,7 +21,7 @@ from smartgw.routing.rules.document import UpstreamUrl
 from smartgw.routing.rules.egress import Networks, cluster_ip_networks, tenant_refusal, tenant_via
 from smartgw.routing.table import HostUpdate
 from smartgw.settings.keys import load_cluster_identity, load_remote_identity
-from smartgw.transport.exchange import ExchangeHandler
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.headers import (
     api_response_names,
     bounds_for_peers,

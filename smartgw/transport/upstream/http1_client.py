@@ -10,13 +10,8 @@ from typing import Final, Protocol, cast
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters.forward_status import closes_peer_connection
 from smartgw.transport import headers, scheduling
-from smartgw.transport.exchange import (
-    PENDING_LIMIT,
-    SAFE_METHODS,
-    Exchange,
-    ResponseHandler,
-    UpstreamStream,
-)
+from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, Exchange, UpstreamStream
+from smartgw.transport.exchange_handler import ResponseHandler
 from smartgw.transport.sockets import unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.progress import ProgressWatch

@@ -16,7 +16,8 @@ from smartgw.base.errors import Reason
 from smartgw.base.header_names import without_names
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport import headers
-from smartgw.transport.exchange import Exchange, ExchangeHandler, ResponseHandler, UpstreamStream
+from smartgw.transport.exchange import Exchange, UpstreamStream
+from smartgw.transport.exchange_handler import ExchangeHandler, ResponseHandler
 from smartgw.transport.grpc_web import GrpcWebCall
 from smartgw.transport.http2_fields import (
     OutgoingFields,
@@ -32,8 +33,10 @@ from smartgw.transport.sockets import reset_on_close, unsent
 from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.client_shares import Place
 from smartgw.transport.upstream.fair_queue import Shares
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnection
-from smartgw.transport.upstream.pool import REASON_FOR_PROOF, HostPool, PoolEndpoint, Pools
+from smartgw.transport.upstream.pool import REASON_FOR_PROOF, PoolEndpoint
+from smartgw.transport.upstream.pools import Pools
 from smartgw.transport.upstream.progress import ProgressWatch, Stall
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.connection_auth import without_connection_auth
@@ -436,6 +439,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     def became_long_lived(self, stream: "ClientStream") -> None:
         """Record that a stream carries a WebSocket, or a response that stays open."""
+        stream.mark_long_lived()
         if self.is_stream_open(stream) and stream.number not in self.long_lived:
             self.long_lived.add(stream.number)
             stream.release_share()
@@ -507,6 +511,9 @@ class ClientStream(UpstreamStream):
     def responding(self) -> bool:
         """Whether the response has begun and not ended."""
         return self._answered and self.exchange is not None
+
+    def mark_long_lived(self) -> None:
+        """Note that the stream stays open. Only a container's stream has anything to update."""
 
     def release_share(self) -> None:
         """Stop counting the stream for its app."""

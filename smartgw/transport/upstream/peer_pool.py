@@ -32,7 +32,8 @@ from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, Exchange, UpstreamStream
 from smartgw.transport.upstream.dialer import ConnectFailed
 from smartgw.transport.upstream.http1_client import ForwardSigner, UpstreamConnection
-from smartgw.transport.upstream.pool import REASON_FOR_PROOF, ExchangePool, PoolEndpoint, Pools
+from smartgw.transport.upstream.pool import REASON_FOR_PROOF, ExchangePool, PoolEndpoint
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.ownership.clusters import DirectoryCluster, GatewayAddress

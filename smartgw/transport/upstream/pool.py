@@ -1,20 +1,15 @@
-"""Keep-alive connections to hosts, and the queues of requests that wait for them.
-
-The pools also verify hosts, because a verification opens a connection just as a request does. To
-verify a host is to have it prove, on a new connection, that it holds its key. A `Verdict` is the
-result of that or of any other connection attempt, and its `reason` is a `Proof`.
+"""Keep-alive connections to hosts and peers, and the queues of requests that wait for them.
 
 An exchange is one request and its response. The handler drives exchanges: `stream_ready` gives it
 a connection for one, and `attempt_failed` lets it retry elsewhere or respond with an error.
 
 A "slot" is room for one connection under a limit. There is a limit for each endpoint (address), and
 a total limit for the process. A "suspect" endpoint has failed recently, and is chosen last. A
-"retired" one gets no new requests. The gateway's own API is reached through a pool too, as a host
-that has a Unix socket and no key.
+"retired" one gets no new requests.
 """
 
 import asyncio
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Protocol
 
@@ -24,19 +19,11 @@ from smartgw.base.errors import Reason
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors
 from smartgw.routing.host_candidate import HostResult
-from smartgw.routing.host_score import HostFault
-from smartgw.routing.snapshot import HostEntry
 from smartgw.routing.tunnels import RECONNECT_SECONDS, WORKER_RECONNECT_SECONDS
-from smartgw.transport.exchange import (
-    SAFE_METHODS,
-    ConnectionPool,
-    Exchange,
-    ExchangeHandler,
-    UpstreamStream,
-)
-from smartgw.transport.memory_holder import Holder
+from smartgw.transport.exchange import SAFE_METHODS, ConnectionPool, Exchange, UpstreamStream
+from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.memory_limit import memory_limit
-from smartgw.transport.timeouts import NEVER, DeadlineChecker
+from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.client_shares import (
     PLACES_PER_SECOND,
     REVIEW_SECONDS,
@@ -44,19 +31,16 @@ from smartgw.transport.upstream.client_shares import (
     Place,
     RecentCauses,
 )
-from smartgw.transport.upstream.dialer import UNIX, ChallengeFields, ConnectFailed, Dialer
+from smartgw.transport.upstream.dialer import ChallengeFields, ConnectFailed, Dialer
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
 from smartgw.transport.upstream.http1_client import (
-    NO_KEEPALIVE,
     ConnectionOwner,
     UpstreamConnection,
 )
 from smartgw.transport.upstream.liveness import CHECK_BURST, CHECK_RATE, LivenessCheck
 from smartgw.transport.upstream.progress import ProgressWatch, Stall
 from smartgw_hosts.http.heads import HeadLimits
-from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.protocol.challenge import Proof, Verdict
-from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.windows import WindowBudget
@@ -64,12 +48,8 @@ from smartgw_hosts.tunnel.windows import WindowBudget
 if TYPE_CHECKING:
     from smartgw.settings.gateway import Settings
 
-# Seconds for which a verification checks that the host keeps the connection open.
-_KEEPALIVE_CHECK_SECONDS = 0.05
-_SUSPECT_SECONDS = 10.0
 _RECENT_FACTOR = 1.5
 _PAUSE_SECONDS = 0.2
-_MOVE_RETRY_SECONDS = 1.0
 
 REASON_FOR_PROOF = {
     Proof.REFUSED: Reason.UPSTREAM_UNVERIFIED,
@@ -92,7 +72,7 @@ def probe_after(settings: "Settings") -> float:
     return min(settings.upstream.probe_after, settings.timeouts.response_headers / 4)
 
 
-def _is_still_open(connection: UpstreamConnection) -> bool:
+def is_still_open(connection: UpstreamConnection) -> bool:
     """Return whether the other end has kept a new connection open."""
     # For a write, `alive` always polls the socket, so the time does not matter.
     return connection.alive(b"POST", now=0.0)
@@ -350,7 +330,7 @@ class ExchangePool(ConnectionPool):
 
     __slots__ = ("_client_shares", "endpoints", "paused", "pools", "waiting")
 
-    def __init__(self, pools: "Pools", host_id: str = "", cluster_id: str = "") -> None:
+    def __init__(self, pools: "SharedPoolState", host_id: str = "", cluster_id: str = "") -> None:
         super().__init__(host_id, cluster_id)
         self.pools = pools
         self.endpoints: list[PoolEndpoint] = []
@@ -612,7 +592,7 @@ class ExchangePool(ConnectionPool):
 
         `verdict` describes the failure, and applies only if `connection` is None or has closed.
         """
-        if connection is not None and _is_still_open(connection):
+        if connection is not None and is_still_open(connection):
             self.adopt(endpoint, connection)
         elif verdict.reason is Proof.NOT_TRIED:
             # This machine could not even create the socket, so the endpoint is not to blame.
@@ -642,257 +622,8 @@ class ExchangePool(ConnectionPool):
             self.dial()
 
 
-class HostPool(ExchangePool):
-    """The connections to one host, for one address, one key and one process.
-
-    Subclasses serve hosts that use HTTP/2 or tunnels, and upstream URLs. They override the methods
-    that do nothing or return a constant here.
-
-    Attributes:
-        retired: the host gets no new requests. The pool is removed once it is unused.
-        entries: the routing table entries under which `Pools.pool_for` has cached this pool.
-        key: the host's public key. None for a URL and for the gateway's own API.
-        http2: the host's app speaks HTTP/2, so this is an `Http2HostPool`.
-        url: the upstream URL, if the pool serves a URL instead of a host.
-        last_error: why the last connection to that URL failed, or empty.
-    """
-
-    __slots__ = (
-        "_endpoint",
-        "address",
-        "boot",
-        "entries",
-        "host_header",
-        "http2",
-        "key",
-        "last_error",
-        "url",
-    )
-
-    def __init__(self, pools: "Pools", host: HostEntry) -> None:
-        super().__init__(pools, host_id=host.host_id)
-        self.address = host.address
-        self.key = host.key
-        self.boot = host.boot
-        self.weight = host.weight
-        self.http2 = host.http2
-        self.url = host.url
-        self.host_header = None if host.urls is None else host.urls.host_header
-        self.last_error = ""
-        self.entries: list[HostEntry] = []
-        self._endpoint = PoolEndpoint(self)
-        self.endpoints.append(self._endpoint)
-
-    @property
-    def limit(self) -> int:
-        """The maximum number of connections to the host."""
-        is_gateway_api = self.key is None  # URL pools have no key either, but override this
-        if is_gateway_api:
-            # Both ends of these connections take a file descriptor in the gateway, so they get a
-            # small part of the open file limit. Each API caller may use a fraction of that part.
-            return descriptors.auxiliary_file_limit()
-        return self.pools.limit
-
-    @property
-    def exempts_streams(self) -> bool:
-        """Whether connections with long-lived streams are exempt from `limit`."""
-        # The limit for the gateway's own API protects file descriptors, which streams use too.
-        is_gateway_api = self.key is None and self.url is None
-        return not is_gateway_api
-
-    @property
-    def watches_progress(self) -> bool:
-        return self.key is not None  # neither a URL nor the gateway's own API
-
-    def share_result(
-        self, app_id: str, fault: HostFault | None, seconds: float, client: str
-    ) -> None:
-        on_result = self.pools.on_result
-        if on_result is not None:
-            on_result(HostResult(self.host_id, self.address, app_id, fault, seconds, client))
-
-    @property
-    def retired(self) -> bool:
-        return self._endpoint.retired
-
-    @property
-    def last_response(self) -> float:
-        """Monotonic time of the host's last response."""
-        return self._endpoint.last_response
-
-    @property
-    def in_use(self) -> bool:
-        """Whether a connection or a request still needs this pool."""
-        return bool(self.outstanding or self.is_open())
-
-    async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
-        """Open a connection. Over TCP, the host always proves its key, so `prove` is unused."""
-        if self.address.startswith(UNIX):
-            return await self.pools.dialer.dial_unix(self.address.removeprefix(UNIX))
-        assert self.key is not None
-        return await self.pools.dialer.dial(self.host_id, self.address, self.key)
-
-    def adopt(self, endpoint: PoolEndpoint, connection: UpstreamConnection) -> None:
-        """Add a new verified connection, which also shows that the host works again."""
-        self.suspect = False
-        endpoint.adopt(connection, self.pools.idle)
-
-    def adopt_if_room(self, connection: UpstreamConnection) -> bool:
-        """Add a connection that was opened for a verification. Return False if the pool is full."""
-        has_room = self._endpoint.has_room()
-        if has_room:
-            self.adopt(self._endpoint, connection)
-        return has_room
-
-    def holders(self, socket_bytes: Callable[[BufferedWriter], int]) -> list[Holder]:
-        """Return the connections that hold memory because the host does not read.
-
-        `socket_bytes` measures a connection's socket. An HTTP/1 connection closes with its request,
-        so it holds nothing that does not count toward a client.
-        """
-        return []
-
-    def enqueue(self, exchange: Exchange) -> None:
-        """Queue an exchange, or fail its attempt at once if the pool is retired."""
-        if self._endpoint.retired:
-            # A retired pool opens no connections, so the request would wait until its deadline.
-            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
-        else:
-            super().enqueue(exchange)
-
-    def done(self, exchange: Exchange) -> None:
-        """Stop counting an exchange, which may have been the last one of a retired pool."""
-        super().done(exchange)
-        if self._endpoint.retired:
-            self.pools.forget_if_unused(self)
-
-    def lost(self) -> None:
-        """Handle a closed connection, which may have been the last one of a retired pool."""
-        if self._endpoint.retired:
-            self.pools.forget_if_unused(self)
-        else:
-            super().lost()
-
-    def unanswered(
-        self, endpoint: PoolEndpoint, connection: UpstreamConnection, now: float
-    ) -> float:
-        """Health-check a host that is slow to respond, and return the time of the next check."""
-        if self.address.startswith(UNIX):
-            return NEVER  # the gateway's own API is not health-checked
-        if connection.exchange is not None:
-            self.pools.handler.unanswered(connection.exchange, now)
-        return endpoint.check_liveness(now)
-
-    def check_liveness(self, now: float) -> float:
-        """Health-check the host unless it responded recently. Return the next check time."""
-        return self._endpoint.check_liveness(now)
-
-    def opened(
-        self, endpoint: PoolEndpoint, connection: UpstreamConnection | None, verdict: Verdict
-    ) -> bool:
-        """Process a connection attempt, which may have been the last use of a retired pool."""
-        failed = super().opened(endpoint, connection, verdict)
-        self.pools.forget_if_unused(self)
-        return failed
-
-    def count_failure(self, verdict: Verdict) -> None:
-        self.pools.handler.counters.upstream_connection_failures += 1
-
-    def mark_suspect(self, endpoint: PoolEndpoint, error: str) -> None:
-        """Deprioritize the host after a failure, and report it unless it was already suspect."""
-        if self.deprioritize():
-            self.pools.on_suspect(self.host_id)
-
-    def deprioritize(self) -> bool:
-        """Deprioritize the host for a while. Return False if it is already deprioritized."""
-        if self.suspect:
-            return False
-        self.suspect = True
-        self.pools.loop.call_later(_SUSPECT_SECONDS, self._clear_suspect)
-        return True
-
-    def is_ejected(self) -> bool:
-        """Return whether the pool is ejected. Unhealthy hosts leave the routing table instead."""
-        return False
-
-    def is_busy(self) -> bool:
-        """Return whether the host's tunnels are full, so that a request would have to wait."""
-        return False
-
-    def is_reconnecting(self) -> bool:
-        """Return whether the host has no tunnel to this process, but is about to open one."""
-        return False
-
-    def is_silent(self) -> bool:
-        """Return whether the host's tunnels are open, but have failed a liveness check."""
-        return False
-
-    def is_lost(self) -> bool:
-        """Return whether a tunneled host has gone silent, or has not reconnected in time."""
-        return False
-
-    def all_suspect(self) -> bool:
-        return True  # a host has one endpoint, and this is asked only after it has failed
-
-    def _clear_suspect(self) -> None:
-        # If the host is still failing, the next attempt marks it as suspect again.
-        self.suspect = False
-
-    def serves(self, host: HostEntry) -> bool:
-        """Return whether this pool's connections lead to a host as it is now."""
-        own = (self.address, self.key, self.http2, self.boot)
-        return own == (host.address, host.key, host.http2, host.boot)
-
-    def revive(self) -> None:
-        """Put a retired pool back into service, without the failures from before."""
-        if self._endpoint.retired:
-            self._endpoint.retired = False
-            self.scores.clear()
-
-    def retire(self, abort: bool) -> None:
-        """Close idle connections, because the host gets no more requests.
-
-        With `abort`, also abort the connections that are in use.
-        """
-        self._endpoint.retired = True
-        self.close_idle(self._endpoint)
-        self.fail_waiting(Reason.NO_UPSTREAM)
-        if abort:
-            for connection in list(self._endpoint.connections):
-                connection.abort_all()
-        self.pools.forget_if_unused(self)
-
-    def forgotten(self) -> None:
-        """Release what the pool shares with other pools, because it has been removed."""
-
-    def restrict(self, may_serve: Callable[[str], bool]) -> None:
-        """Abort the requests of apps that the host may no longer serve."""
-        # Scores are kept only for the apps that the host serves.
-        forbidden_apps = [app_id for app_id in self.scores if not may_serve(app_id)]
-        for app_id in forbidden_apps:
-            del self.scores[app_id]
-        streams = self.streams(self._endpoint)
-        active_apps = {stream.app_id for stream in streams}  # None for an idle stream
-        active_apps |= {queued.app_id for queued in self.waiting}
-        revoked = {app_id for app_id in active_apps if app_id is not None and not may_serve(app_id)}
-        if not revoked:
-            return
-        # Remove waiting requests first, so that none takes the slot of an aborted connection.
-        waiting = [exchange for exchange in self.waiting if exchange.app_id in revoked]
-        for exchange in waiting:
-            self.waiting.discard(exchange)
-        for exchange in waiting:
-            self.pools.handler.attempt_failed(exchange, Reason.NO_UPSTREAM)
-        for stream in streams:
-            if stream.app_id in revoked:
-                stream.abort_all()
-
-
-class Pools:
-    """The pools of all hosts, and the total limit on this process's upstream connections.
-
-    A host usually has one pool. When its address, key or protocol changes, it gets a new one, and
-    the retired pool remains until its requests have finished.
+class SharedPoolState(ABC):
+    """What all pools of a process share: the settings, the dialer and the total connection limit.
 
     Attributes:
         limit: the maximum number of connections to one host.
@@ -905,8 +636,6 @@ class Pools:
         causes: the client addresses that have recently filled a pool, for `smartgw status`.
         blocked_pools: the pools that wait for a slot under the total limit. Like `with_idle`, it is
             a dictionary that serves as an ordered set.
-        _by_host: the pools of each host ID, oldest first.
-        _by_entry: a cache that finds the pool for a routing table entry in one lookup.
     """
 
     def __init__(
@@ -916,19 +645,14 @@ class Pools:
         checker: DeadlineChecker,
         bounds: HeadLimits,
         on_suspect: Callable[[str], None],
-        *,
-        make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,
-        url_pool: Callable[[HostEntry], HostPool] | None = None,
-        challenge: ChallengeFields | None = None,
+        challenge: ChallengeFields | None,
     ) -> None:
-        """Create the state without any pool. Set `handler` before the first request.
+        """Create the state. Set `handler` before the first request.
 
         Args:
             checker: enforces the timeouts of the connections.
             bounds: the size limits for response heads.
             on_suspect: is called with a host's ID when a failure makes that host suspect.
-            make_pool: creates the pool for a host.
-            url_pool: returns the pool for an upstream URL. Those pools are stored elsewhere.
             challenge: supplies additional fields for the request that verifies a host.
         """
         self.dialer = Dialer(settings, loop, checker, bounds, self.assign_free_slots, challenge)
@@ -958,14 +682,8 @@ class Pools:
         self.check_budget = TokenBucket(CHECK_RATE, CHECK_BURST)
         self.blocked_pools: dict[ExchangePool, None] = {}
         self.causes = RecentCauses()
-        self._make_pool = make_pool
-        self._url_pool = url_pool
         self.with_idle: dict[HasIdleConnections, None] = {}
         """The endpoints whose idle connections can be closed for room. Some may have none left."""
-        self._by_entry: dict[HostEntry, HostPool] = {}
-        self._by_host: dict[str, list[HostPool]] = {}
-        self._moving: set[str] = set()
-        """The IDs of the hosts for which `move_reads` is repeating."""
         self._tasks: set[asyncio.Task[None]] = set()
         self.configure(settings)
 
@@ -993,80 +711,6 @@ class Pools:
             descriptors.open_file_limit(), settings.limits.connections
         )
         self.set_max_connections(max_connections)
-
-    def pool_for(self, host: HostEntry) -> HostPool:
-        """Return the pool of a host. It is created on first use."""
-        pool = self._by_entry.get(host)
-        if pool is None:
-            if host.url is not None:
-                assert self._url_pool is not None, "rules with URLs require a URL pool factory"
-                return self._url_pool(host)
-            pool = self.matching_pool(host)
-            self._by_entry[host] = pool
-            pool.entries.append(host)
-        return pool
-
-    def matching_pool(self, host: HostEntry) -> HostPool:
-        """Return the pool for a host's address, key and protocol, and create it if necessary.
-
-        Unlike `pool_for`, this does not cache `host`, which need not be in the routing table.
-        """
-        host_pools = self._by_host.setdefault(host.host_id, [])
-        pool = next((candidate for candidate in host_pools if candidate.serves(host)), None)
-        if pool is None:
-            pool = self._make_pool(self, host)
-            host_pools.append(pool)
-        return pool
-
-    def requests_at(self, host_id: str) -> tuple[int, int]:
-        """Return a host's requests in progress, and how many of them are upgraded connections.
-
-        Queued requests count too, and an agent's requests are those of its containers.
-        """
-        requests = 0
-        upgraded = 0
-        container_prefix = f"{host_id}."
-        for pool_id, pools in self._by_host.items():
-            if pool_id == host_id or pool_id.startswith(container_prefix):
-                for pool in pools:
-                    requests += pool.outstanding
-                    upgraded += pool.upgraded
-        return requests, upgraded
-
-    def find(self, host_id: str, address: str) -> HostPool | None:
-        """Return a host's pool, if it has one in service."""
-        for pool in self._by_host.get(host_id, ()):
-            if pool.address == address and not pool.retired:
-                return pool
-        return None
-
-    def scored(self) -> list[HostPool]:
-        """Return the pools in service that have a score for any app."""
-        return [
-            pool
-            for pools in self._by_host.values()
-            for pool in pools
-            if pool.scores and not pool.retired
-        ]
-
-    def holders(self, socket_bytes: Callable[[BufferedWriter], int]) -> list[Holder]:
-        """Return the connections to direct hosts that can be closed under memory pressure."""
-        return [
-            holder
-            for pools in self._by_host.values()
-            for pool in pools
-            if pool.http2
-            for holder in pool.holders(socket_bytes)
-        ]
-
-    def lost_hosts(self) -> list[str]:
-        """Return the tunneled hosts that have gone silent, or have not reconnected in time."""
-        # A host's newest pool is last, and shows how the host connects now.
-        return [
-            host_id
-            for host_id, pools in self._by_host.items()
-            if pools[-1].tunneled and all(pool.is_lost() for pool in pools)
-        ]
 
     def make_room(self) -> bool:
         """Return whether another connection may be opened, closing an idle one if necessary."""
@@ -1118,43 +762,6 @@ class Pools:
         self.blocked_pools[pool] = None
         self.assign_free_slots()
 
-    def update_host(self, host_id: str, current: HostEntry | None, abort: bool) -> None:
-        """Apply a change to a host. `current` is None if the host gets no more requests.
-
-        Pools that no longer match the host are retired. With `abort`, their requests in progress
-        are aborted too.
-        """
-        for pool in list(self._by_host.get(host_id, ())):
-            # The cached routing table entries describe the host as it was.
-            for entry in pool.entries:
-                self._by_entry.pop(entry, None)
-            pool.entries.clear()
-            if current is not None and pool.serves(current):
-                pool.weight = current.weight
-                pool.revive()
-                self._by_entry[current] = pool
-                pool.entries.append(current)
-            else:
-                pool.retire(abort)
-
-    def restrict(self, host_id: str, may_serve: Callable[[str], bool]) -> None:
-        """Abort a host's requests for apps that `may_serve` does not allow."""
-        for pool in list(self._by_host.get(host_id, ())):
-            pool.restrict(may_serve)
-
-    def forget_if_unused(self, pool: HostPool) -> None:
-        """Remove a retired pool that is no longer in use."""
-        if pool.retired and not pool.in_use:
-            # Entries may have been cached since it was retired, for example if a tunnel opened.
-            for entry in pool.entries:
-                self._by_entry.pop(entry, None)
-            host_pools = self._by_host.get(pool.host_id, [])
-            if pool in host_pools:
-                host_pools.remove(pool)
-                pool.forgotten()
-            if not host_pools:
-                self._by_host.pop(pool.host_id, None)
-
     def recent_cutoff(self, now: float) -> float:
         """Return the time since which a host must have responded to replace an unresponsive one.
 
@@ -1181,60 +788,16 @@ class Pools:
             if exchange is not None:
                 self.handler.run(exchange, self.handler.connection_stuck, loses_data)
 
-    def move_reads(self, host_id: str) -> None:
-        """Retry elsewhere the reads that are waiting at a host whose app is frozen.
-
-        The host's pools must have been retired. This repeats until the host recovers or no request
-        is waiting, because the retry budget may not cover all reads at once, and another host may
-        appear later.
-        """
-        if host_id not in self._moving:
-            self._moving.add(host_id)
-            self._move_reads(host_id)
-
-    def _move_reads(self, host_id: str) -> None:
-        """Retry the requests that wait in the host's retired pools, and repeat while any remain."""
-        remaining = False
-        for pool in list(self._by_host.get(host_id, ())):
-            if pool.retired and self.retry_elsewhere(pool.streams(pool.endpoints[0])):
-                remaining = True
-        if remaining:
-            self.loop.call_later(_MOVE_RETRY_SECONDS, self._move_reads, host_id)
-        else:
-            self._moving.discard(host_id)
-
     def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
         """Run a connection attempt as a task, and keep a reference to the task."""
         task = self.loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    @abstractmethod
+    def forget_if_unused(self, pool: ExchangePool) -> None:
+        """Remove a retired host's pool that is no longer in use."""
+
     async def close(self) -> None:
-        """Close all connections, and cancel all attempts."""
+        """Cancel all connection attempts."""
         await cancel_and_wait(*self._tasks)
-        for host_id in list(self._by_host):
-            self.update_host(host_id, None, abort=True)
-
-    # ---- opening ----
-
-    async def prove(self, host_id: str, address: str, key: PublicKey) -> Verdict:
-        """Verify a host: open a connection, and check that it stays open."""
-        try:
-            connection = await self.dialer.dial(host_id, address, key)
-        except ConnectFailed as failed:
-            return failed.verdict
-        adopted = False
-        try:
-            # A host without keep-alive closes right after the handshake, so give it time to do so.
-            await asyncio.sleep(_KEEPALIVE_CHECK_SECONDS)
-            if not _is_still_open(connection):
-                return Verdict(Proof.NO_KEEPALIVE, NO_KEEPALIVE)
-            for pool in self._by_host.get(host_id, ()):
-                # Keep the verified connection, so that the next request need not open one.
-                if pool.address == address and pool.key == key and pool.adopt_if_room(connection):
-                    adopted = True
-                    break
-            return Verdict(Proof.OK)
-        finally:
-            if not adopted:
-                connection.close()

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from smartgw.routing.rules.document import UrlUpstream
 from smartgw.routing.rules.egress import Networks
 from smartgw.routing.snapshot import entries_of
-from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.pools import Pools
 from smartgw.transport.upstream.url_pool import UrlPool, UrlPools
 
 MAX_RUNNING: Final = 128

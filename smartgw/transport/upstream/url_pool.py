@@ -12,8 +12,10 @@ from typing import Final
 
 from smartgw.routing.snapshot import HostEntry
 from smartgw.transport.upstream.dialer import ConnectFailed
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.http1_client import UpstreamConnection
-from smartgw.transport.upstream.pool import HostPool, PoolEndpoint, Pools
+from smartgw.transport.upstream.pool import PoolEndpoint
+from smartgw.transport.upstream.pools import Pools
 from smartgw.transport.upstream.url_health import UrlHealth
 from smartgw_hosts.protocol.challenge import Verdict
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger

@@ -89,7 +89,7 @@ PURE_PARTS = {
     "smartgw.transport.exchange.CallCost",
     "smartgw.transport.exchange.CallHandler",
     "smartgw.transport.exchange.Exchange",
-    "smartgw_hosts.sidecar.upstream.HOST_REJECTIONS",
+    "smartgw_hosts.sidecar.checks.HOST_REJECTIONS",
     "smartgw_hosts.tunnel.link.Sending",
     "socket.AF_INET",
     "socket.AF_INET6",

@@ -22,7 +22,7 @@ from smartgw.telemetry.counters import Counters
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
 from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
 from smartgw.transport.timeouts import DeadlineChecker
-from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits, parse_request
 from tests.support.gateway import identity_of
 

@@ -21,7 +21,7 @@ from smartgw.transport.exchange import ConnectionPool, Exchange, Sent, placehold
 from smartgw.transport.headers import peer_response_names
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 from smartgw.transport.timeouts import DeadlineChecker
-from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits, parse_response
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.raw_peer import entry, list_text

@@ -63,7 +63,7 @@ from smartgw_hosts.tunnel.handshake import (
 from smartgw_hosts.tunnel.key_chain import CHAIN_HEADER, KeyLink, encode_chain
 
 if TYPE_CHECKING:
-    from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
+    from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
 
 REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
@@ -261,7 +261,7 @@ class Tunnels(Extension):
         """
         if not self._tunnels:
             return
-        from smartgw.transport.upstream.tunnel_pool import ORDINARY_INVENTORY_BYTES
+        from smartgw.transport.upstream.tunnel_client import ORDINARY_INVENTORY_BYTES
 
         now = self.pools.loop.time()
         counts = Counter(tunnel.host_id for tunnel in self._tunnels.values())
@@ -444,7 +444,8 @@ class Tunnels(Extension):
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
         # Imported lazily, because most gateways have no tunneled hosts.
-        from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client, TunnelPool
+        from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
+        from smartgw.transport.upstream.tunnel_pool import TunnelPool
 
         pool = self.pools.pool_for(
             HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)

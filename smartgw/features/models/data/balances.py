@@ -11,7 +11,8 @@ from smartgw.proxy.limits.budgets import outcome
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.proxy import Proxy
 from smartgw.routing.rules.routed import PluginAnswer, Routed
-from smartgw.transport.exchange import Exchange, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 
 _HEADERS: Final = (b"Content-Type: application/json", b"Cache-Control: no-store")
 

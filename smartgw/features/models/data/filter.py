@@ -98,7 +98,8 @@ from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.gateway import Settings
 from smartgw.transport.body_memory import BodyMemory
-from smartgw.transport.exchange import CallHandler, Exchange, FilterAction, ResponseState, Sent
+from smartgw.transport.exchange import CallHandler, Exchange, ResponseState, Sent
+from smartgw.transport.exchange_handler import FilterAction
 from smartgw.transport.headers import first_value, make_chunked, remove_lines, with_lines
 from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.cache import MIB, Cache

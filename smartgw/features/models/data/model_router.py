@@ -28,7 +28,7 @@ from smartgw.telemetry.counters import FallbackCause
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport import headers
 from smartgw.transport.exchange import SAFE_METHODS, ConnectionPool, Exchange, Sent
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import ResponseHead
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 

@@ -37,7 +37,8 @@ from smartgw.routing.rules.routed import DeployedCall, PluginAnswer, Routed
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity
-from smartgw.transport.exchange import Exchange, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity

@@ -14,7 +14,7 @@ from smartgw.routing.app_config import StickyBy
 from smartgw.routing.credentials import masked
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import remove_lines, with_lines
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import RequestHead, ResponseHead
 from smartgw_hosts.http.syntax import LINE_BYTES
 from smartgw_hosts.protocol.addresses import has_api_version

@@ -27,7 +27,7 @@ from smartgw.proxy.targets import Targets
 from smartgw.routing.model_catalog import Deployment, ModelCatalog
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import first_value, make_chunked
-from smartgw.transport.upstream.pool import HostPool
+from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import ResponseHead
 
 # Rules may change the start of a path, so only its end identifies the operation.

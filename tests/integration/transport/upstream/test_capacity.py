@@ -18,7 +18,8 @@ from smartgw.settings.gateway import Settings
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw.transport.upstream.peer_pool import PeerPools
-from smartgw.transport.upstream.pool import ExchangePool, Pools
+from smartgw.transport.upstream.pool import ExchangePool
+from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import GatewayAddress, parse

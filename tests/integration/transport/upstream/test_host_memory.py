@@ -15,7 +15,7 @@ from smartgw.features.apps.records import register
 from smartgw.features.hosts.data.extension import ADMIT
 from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL, AdmittedTunnel, HandshakeRequest
-from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
+from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.support.gateway import identity_of
 from tests.support.http2_hosts import Http2HostConnection, http2_script

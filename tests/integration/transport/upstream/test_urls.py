@@ -13,7 +13,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.dialer import ConnectFailed
-from smartgw.transport.upstream.pool import Pools
+from smartgw.transport.upstream.pools import Pools
 from smartgw.transport.upstream.url_health import UrlHealth
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue

@@ -12,7 +12,8 @@ from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.telemetry.labels import TokenKind
-from smartgw.transport.exchange import Exchange, FilterAction
+from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
 
 ANN = key_id_of("ann")

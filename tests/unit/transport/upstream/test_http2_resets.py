@@ -15,7 +15,7 @@ import ngh2
 from ngh2.events import StreamClosed
 
 from smartgw.transport.scheduling import FairScheduler
-from smartgw.transport.upstream.tunnel_pool import TunnelHttp2Client
+from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue
