@@ -28,6 +28,7 @@ from smartgw.features.gateways.listeners.feature import ListenersFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.labels.feature import LabelsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
+from smartgw.features.kinds import load_kinds
 from smartgw.features.models.feature import ModelsFeature
 from smartgw.features.remote.feature import RemoteFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
@@ -42,7 +43,6 @@ from smartgw.proxy.worker.drain import DrainStep
 from smartgw.settings.gateway import Settings
 from smartgw.state import predecessor
 from smartgw.state.disk.folder import check_format
-from smartgw.state.kinds import register_kinds
 from smartgw.transport.listeners import ListeningSocket
 from smartgw.transport.upstream.dialer import ChallengeFields
 
@@ -154,11 +154,6 @@ def create_features(context: Context) -> Features:
         is_tenant_deleted=tenants.is_deleted,
         must_keep_accepting=dns.must_keep_accepting,
     )
-
-
-def load_kinds() -> None:
-    """Register the record kinds of all features. Call it before reading or writing any record."""
-    register_kinds(kind for feature in FEATURES for kind in feature.kinds)
 
 
 class SmartGateway:

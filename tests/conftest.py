@@ -89,7 +89,7 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     # Registering the record kinds imports every feature, which most unit tests can do without.
     if "smartgw.state.kinds" in sys.modules:
-        from smartgw.app import load_kinds
+        from smartgw.features.kinds import load_kinds
 
         load_kinds()
     gc.freeze()

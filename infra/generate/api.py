@@ -8,10 +8,11 @@ from typing import Any
 
 from infra.generate import rules_schema
 from infra.generate.formatting import block, literal, paragraphs, prose, table
-from smartgw.app import create_features, load_kinds
+from smartgw.app import create_features
 from smartgw.control.api.openapi import document
 from smartgw.control.core import Core
 from smartgw.control.handover import open_listeners
+from smartgw.features.kinds import load_kinds
 from smartgw.settings.model import settings_model
 
 Json = Mapping[str, Any]

@@ -25,6 +25,7 @@ from smartgw.features.changes.backup.archive import (
 from smartgw.features.changes.backup.client import BucketClient, connect
 from smartgw.features.changes.backup.sources import from_gateway, from_nats, split_recipient
 from smartgw.features.gateways.records import INSTALLATIONS
+from smartgw.features.kinds import load_kinds
 from smartgw.machine.cli.options import DIR
 from smartgw.machine.init.recovery import recoverable_machines
 from smartgw.settings.gateway import Settings
@@ -70,8 +71,6 @@ T = TypeVar("T")
 def prepare_for_records() -> None:
     """Register the kinds of records, in a process that is about to hold all records."""
     memory.tune_for_bulk_command()
-    from smartgw.app import load_kinds  # imports all features, which is slow
-
     load_kinds()
 
 

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from smartgw.control.api.services import PathParameter, Tag
 from smartgw.control.context import Context
-from smartgw.state.kinds import Kind
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, ProblemType
 
@@ -33,9 +32,6 @@ class Feature:
     because some services of the context are built from the features, and the data plane does not
     exist until `load`.
     """
-
-    kinds: ClassVar[Sequence[Kind[Any]]] = ()
-    """The kinds of records that the feature keeps in the shared state."""
 
     data: ClassVar[str | None] = None
     """The dotted name of the module that every data plane loads. See `LocalDataPlane`.

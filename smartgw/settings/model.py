@@ -16,6 +16,7 @@ from smartgw.settings.gateway import Settings, compose
 def settings_model() -> type[Settings]:
     """Return the settings model, including the `SECTIONS` of each feature's `settings.py`."""
     features = importlib.import_module("smartgw.features")
-    packages = pkgutil.iter_modules(features.__path__, f"{features.__name__}.")
-    names = filter(importlib.util.find_spec, (f"{package.name}.settings" for package in packages))
+    modules = pkgutil.iter_modules(features.__path__, f"{features.__name__}.")
+    candidates = (f"{module.name}.settings" for module in modules if module.ispkg)
+    names = filter(importlib.util.find_spec, candidates)
     return compose(section for name in names for section in importlib.import_module(name).SECTIONS)

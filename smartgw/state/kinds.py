@@ -1,6 +1,6 @@
 """The kinds of records in the shared state, and how they are serialized.
 
-Each feature declares its kinds in `Feature.kinds`. Records are stored as strict, canonical JSON, so
+`features/kinds.py` lists all features' kinds. Records are stored as strict, canonical JSON, so
 that all gateways parse them the same way.
 """
 
@@ -163,7 +163,7 @@ _BY_MODEL: Final[dict[type, Kind[Any]]] = {}
 
 
 def register_kinds(kinds: Iterable[Kind[Any]]) -> None:
-    """Register the kinds of all features at once. `app.load_kinds` calls this.
+    """Register the kinds of all features at once. `load_kinds` calls this.
 
     Raises:
         ValueError: Two kinds have the same prefix or model.
@@ -183,7 +183,7 @@ def all_kinds() -> Iterable[Kind[Any]]:
         RuntimeError: None are registered. Treating every record as unreadable would lose data.
     """
     if not _BY_PREFIX:
-        raise RuntimeError("no record kinds are registered: call smartgw.app.load_kinds() first")
+        raise RuntimeError("no record kinds are registered: call load_kinds() first")
     return _BY_PREFIX.values()
 
 
@@ -210,7 +210,7 @@ def kind_for(record: Record) -> Kind[Any]:
     kind = _BY_MODEL.get(type(record))
     if kind is None:
         all_kinds()
-        raise TypeError(f"{type(record).__name__} is not the model of any Feature.kinds")
+        raise TypeError(f"{type(record).__name__} is not the model of a kind in features/kinds.py")
     return kind
 
 

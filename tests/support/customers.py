@@ -18,7 +18,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from smartgw.app import load_kinds
 from smartgw.base.encryption import Encryptor
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.api.rules import canonical_json
@@ -28,6 +27,7 @@ from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
 from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.features.kinds import load_kinds
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream

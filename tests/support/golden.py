@@ -20,9 +20,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from smartgw.app import load_kinds
 from smartgw.features.changes.backup.archive import Backup, read_backup
 from smartgw.features.gateways.local.backup_key import BackupKey
+from smartgw.features.kinds import load_kinds
 from smartgw.machine.supervisor.main import load_machine
 from tests.support.gateway import wait_until
 from tests.support.installation import DOMAIN, InstalledMachine, static_site

@@ -9,6 +9,16 @@ import sys
 from smartgw import app
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
+from smartgw.features import kinds
+
+KINDS_OF = {
+    "CertificatesFeature": [kinds.SUPPLIED_CERTIFICATES],
+    "GatewaysFeature": kinds.gateways.KINDS,
+    "LabelsFeature": [kinds.labeled_hostnames.KIND],
+    "ListenersFeature": [kinds.BINDINGS],
+    "WebhooksFeature": [kinds.WEBHOOKS],
+}
+"""The kinds of records that leave with each optional feature."""
 
 
 class AbsentFeature(Feature):
@@ -22,4 +32,6 @@ if __name__ == "__main__":
     absent = {name: type(name, (AbsentFeature,), {}) for name in sys.argv.pop(1).split(",")}
     vars(app).update(absent)
     app.FEATURES = [absent.get(cls.__name__, cls) for cls in app.FEATURES]
+    prefixes = {kind.prefix for name in absent for kind in KINDS_OF.get(name, ())}
+    kinds.KINDS = [kind for kind in kinds.KINDS if kind.prefix not in prefixes]
     runpy.run_module("smartgw", run_name="__main__")

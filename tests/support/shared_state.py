@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from smartgw.app import load_kinds
 from smartgw.base.encryption import Encryptor
 from smartgw.base.secrets import Secret, secret_key
+from smartgw.features.kinds import load_kinds
 from smartgw.state import jetstream
 from smartgw.state.kinds import Record, encode
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings

@@ -13,9 +13,9 @@ import nats
 import nats.errors
 from nats.aio.client import Client
 
-from smartgw.app import load_kinds
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.records import App, register
+from smartgw.features.kinds import load_kinds
 from smartgw.state import jetstream
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import Record, encode, key_of

@@ -16,7 +16,6 @@ from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
 from smartgw.features.apps.catalog_checks import check_catalogs
 from smartgw.features.apps.deleted import AppDeletions
-from smartgw.features.apps.kinds import KINDS
 from smartgw.features.apps.loading import check_loadable
 from smartgw.features.apps.mistakes import RULE_MISSPELLED, MistakeMonitor
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
@@ -61,7 +60,6 @@ class AppsFeature(Feature):
             "policy", "The name of a policy.", example="staff", pattern=f"^{POLICY_NAME}$"
         ),
     )
-    kinds = KINDS
 
     problems = (APP_NOT_SERVED, CATALOG_BYPASSED, ROUTES_DIFFER, RULE_MISSPELLED)
 

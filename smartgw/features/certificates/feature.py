@@ -45,7 +45,6 @@ _WORKER_POLL_SECONDS: Final = 0.01
 class CertificatesFeature(Feature):
     """TLS certificates: uploaded files, ACME orders and renewal."""
 
-    kinds = (SUPPLIED_CERTIFICATES,)
     api_tags = (Tag("certificates", "Ordered, uploaded and file certificates."),)
     path_parameters = (
         PathParameter(

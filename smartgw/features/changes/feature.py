@@ -13,7 +13,7 @@ from smartgw.features.changes.api.history import ChangesApi
 from smartgw.features.changes.api.rollback_offers import RollbackOffers
 from smartgw.features.changes.api.settings import SettingsApi, check_settings
 from smartgw.features.changes.history import ChangeLog, annotated
-from smartgw.features.changes.managers import INVENTORY_KIND, Inventories
+from smartgw.features.changes.managers import Inventories
 from smartgw.features.changes.problems import GUARDS_NOT_COMBINED
 from smartgw.features.changes.stored_history import StoredHistory
 from smartgw.features.dns.feature import DnsFeature
@@ -21,14 +21,12 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.state.effects import name_some
 from smartgw.state.kinds import describe_key
-from smartgw.state.settings import SETTINGS_KIND
 from smartgw.telemetry.problem import Finding
 
 
 class ChangesFeature(Feature):
     """Declarative changes: apply, diff, history and rollback."""
 
-    kinds = (SETTINGS_KIND, INVENTORY_KIND)
     problems = (GUARDS_NOT_COMBINED,)
     api_tags = (Tag("changes", "Atomic multi-record changes and their history."),)
     path_parameters = (

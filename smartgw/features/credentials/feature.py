@@ -15,12 +15,11 @@ from smartgw.features.credentials.join_tokens import JoinTokensApi
 from smartgw.features.credentials.keys.api import KeysApi
 from smartgw.features.credentials.keys.budget_groups import GROUPS, check_budget_groups
 from smartgw.features.credentials.keys.budget_groups_api import BudgetGroupsApi
-from smartgw.features.credentials.keys.records import KEYS, KINDS
+from smartgw.features.credentials.keys.records import KEYS
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens import expiry
 from smartgw.features.credentials.tokens.api import EndAppSessions, TokensApi
 from smartgw.features.credentials.tokens.kinds import (
-    TOKENS_KIND,
     check_app_limit,
     check_author_token,
 )
@@ -53,7 +52,6 @@ _USE_CHECK_SECONDS: Final = 60.0
 class CredentialsFeature(Feature):
     """API keys, API tokens, dashboard sessions and join tokens."""
 
-    kinds = (*KINDS, GROUPS, TOKENS_KIND)
     problems = (expiry.TOKEN_EXPIRING,)
     api_tags = (
         Tag("keys", "API keys that control access to non-public apps."),

@@ -10,7 +10,7 @@ from smartgw.features.dns.api.resolve import Resolve
 from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.problems import HOSTNAME_SHADOWED
-from smartgw.features.dns.records import KINDS, changed_zones
+from smartgw.features.dns.records import changed_zones
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.features.dns.shadows import ShadowMonitor
@@ -48,7 +48,6 @@ class DnsFeature(Feature):
             max_length=20,
         ),
     )
-    kinds = KINDS
 
     problems = (HOSTNAME_SHADOWED,)
 

@@ -13,10 +13,10 @@ from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api import Domains
 from smartgw.features.domains.base_change import warn_about_removed_bases
 from smartgw.features.domains.proofs import cname_target
-from smartgw.features.domains.records import KINDS, PROBERS, get_claim
+from smartgw.features.domains.records import PROBERS, get_claim
 from smartgw.features.domains.serving import check_redirects
 from smartgw.features.domains.settings import DomainsConfig
-from smartgw.features.domains.shared_target import SHARED_TARGET_KIND, shared_token
+from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.shared_target_api import SharedTargetApi
 from smartgw.routing.clusters.view import Mode
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -40,7 +40,6 @@ class DomainsFeature(Feature):
             max_length=300,
         ),
     )
-    kinds = (*KINDS, SHARED_TARGET_KIND)
 
     def __init__(self, context: Context, dns: DnsFeature) -> None:
         super().__init__(context)

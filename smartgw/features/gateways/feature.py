@@ -41,7 +41,7 @@ from smartgw.features.gateways.problems import (
     MACHINE_OUTDATED,
     REMOVAL_UNFINISHED,
 )
-from smartgw.features.gateways.records import KINDS, key_chain_of
+from smartgw.features.gateways.records import key_chain_of
 from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
 from smartgw.features.gateways.service import check_installation_names, membership_of
@@ -66,7 +66,6 @@ _RESTORE_SECONDS = 120.0
 class GatewaysFeature(Feature):
     """The records of an installation that `smartgw init` created."""
 
-    kinds = KINDS
     problems = (
         ADDRESS_CHANGED,
         HOSTS_NEED_INVITATION,

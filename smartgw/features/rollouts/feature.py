@@ -7,7 +7,6 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
 from smartgw.features.rollouts.api import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
-from smartgw.features.rollouts.records import KINDS
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.metrics import Family
@@ -20,7 +19,6 @@ class RolloutsFeature(Feature):
     path_parameters = (
         PathParameter("rollout_id", "The rollout ID.", example="r-12", max_length=22),
     )
-    kinds = KINDS
     data = "smartgw.features.rollouts.data.extension"
     problems = (ROLLOUT_STUCK,)
 

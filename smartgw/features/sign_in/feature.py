@@ -4,7 +4,6 @@ import asyncio
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from operator import attrgetter
 from typing import Final
 
 from aiohttp import web
@@ -27,7 +26,7 @@ from smartgw.proxy.plugins.sign_in import EMAIL
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
-from smartgw.state.kinds import Kind, describe_key
+from smartgw.state.kinds import describe_key
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
 
@@ -37,16 +36,6 @@ SIGN_IN_FAILING: Final = ProblemType(
     message="The last sign-in to an app failed: {error}.",
     effect="People cannot sign in. Existing sessions and API keys still work.",
     next="Check the provider and the oidc settings, and then sign in again.",
-)
-SIGN_OUTS_KIND: Final = Kind(
-    prefix=SIGN_OUTS,
-    model=SignOut,
-    key=attrgetter("key"),
-    describe=lambda _: "ended sessions",
-    listed=lambda _: True,
-    history="none",
-    versioned=False,
-    is_restored=lambda _: False,
 )
 _LINK_REALM: Final = "dashboard"
 """The realm of the sessions from sign-in links. They have no tenant, and are their own user."""
@@ -91,7 +80,6 @@ class SignInFeature(Feature):
     """Signs the visitors of apps in, with a password or through the identity provider."""
 
     data = "smartgw.features.sign_in.data.extension"
-    kinds = (SIGN_OUTS_KIND,)
     problems = (SIGN_IN_FAILING,)
 
     def __init__(self, context: Context, credentials: CredentialsFeature) -> None:

@@ -21,7 +21,6 @@ from smartgw_hosts.tasks import cancel_and_wait
 class WebhooksFeature(Feature):
     """Sends events to webhooks. Without any, there is no task, lease or bucket."""
 
-    kinds = (WEBHOOKS,)
     problems = (WEBHOOK_FAILING,)
     api_tags = (
         Tag("webhooks", "Endpoints that receive events about domains, budgets and problems."),

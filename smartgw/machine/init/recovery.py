@@ -20,6 +20,7 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import INSTALLATIONS, MACHINES, Installation, Machine
 from smartgw.features.gateways.service import with_current_domain
 from smartgw.features.hosts.kinds import TOKEN_KIND
+from smartgw.features.kinds import load_kinds
 from smartgw.state.settings import SETTINGS_KIND, SharedSettings
 from smartgw_hosts.files import write_atomic
 
@@ -51,8 +52,6 @@ class Source:
 
 def read(path: Path, key_file: Path) -> Source:
     """Verify a backup and decrypt its keys. Raises CommandError."""
-    from smartgw.app import load_kinds  # imports all features, which is slow
-
     load_kinds()
     key = load_backup_key(key_file)
     backup = read_backup(path, key)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.app import load_kinds
 from smartgw.base.encryption import Encryptor
 from smartgw.features.changes.backup.archive import read_backup, write_backup
 from smartgw.features.gateways.local.backup_key import BackupKey, Recipient
 from smartgw.features.gateways.records import INSTALLATIONS
 from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
+from smartgw.features.kinds import load_kinds
 from smartgw.machine.init import recovery
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw_hosts import keyfile

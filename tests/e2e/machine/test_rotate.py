@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.app import load_kinds
 from smartgw.features.changes.backup.archive import read_backup
 from smartgw.features.gateways.local.backup_key import BackupKey
+from smartgw.features.kinds import load_kinds
 from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient

@@ -1,4 +1,4 @@
-"""Long-running processes do not import large libraries that they have no use for."""
+"""Processes do not import large libraries that they have no use for."""
 
 import subprocess
 import sys
@@ -26,6 +26,11 @@ OPTIONAL = {"jwt", "lexicon", "opentelemetry", "publicsuffixlist", "yaml"}
         pytest.param("import smartgw.proxy.worker.main", CONTROL_PLANE | {"redis"}, id="worker"),
         pytest.param(
             "import smartgw.app; smartgw.app.load_kinds()", {"redis", "tomlkit"}, id="gateway"
+        ),
+        pytest.param(
+            "from smartgw.cli import backup, restore; backup.prepare_for_records()",
+            {"acme", "redis", "smartgw.app", "smartgw.control.core"},
+            id="backup",
         ),
     ],
 )

@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from smartgw.app import load_kinds
 from smartgw.base.encryption import Encryptor
 from smartgw.cli.config import load_config
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
@@ -18,6 +17,7 @@ from smartgw.features.changes.backup.client import connect
 from smartgw.features.domains.lifecycle import DAY, ClaimState
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
+from smartgw.features.kinds import load_kinds
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.buckets import BucketKind
 from smartgw.state.kinds import encode, key_of

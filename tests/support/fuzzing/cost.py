@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from smartgw.app import load_kinds
 from smartgw.base.jwks import KeySet
 from smartgw.features.apps.records import register
 from smartgw.features.hosts.registry.pool import Pool
+from smartgw.features.kinds import load_kinds
 from smartgw.proxy.auth.jwt import Issuer, Role, extract_bearer_token, verify_token
 from smartgw.proxy.sticky import StickySessions, strip_gateway_cookies
 from smartgw.routing.app_config import AppConfig, Sticky, StickyBy

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.app import load_kinds
 from smartgw.client.client import ApiEndpoint
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways import service
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Cluster, Installation, Machine, MachineKeys, Ports
+from smartgw.features.kinds import load_kinds
 from smartgw.machine.supervisor.sync import MembershipSync, SyncDecision, evaluate
 from smartgw.state.config_state import ConfigState, Draft, parse_bundle_value
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.app import load_kinds
 from smartgw.base.reserved_names import default_label
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import enrollment_key
+from smartgw.features.kinds import load_kinds
 from smartgw.routing.app_config import DEFAULT_CONFIG, AppConfig, AppState
 from smartgw.state.kinds import UnreadableRecord, decode, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment

@@ -21,7 +21,6 @@ _MAX_FINDINGS: Final = 20
 class ListenersFeature(Feature):
     """Named listeners."""
 
-    kinds = (BINDINGS,)
     data = "smartgw.features.gateways.data.extension"
     api_tags = (Tag("listeners", "Named listeners and their ports."),)
     path_parameters = (

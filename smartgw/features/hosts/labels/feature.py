@@ -18,7 +18,7 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
-from smartgw.features.apps.labeled_hostnames import KIND, LabeledHostname
+from smartgw.features.apps.labeled_hostnames import LabeledHostname
 from smartgw.features.apps.records import LABELED_HOSTNAMES, app_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.labels.paths import LabelUpdate, PathPlanner
@@ -70,7 +70,6 @@ _log = logging.getLogger(__name__)
 class LabelsFeature(Feature):
     """Applies the container labels of the connected agents."""
 
-    kinds = (KIND,)
     problems = (WORKLOAD_REJECTED,)
 
     def __init__(self, context: Context, hosts: HostsFeature, tunnels: TunnelsFeature) -> None:

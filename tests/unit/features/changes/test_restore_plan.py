@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.app import load_kinds
 from smartgw.features.apps.records import App
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.changes.backup.client import DamagedBucket
 from smartgw.features.changes.backup.plan import ForceReason, Sources, Target, make_plan
+from smartgw.features.kinds import load_kinds
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of

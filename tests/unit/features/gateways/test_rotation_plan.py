@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from smartgw.app import load_kinds
 from smartgw.features.gateways.local.keys import PrivateKeys
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import Cluster, Installation, Machine, Ports, Rotation
 from smartgw.features.gateways.rotation import plan
+from smartgw.features.kinds import load_kinds
 from smartgw.state.config_state import StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import key_of

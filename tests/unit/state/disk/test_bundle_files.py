@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.app import load_kinds
+from smartgw.features.kinds import load_kinds
 from smartgw.features.remote.verify import BundleRecipient, VerifiedBundle
 from smartgw.state.disk.bundle import BUNDLE, HighestSeen, SnapshotRefused
 from smartgw_hosts.protocol.identity import PublicKey

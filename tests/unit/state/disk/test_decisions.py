@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.app import load_kinds
 from smartgw.features.apps.records import app_key, register
+from smartgw.features.kinds import load_kinds
 from smartgw.state import disk_cache as cache
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk.bundle import (
