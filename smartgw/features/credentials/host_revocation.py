@@ -1,11 +1,9 @@
 """The API operation that revokes a host, however it came to be trusted."""
 
 import os
-from collections.abc import Iterable
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.control.api.models import Id, Model
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -23,13 +21,11 @@ from smartgw.features.hosts.api.enrollments import with_creator
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import (
-    ENROLLMENTS,
+    BY_HOST,
     REVOKED_EXPIRY,
-    TOKENS,
     binding_enrollment,
     enrollment_key,
     token_key,
-    tokens_of_tenant,
 )
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -82,11 +78,12 @@ class HostRevocationApi(Endpoints, tag="enrollments"):
         host_id = call.path["host_id"]
         store = store_of(self._context)
         await store.sync()
-        tokens = await slices.select(
-            _tokens(call, store.state),
-            lambda token: host_id in dict(token.hosts) and is_visible(call, store.state, token),
-        )
-        enrolled = await _enrolled_in(store.state, host_id) if call.can_access(None) else set()
+        tokens = [
+            token
+            for token in store.state.find(EnrollmentToken, BY_HOST, host_id)
+            if not token.suspended_for and is_visible(call, store.state, token)
+        ]
+        enrolled = _enrolled_in(store.state, host_id) if call.can_access(None) else set()
         verifier = self._context.settings.section(TunnelsConfig).verifier_url
         has_verifier = call.can_access(None) and verifier is not None
         clusters = _among({*enrolled, *(token.cluster for token in tokens)}, body.cluster)
@@ -126,17 +123,9 @@ class HostRevocationApi(Endpoints, tag="enrollments"):
         return clusters
 
 
-def _tokens(call: ApiRequest, state: ConfigState) -> Iterable[EnrollmentToken]:
-    if call.tenants is None:
-        return state.listed_records(TOKENS, EnrollmentToken)
-    return (token for tenant in call.tenants for token in tokens_of_tenant(state, tenant))
-
-
-async def _enrolled_in(state: ConfigState, host_id: str) -> set[str]:
+def _enrolled_in(state: ConfigState, host_id: str) -> set[str]:
     """Return the clusters in which an enrollment decides about a host ID."""
-    named = await slices.select(
-        state.listed_records(ENROLLMENTS, Enrollment), lambda entry: entry.host_id == host_id
-    )
+    named = state.find(Enrollment, BY_HOST, host_id)
     keys = {entry.cluster: enrollment_key(entry.cluster, host_id) for entry in named}
     return {cluster for cluster, key in keys.items() if binding_enrollment(state, key)}
 

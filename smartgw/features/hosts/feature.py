@@ -29,7 +29,6 @@ from smartgw.features.hosts.former_hosts import (
     check_resumed_hosts,
     warn_about_grants,
 )
-from smartgw.features.hosts.kinds import KINDS
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.notices import hosts_of, notice_for
@@ -93,7 +92,6 @@ class HostsFeature(Feature):
         PathParameter("cluster", "The cluster ID.", example="eu-1"),
         PathParameter("token_id", "The token ID.", example="join-4f1c9a"),
     )
-    kinds = KINDS
 
     problems = (
         HOST_CLOCK_SKEW,
@@ -124,7 +122,7 @@ class HostsFeature(Feature):
         self.known = KnownHosts(self.state, self.dialed, self._update, self._route)
         self.trust = EnrollmentRegistry(settings.cluster)
         self._pins = PinApi(context, self.known, self.dialed, self.trust)
-        self.registrar = Registrar(context, self._pins, self.dialed, self.trust)
+        self.registrar = Registrar(context, self._pins, self.known, self.dialed, self.trust)
         self.known.with_served_apps = self.registrar.for_display
         self.known.unsettled = self.registrar.unsettled
         self._expiry = AppExpiry(context, self._pins, self.known, deletions)

@@ -24,6 +24,7 @@ from smartgw.features.hosts.former_hosts import (
 from smartgw.features.hosts.going_back import keep_enrollment, keep_join_token
 from smartgw.features.hosts.policies import token_policy_keys
 from smartgw.features.hosts.records import (
+    BY_HOST,
     BY_WILDCARD_TENANT,
     DRAINS,
     ENROLLMENT_FIELDS,
@@ -165,6 +166,7 @@ TOKEN_KIND: Final = LinkedKind(
     is_restored=lambda key: not key.startswith(token_key(ID_PREFIXES["gateway"])),
     lookups={
         BY_APP: attrgetter("apps"),
+        BY_HOST: lambda token: [host_id for host_id, _ in token.hosts],
         BY_WILDCARD_TENANT: _wildcard_tenants,
         BY_POLICY: lambda token: (token.policy,) if token.policy else (),
         BY_TENANT: lambda token: (token.suspended_for,) if token.suspended_for else (),
@@ -185,7 +187,11 @@ KINDS: Final = (
         history="kept",
         credential=_enrollment_credential,
         keep_closed=keep_enrollment,
-        lookups={BY_APP: attrgetter("apps"), BY_WILDCARD_TENANT: _wildcard_tenants},
+        lookups={
+            BY_APP: attrgetter("apps"),
+            BY_HOST: lambda enrollment: (enrollment.host_id,),
+            BY_WILDCARD_TENANT: _wildcard_tenants,
+        },
         listed=lambda _: True,
     ),
     TOKEN_KIND,

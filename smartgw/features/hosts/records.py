@@ -36,6 +36,8 @@ UNFILLED_TOKENS: Final[Index[None]] = Index()
 """The keys of the join tokens that have uses left or no hosts."""
 SUSPENDED_TOKENS: Final[Index[None]] = Index()
 """The keys of the join tokens of deleted and moved apps."""
+BY_HOST: Final = Lookup()
+"""Join tokens by the ID of each host that has used them, and enrollments by their host's ID."""
 BY_WILDCARD_TENANT: Final = Lookup()
 """Join tokens and enrollments, by the tenant in each of their patterns such as `shop-*@acme`."""
 

@@ -61,6 +61,7 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import REGISTERED_BY, App, RulesHead, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
 from smartgw.features.hosts.dialed import TunneledHosts
+from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.notices import hosts_of
 from smartgw.features.hosts.policies import RequiredPolicy, token_tenants
 from smartgw.features.hosts.records import TOKENS
@@ -342,10 +343,16 @@ class Registrar(BackgroundService):
     """
 
     def __init__(
-        self, context: Context, pins: PinApi, dialed: TunneledHosts, trust: EnrollmentRegistry
+        self,
+        context: Context,
+        pins: PinApi,
+        known: KnownHosts,
+        dialed: TunneledHosts,
+        trust: EnrollmentRegistry,
     ) -> None:
         self._context = context
         self._pins = pins
+        self._known = known
         self._tunneled = dialed
         self._trust = trust
         self._hosts: dict[str, HostRecord] = {}
@@ -562,9 +569,9 @@ class Registrar(BackgroundService):
         """Check the unserved apps again, and all apps of the hosts that have a reassigned app."""
         reassigned = self._reassigned
         self._reassigned = set()
-        affected: set[str] = set()
-        if reassigned:  # otherwise, avoid scanning all hosts
-            affected = {host.host_id for host in hosts_of(reassigned, self._hosts.values())}
+        affected = {
+            host.host_id for host in hosts_of(reassigned, self._known.announcing(reassigned))
+        }
         for host_id in affected.union(self._unserved):
             host = self._hosts.get(host_id)
             if host is None:  # removed while this loop was suspended
