@@ -188,6 +188,27 @@ class LabeledPage(Page):
         )
 
 
+class TableQuery(Model):
+    """Selects a page of a list."""
+
+    match: str = Field(
+        default="",
+        max_length=MAX_PASTED,
+        description="Only rows that contain this text, or the hostname of this URL.",
+    )
+    limit: PageSize = DEFAULT_PAGE
+    cursor: str = Field(
+        default="",
+        pattern="^[0-9]{0,8}$",
+        description="The number of rows to skip, such as `next_cursor` from the previous page.",
+    )
+
+    @property
+    def offset(self) -> int:
+        """The number of rows to skip."""
+        return int(self.cursor or 0)
+
+
 class StoredPage(Model):
     """The fields common to all pages of stored objects."""
 

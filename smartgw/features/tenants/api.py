@@ -250,7 +250,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         self._context = context
         self._admission = admission
         self._ledger = ledger
-        self._records = Records(context, kind=TENANTS, name="tenant", shown=_tenant_json)
+        self._records = Records(context, kind=TENANTS, name="tenant", shown=tenant_json)
 
     @endpoint(
         "GET",
@@ -343,7 +343,7 @@ class TenantsApi(Endpoints, tag="tenants"):
         commits = await commit_in_batches(store, partial(self._plan_deletion, call, name))
         state = commits[0].before
         revoked = sorted(map(str, credentials_of(state, name).values()))
-        before = {**_tenant_json(state, tenant_in(state, name)), "credentials": revoked}
+        before = {**tenant_json(state, tenant_in(state, name)), "credentials": revoked}
         await self._context.audit.record(call, "tenant.delete", {"tenant": name}, before, None)
         return Reply(None, 204)
 
@@ -392,7 +392,7 @@ def _tenant_id(call: ApiRequest) -> str:
     return parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
 
 
-def _tenant_json(_: ConfigState, tenant: Tenant) -> dict[str, Any]:
+def tenant_json(_: ConfigState, tenant: Tenant) -> dict[str, Any]:
     return {
         **asdict(tenant),
         "quotas": dict(tenant.quotas),

@@ -28,8 +28,9 @@ from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ledger import Ledger, PendingChanges
 from smartgw.features.tenants.memory import Capacity, MemoryBudget, size_finding
 from smartgw.features.tenants.names_api import NamesApi
+from smartgw.features.tenants.overview_api import TenantOverviewApi
 from smartgw.features.tenants.problems import CONFIG_LARGE
-from smartgw.features.tenants.records import KINDS, is_tenant_deleted
+from smartgw.features.tenants.records import is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
@@ -81,7 +82,6 @@ class TenantsFeature(Feature):
             pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,62}$",
         ),
     )
-    kinds = KINDS
     problems = (CONFIG_LARGE,)
 
     def __init__(
@@ -121,7 +121,8 @@ class TenantsFeature(Feature):
             self._count_rollouts,
         )
         secrets, names = SecretsApi(self.context), NamesApi(self.context)
-        return (*tenants.routes(), *secrets.routes(), *names.routes())
+        overview = TenantOverviewApi(self.context)
+        return (*tenants.routes(), *overview.routes(), *secrets.routes(), *names.routes())
 
     async def load(self) -> None:
         context = self.context

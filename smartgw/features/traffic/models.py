@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from smartgw.base.pasted import MAX_PASTED
-from smartgw.control.api.models import DEFAULT_PAGE, Model, NextCursor, PageSize, Time
+from smartgw.control.api.models import Model, NextCursor, PageSize, TableQuery, Time
 from smartgw.control.api.period import Period
 from smartgw.control.live_status import AvoidedHost, StatusView
 from smartgw.features.apps.exposure import AccessView
@@ -27,27 +27,6 @@ HostsMessage = Annotated[
     str, Field(examples=["1 not serving"], description="What `hosts` means, in words.")
 ]
 _SORT = "The field to sort by, with `-` for descending order. By default, problems come first."
-
-
-class TableQuery(Model):
-    """Selects a page of a list."""
-
-    match: str = Field(
-        default="",
-        max_length=MAX_PASTED,
-        description="Only rows that contain this text, or the hostname of this URL.",
-    )
-    limit: PageSize = DEFAULT_PAGE
-    cursor: str = Field(
-        default="",
-        pattern="^[0-9]{0,8}$",
-        description="The number of rows to skip, such as `next_cursor` from the previous page.",
-    )
-
-    @property
-    def offset(self) -> int:
-        """The number of rows to skip."""
-        return int(self.cursor or 0)
 
 
 class AppTrafficQuery(TableQuery):

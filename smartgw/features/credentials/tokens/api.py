@@ -18,7 +18,7 @@ from smartgw.control.api.models import (
     CredentialFields,
     Id,
     Model,
-    Page,
+    SearchedPage,
     StoredObject,
     Time,
     checked_by,
@@ -117,7 +117,7 @@ class ApiTokenWrite(Model):
     )
 
 
-class ApiTokenQuery(Page):
+class ApiTokenQuery(SearchedPage):
     """Selects a page of API tokens."""
 
     tenant: Id | None = Field(default=None, description="Return only this tenant's tokens.")
@@ -334,6 +334,9 @@ class TokensApi(Endpoints, tag="tokens"):
             return (
                 query.tenant in (None, *token.tenants)
                 and query.app in (None, *token.apps)
+                and query.search.matches(
+                    token.name, *token.tenants, *token.apps, token.creator.name
+                )
                 and can_manage(call.service, token)
             )
 

@@ -1,5 +1,6 @@
 """API operations that sum up all gateways, for operators and tenants."""
 
+from smartgw.control.api.models import TableQuery
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -73,7 +74,7 @@ class TrafficApi(Endpoints, tag="gateway"):
         return Reply(await self._view(call).app(call.path["app_id"]))
 
     @endpoint("GET", "/api/v3/traffic/apps/{app_id}/models", models.ModelTrafficList)
-    async def read_model_traffic(self, call: ApiRequest, query: models.TableQuery) -> Reply:
+    async def read_model_traffic(self, call: ApiRequest, query: TableQuery) -> Reply:
         """List a catalog's models with their traffic.
 
         Returns the health of each deployment, and this catalog's calls to it in the last hour,

@@ -12,6 +12,7 @@ from smartgw.base import slices
 from smartgw.base.errors import Reason
 from smartgw.base.pasted import Search, request_id_in, request_text, unwrapped
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
+from smartgw.control.api.models import TableQuery
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status
@@ -298,7 +299,7 @@ class View:
 
     # ---- models ----
 
-    async def catalog_models(self, app_id: str, query: models.TableQuery) -> Json:
+    async def catalog_models(self, app_id: str, query: TableQuery) -> Json:
         """Return a `ModelTrafficList`, which is empty if the app is not a catalog."""
         key = self._find_app(app_id)
         app = get_app(self._state, app_id)
@@ -558,7 +559,7 @@ class View:
                 traffic |= await self._traffic(busiest.restricted_to(keys))
         return [(row, traffic.get(key_of(row), _NO_TRAFFIC)) for row in page]
 
-    def _page_fields(self, query: models.TableQuery, found: int, total: int) -> Json:
+    def _page_fields(self, query: TableQuery, found: int, total: int) -> Json:
         end = query.offset + query.limit
         cursor = str(end) if end < found else None
         return {"coverage": self._coverage(), "found": found, "total": total, "next_cursor": cursor}

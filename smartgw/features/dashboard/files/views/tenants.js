@@ -1,8 +1,8 @@
 // Tenants and their entitlements. Only operators can change them.
-import { get, getAll, getOrNull, path, previewDeletion, send } from "../core/api.js";
+import { get, getOrNull, path, previewDeletion, send } from "../core/api.js";
 import { count } from "../core/format.js";
 import { href } from "../core/router.js";
-import { can, isOperator, session } from "../core/session.js";
+import { can, isOperator } from "../core/session.js";
 import {
   badge,
   button,
@@ -12,13 +12,13 @@ import {
   field,
   fieldError,
   html,
+  listQuery,
   nothing,
   page,
-  paginate,
   table,
   warningNotices,
 } from "../ui/index.js";
-import { DEFAULT_TENANT, splitList } from "./keys/dialogs.js";
+import { splitList } from "./keys/dialogs.js";
 import { editSettings, settingText } from "./shared/settings-form.js";
 
 const LIMIT = { type: "number", min: 0 };
@@ -138,7 +138,7 @@ function actionsCell(row) {
   const quotas = action("Quotas", { href: href("usage", "quotas", { tenant: row.tenant }) });
   if (!isOperator() || !can("write")) return quotas;
   const inUse =
-    row.appCount > 0 && `Delete the apps of ${row.tenant} first, or give them to another tenant.`;
+    row.app_count > 0 && `Delete the apps of ${row.tenant} first, or give them to another tenant.`;
   return html`${quotas} ${action("Edit", { onClick: () => editTenant(row) })}
     ${action(row.suspended ? "Resume" : "Suspend", { onClick: () => toggleSuspension(row) })}
     ${action("Delete", { kind: "danger", unavailable: inUse, onClick: () => deleteTenant(row) })}`;
@@ -155,7 +155,7 @@ const COLUMNS = [
     title: "Status",
     cell: (row) => (row.suspended ? badge("warning", "Suspended") : badge("ok", "Active")),
   },
-  { title: "Apps", sort: "appCount", numeric: true, cell: (row) => count(row.appCount) },
+  { title: "Apps", sort: "app_count", numeric: true, cell: (row) => count(row.app_count) },
   ...SETTINGS.map((setting) => ({
     title: setting.label,
     cell: (/** @type {any} */ row) => settingText(setting, row),
@@ -166,28 +166,14 @@ const COLUMNS = [
 /** @type {import("../core/router.js").View} */
 export default {
   title: "Tenants",
-  // Each load reads all apps, because a tenant that owns an app needs no record.
-  interval: 60_000,
+  interval: 15_000,
 
-  async load() {
-    const [records, apps] = await Promise.all([getAll("tenants"), getAll("apps")]);
-    const byName = new Map(records.map((record) => [record.tenant, record]));
-    const appCounts = new Map();
-    for (const app of apps) {
-      const tenant = app.tenant ?? DEFAULT_TENANT;
-      appCounts.set(tenant, (appCounts.get(tenant) ?? 0) + 1);
-    }
-    const owners =
-      session.tenants ?? [...appCounts.keys()].filter((name) => name !== DEFAULT_TENANT);
-    const names = [...new Set([...byName.keys(), ...owners])].sort();
-    return names.map((tenant) => ({
-      tenant,
-      ...byName.get(tenant),
-      appCount: appCounts.get(tenant) ?? 0,
-    }));
+  load(route) {
+    const { offset, ...query } = listQuery(route);
+    return get("tenant-overview", { ...query, cursor: offset });
   },
 
-  render(rows, route) {
+  render({ tenants, found }) {
     const add = button({
       label: "Add tenant",
       icon: "plus-lg",
@@ -203,7 +189,8 @@ export default {
       table({
         label: "Tenants",
         columns: COLUMNS,
-        ...paginate(rows, route, { text: (row) => row.tenant }),
+        rows: tenants.map((/** @type {any} */ { record, ...row }) => ({ ...record, ...row })),
+        found,
         key: (row) => row.tenant,
         search: isOperator() && "Search tenants",
         empty: emptyState({

@@ -1,5 +1,6 @@
 // Lists, creates and revokes API tokens, which requires the admin permission.
-import { getAll, path, previewDeletion, send } from "../core/api.js";
+import { get, path, previewDeletion, send } from "../core/api.js";
+import { count } from "../core/format.js";
 import { can, isOperator, session } from "../core/session.js";
 import {
   badge,
@@ -24,6 +25,8 @@ import {
 import { options, splitList } from "./keys/dialogs.js";
 
 const DAY_SECONDS = 86_400;
+// The browser sorts the tokens, because the API lists them only in one order.
+const MAX_LOADED = 1000;
 const ACCESS_LEVELS = [
   { value: "read", label: "Read-only" },
   { value: "domains", label: "Custom domains only" },
@@ -171,11 +174,12 @@ function accessHelp() {
 export default {
   title: "API tokens",
 
-  async load() {
-    return { tokens: isOperator() && can("admin") ? await getAll("tokens") : null };
+  async load({ query }) {
+    if (!isOperator() || !can("admin")) return {};
+    return get("tokens", { match: query.match, limit: MAX_LOADED, count: true });
   },
 
-  render({ tokens }, route) {
+  render({ tokens, found }, route) {
     const heading = {
       title: "API tokens",
       subtitle: "Tokens give access to the management API, the CLI and this dashboard.",
@@ -187,18 +191,19 @@ export default {
       kind: "primary",
       onClick: createToken,
     });
+    const omitted = `Showing ${count(tokens.length)} of ${count(found)} tokens. Search to find the others.`;
     return page(
       { ...heading, actions },
-      table({
+      html`${found > tokens.length ? notice("info", omitted) : nothing}
+      ${table({
         label: "API tokens",
         columns: COLUMNS,
-        ...paginate(tokens, route, {
-          text: (token) => `${token.name} ${scopeOf(token)} ${token.created_by}`,
-        }),
+        // The API has already searched.
+        ...paginate(tokens, { ...route, query: { ...route.query, match: "" } }),
         key: (token) => token.id,
         search: "Search tokens",
         empty: emptyState({ icon: "lock", title: "No API tokens yet" }),
-      }),
+      })}`,
     );
   },
 };
