@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 from smartgw.base.documents import load_toml
 from smartgw.base.hostnames import canonical_hostname
@@ -90,15 +91,16 @@ def _unrenewed_upload(api: ApiClient, name: str) -> Item:
     return next((row for row in rows if row["name"] == name and row["etag"]), {})
 
 
-def _ca_details(args: argparse.Namespace, path: str) -> Any:
+def _ca_details(args: argparse.Namespace, **query: str) -> Any:
     api = connect(args)
     if api.is_tenant():
         raise CommandError(f"certs {args.action} requires a platform token")
-    return api.get(path)
+    # Only the JSON output includes the certificates, which can take seconds to list.
+    return api.get(f"{_PATH}?{urlencode(query if args.json else {**query, 'limit': 1})}")
 
 
 def _root(args: argparse.Namespace) -> int:
-    response = _ca_details(args, root_path(args.name) if args.name else _PATH)
+    response = _ca_details(args, root_of=args.name) if args.name else _ca_details(args)
     if response["roots"]:
         return print_result(args, response, "".join(response["roots"].values()).splitlines())
     if args.name:
@@ -113,7 +115,7 @@ def _root(args: argparse.Namespace) -> int:
 
 
 def _account(args: argparse.Namespace) -> int:
-    response = _ca_details(args, _PATH)
+    response = _ca_details(args)
     if not response["automatic"]:
         raise CommandError("no CA is configured; set acme.directories")
     lines = ["  ".join(account) for account in sorted(response["accounts"].items())]
@@ -157,11 +159,6 @@ def set_dns_provider(
 
 def _provider_path(domain: str) -> str:
     return f"{_PATH}/{segment(domain)}/dns-provider"
-
-
-def root_path(name: str) -> str:
-    """Return the API path that fetches the private root certificate for a hostname."""
-    return f"{_PATH}?root_of={segment(name)}"
 
 
 def _read_pem(path: Path) -> str:

@@ -15,7 +15,11 @@ from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.problems import SETTING_MISSING
-from smartgw.features.certificates.api import CertificateControl
+from smartgw.features.certificates.api.access import CertificateAccess
+from smartgw.features.certificates.api.dns_providers import DnsProviders
+from smartgw.features.certificates.api.reads import CertificateReads
+from smartgw.features.certificates.api.renewals import CertificateRenewals
+from smartgw.features.certificates.api.uploads import CertificateUploads
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
@@ -88,11 +92,18 @@ class CertificatesFeature(Feature):
         return self.service is not None and self.service.answers_dns_challenge(name)
 
     def routes(self) -> Iterable[BoundOperation]:
-        control = CertificateControl(lambda: self.service, self._served, self.context)
+        context, served = self.context, self._served
+        access = CertificateAccess(lambda: self.service, served, context)
         remote = RemoteCertificatesApi(
             self.context, lambda: None if self.service is None else self.service.remote
         )
-        return (*control.routes(), *remote.routes())
+        return (
+            *CertificateReads(context, served, access).routes(),
+            *CertificateRenewals(served, access).routes(),
+            *CertificateUploads(context, served, access).routes(),
+            *DnsProviders(context, access).routes(),
+            *remote.routes(),
+        )
 
     async def start(self) -> None:
         if self.context.settings.listen.https:

@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS
-from smartgw.features.certificates.api import CertificateList
+from smartgw.features.certificates.api.models import CertificateList
 from tests.support.api.issuer import token
 from tests.support.certs.acme2certifier import EXTERNAL_KEY, Acme2Certifier
 from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until

@@ -8,7 +8,7 @@ from smartgw.base.permissions import Permissions
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
-from smartgw.features.certificates.api import for_tenant
+from smartgw.features.certificates.api.access import for_tenant
 from smartgw.features.changes.history import ChangeLog
 from smartgw.features.hosts.problems import HOST_DUPLICATE, HOSTS_UNREACHABLE
 from smartgw.features.status.apps.findings import APP_DOWN

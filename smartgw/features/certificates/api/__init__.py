@@ -1,0 +1,1 @@
+"""The API for listing, renewing and uploading certificates."""
