@@ -170,7 +170,10 @@ AREAS = {
             "smartgw.features.domains.feature",
             "smartgw.features.domains.service",
             "smartgw.features.domains.prober",
-            "smartgw.features.domains.api",
+            "smartgw.features.domains.api.claims",
+            "smartgw.features.domains.api.endpoints",
+            "smartgw.features.domains.api.models",
+            "smartgw.features.domains.api.sessions",
         ),
         tests=(
             "unit/features/domains/test_prober.py",

@@ -10,7 +10,7 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.addresses import GatewayAddresses
-from smartgw.features.domains.api import Domains
+from smartgw.features.domains.api.endpoints import Domains
 from smartgw.features.domains.base_change import warn_about_removed_bases
 from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.records import PROBERS, get_claim

@@ -10,7 +10,7 @@ from smartgw.control.api.resources import loaded_store
 from smartgw.control.api.responses import unknown
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import app_tenant
-from smartgw.features.domains.api import new_token
+from smartgw.features.domains.api.claims import new_token
 from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.shared_target import SharedTarget, get_target, target_key
 from smartgw.state.config_state import ConfigState, StateChange

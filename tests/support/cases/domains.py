@@ -16,7 +16,7 @@ from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import register
 from smartgw.features.domains import lifecycle
-from smartgw.features.domains.api import DomainWrite, DomainWriteQuery
+from smartgw.features.domains.api.models import DomainWrite, DomainWriteQuery
 from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
 from smartgw.features.domains.names import NameRefused, canonical_domain
 from smartgw.features.domains.prober import CheckResult, Claim, ProofProber

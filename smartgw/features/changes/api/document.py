@@ -56,14 +56,14 @@ from smartgw.features.apps.rules_memory import rules_memory
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import head_key, origin_of_key
-from smartgw.features.domains.api import (
-    DomainWrite,
+from smartgw.features.domains.api.claims import (
     moved_claims,
     relabeling,
     released_claim,
     requested_claim,
     restored_claim,
 )
+from smartgw.features.domains.api.models import DomainWrite
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.serving import with_mapping

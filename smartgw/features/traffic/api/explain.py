@@ -36,7 +36,7 @@ from smartgw.control.context import Context
 from smartgw.features.apps.api.apps import RoutingSettings
 from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.queries import ORPHANS, app_at, app_names, get_app
-from smartgw.features.domains.api import Domains
+from smartgw.features.domains.api.endpoints import Domains
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.features.traffic.verdict import Peer, Verdict, is_local, peer_of, verdict_of

@@ -12,8 +12,8 @@ from aiohttp import ClientSession
 
 from smartgw.cli.main import main
 from smartgw.features.apps.records import register
-from smartgw.features.domains import api as domains
 from smartgw.features.domains import cli, lifecycle
+from smartgw.features.domains.api.claims import released_claim, requested_claim
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.proofs import (
     PROVEN,
@@ -176,7 +176,7 @@ async def test_claims_by_sessions_are_limited_per_app(
     call: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An existing claim can still be repeated at the limit."""
-    monkeypatch.setattr(domains, "_MAX_SESSION_CLAIMS", 1)
+    monkeypatch.setattr("smartgw.features.domains.api.sessions._MAX_SESSION_CLAIMS", 1)
     assert (await call("session", "PUT", body=RESERVED))[0] == 201
     assert (await call("session", "PUT", body=RESERVED))[0] == 200
     other = PATH.replace("shop.example", "blog.example")
@@ -192,7 +192,7 @@ async def test_only_the_same_customer_gets_the_records_of_a_deleted_domain(
     _, first = await call("service", "PUT", body={"labels": {"customer": "42"}})
     claim = get_claim(call.store.state, DOMAIN, "shop")
     assert claim is not None
-    await call.store.write(domains.released_claim(claim))
+    await call.store.write(released_claim(claim))
     _, second = await call("service", "PUT", body={"labels": {"customer": customer}})
     assert (second["target"] == first["target"]) is same_records
 
@@ -210,7 +210,7 @@ async def test_a_claim_changes_customers_only_when_confirmed_or_released(call: C
     assert (await call("service", "PUT", f"{PATH}?force=true", first))[0] == 200
     stored = get_claim(call.store.state, DOMAIN, "shop")
     assert stored is not None
-    await call.store.write(domains.released_claim(stored))
+    await call.store.write(released_claim(stored))
     status, claim = await call("service", "PUT", body=second, If_None_Match="*")
     assert status == 201
     assert (claim["state"], claim["labels"]) == ("pending", second["labels"])
@@ -219,7 +219,7 @@ async def test_a_claim_changes_customers_only_when_confirmed_or_released(call: C
 async def test_a_move_honors_conditions_and_labels(call: Caller) -> None:
     for app_id in ("shop", "old"):
         await call.store.write(register(app_id=app_id, tenant="acme"))
-    claim = domains.requested_claim(None, DOMAIN, "old", mapped=True, labels={"customer": "42"})
+    claim = requested_claim(None, DOMAIN, "old", mapped=True, labels={"customer": "42"})
     await call.store.write(replace(claim, state=lifecycle.ClaimState.ACTIVE))
     move = {"from": "old", "labels": {"customer": "99"}}
     assert (await call("service", "PUT", body=move, If_Match="*"))[0] == 412

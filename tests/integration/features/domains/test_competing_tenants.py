@@ -12,7 +12,7 @@ from smartgw.control.api.operations import ApiRequest, Reply
 from smartgw.control.api.responses import REQUEST_ID, ApiError
 from smartgw.features.apps.api.apps import AppWrite
 from smartgw.features.apps.queries import get_app, name_holder
-from smartgw.features.domains.api import DomainWrite, DomainWriteQuery
+from smartgw.features.domains.api.models import DomainWrite, DomainWriteQuery
 from smartgw.features.domains.prober import ProofProber
 from smartgw.features.domains.records import get_claim
 from smartgw.features.domains.service import DomainWatcher

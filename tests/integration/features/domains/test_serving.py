@@ -31,7 +31,9 @@ async def _never(*_, **__):
 async def gateway():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(DomainWatcher, "run_check", _never)
-        patch.setattr("smartgw.features.domains.api.Domains._look_up_zone", lambda *_: _zone())
+        patch.setattr(
+            "smartgw.features.domains.api.endpoints.Domains._look_up_zone", lambda *_: _zone()
+        )
         patch.setattr("smartgw.features.domains.addresses.GatewayAddresses.refresh", _never)
         settings = {"domains.probe": False, "domains.allow_sessions": True}
         async with in_process_gateway(settings) as gateway:

@@ -13,7 +13,7 @@ import pytest
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.features.certificates.probes.service import Probes
 from smartgw.features.certificates.probes.verdict import Routing
-from smartgw.features.domains import api
+from smartgw.features.domains.api import endpoints
 from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.status.domain_propagation import Revisions, has_reached_all, progress_of
@@ -156,7 +156,7 @@ async def test_a_slow_check_continues_in_the_background(
         return PROOF
 
     monkeypatch.setattr(ProofProber, "check", check_slowly)
-    monkeypatch.setattr(api, "_CHECK_SHARE_OF_TIMEOUT", 0.001)
+    monkeypatch.setattr(endpoints, "_CHECK_SHARE_OF_TIMEOUT", 0.001)
     await gateway.ok(f"PUT {PATH}", {})
     response = await gateway.call(f"POST {PATH}/check")
     assert (response.status, response.body["state"]) == (202, "pending")

@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.features.apps.deleted import DeletedApp, evict_markers
 from smartgw.features.apps.records import REGISTERED_BY, App, app_key
-from smartgw.features.domains.api import restored_claim
+from smartgw.features.domains.api.claims import restored_claim
 from smartgw.features.domains.lifecycle import DAY, ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.registration import check_limits

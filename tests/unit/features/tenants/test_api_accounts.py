@@ -15,7 +15,7 @@ from smartgw.control.api.responses import ApiError
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import register
 from smartgw.features.credentials.keys import api as keys
-from smartgw.features.domains.api import Domains
+from smartgw.features.domains.api.endpoints import Domains
 from smartgw.features.remote.api import BundlesApi
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role

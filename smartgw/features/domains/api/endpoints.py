@@ -1,266 +1,70 @@
-"""The API for custom domains: claim, check, assign and release."""
+"""The API operations for custom domains: claim, check, assign and release."""
 
 import asyncio
-import base64
 import contextlib
-import secrets
 import shlex
-import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
 from math import ceil
-from typing import TYPE_CHECKING, Annotated, Any, Final
-
-from aiohttp import web
-from pydantic import AfterValidator, Field
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.hostnames import WILDCARD
-from smartgw.base.reserved_names import Reserved
-from smartgw.control.api.models import (
-    MAX_WAIT_SECONDS,
-    Flag,
-    LabeledPage,
-    Model,
-    SearchedPage,
-    Time,
-    page_of,
-)
+from smartgw.control.api.models import page_of
 from smartgw.control.api.operations import (
     ApiRequest,
     BoundOperation,
     Endpoints,
-    Operation,
-    OperationHandler,
     OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.quotas import DnsQuota
 from smartgw.control.api.resources import Records, loaded_store, no_state, tenants_listed
-from smartgw.control.api.responses import ApiError, forbidden, require_app, rfc3339
+from smartgw.control.api.responses import ApiError, require_app, rfc3339
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState, Status, StatusView
+from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
-from smartgw.features.apps.queries import app_of_claim, get_app, name_holder, serving_app
-from smartgw.features.apps.records import App, app_key
+from smartgw.features.apps.queries import app_of_claim, get_app, name_holder
+from smartgw.features.apps.records import App
 from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.addresses import LOOKUP_TIMEOUT, GatewayAddresses
+from smartgw.features.domains.api.claims import (
+    is_claimed,
+    moved_claims,
+    name_taken,
+    relabeling,
+    released_claim,
+    requested_claim,
+)
+from smartgw.features.domains.api.models import (
+    Domain,
+    DomainListQuery,
+    DomainQuery,
+    DomainWrite,
+    DomainWriteQuery,
+)
+from smartgw.features.domains.api.sessions import check_session, for_sessions
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.moves import movable_from
 from smartgw.features.domains.names import NameRefused, canonical_domain, proof_domain
-from smartgw.features.domains.proofs import (
-    DomainProof,
-    ProofFailure,
-    ProofVerdict,
-    cname_target,
-    delegation_target,
-)
-from smartgw.features.domains.records import TOKEN_BYTES, DomainClaim, DomainLabels, get_claim
+from smartgw.features.domains.proofs import DomainProof, cname_target, delegation_target
+from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.features.domains.serving import with_mapping
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.waiters import Waiters
 from smartgw.proxy.auth.jwt import Role
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.effects import Effect
 from smartgw.state.interface import Conflict, StateStore
 from smartgw.state.kinds import Record, key_of
 from smartgw.state.lookups import BY_APP, BY_TENANT, Keys
 from smartgw.state.service import reserved_names
 from smartgw_dns.public_suffixes import is_public_suffix, registered_domain
 
-_MAX_CURSOR_LENGTH = 2_000
-
-
-class DomainListQuery(LabeledPage, SearchedPage):
-    """Selects a page of domains."""
-
-    cursor: Annotated[
-        str,
-        Field(
-            pattern=f"^[a-z0-9.]{{0,{_MAX_CURSOR_LENGTH}}}$",
-            description="The `next_cursor` from the previous page.",
-            examples=[""],
-        ),
-    ] = ""
-    app: str | None = Field(default=None, description="Return only this app's domains.")
-    app_id: str | None = Field(default=None, description="Another name for `app`.")
-    state: ClaimState | None = Field(
-        default=None, description="Return only domains in this ownership state."
-    )
-    status: LiveState | None = Field(
-        default=None,
-        description="Return only domains with this `status.state`. Removed ones need `state` too.",
-    )
-    ready_to_switch: Flag | None = Field(
-        default=None, description="Return only domains that are, or are not, ready to switch."
-    )
-
-
-class DomainQuery(Model):
-    """Selects how long to wait for a domain."""
-
-    wait: int = Field(
-        default=0,
-        strict=False,
-        ge=0,
-        le=MAX_WAIT_SECONDS,
-        description=(
-            "Seconds to wait until the domain is live. The response is 200 even if the time runs "
-            "out, so read `status.live`."
-        ),
-    )
-
-
-class DomainWriteQuery(Model):
-    """Confirms a change to a domain's labels."""
-
-    force: Flag = Field(default=False, description="Replace a claim's labels without `If-Match`.")
-
-
-def _redirect_target(text: str) -> str:
-    try:
-        name = canonical_domain(text, Reserved(), lambda _: False)
-    except NameRefused as rejection:
-        raise ValueError(str(rejection)) from None
-    if name.startswith(WILDCARD):
-        raise ValueError("must not be a wildcard")
-    return name
-
-
-class DomainWrite(Model):
-    """The settings of an app's custom domain."""
-
-    mapped: bool | None = Field(
-        default=None,
-        description=(
-            "Whether to serve the domain once ownership is proven. False pauses the domain, which "
-            "keeps its verification and certificate, or only reserves the records of a new one. "
-            "If omitted, a paused domain stays paused, and any other is served."
-        ),
-    )
-    redirect_to: Annotated[str, Field(max_length=300), AfterValidator(_redirect_target)] | None = (
-        Field(
-            default=None,
-            examples=[None],
-            description=(
-                "Another domain of the app. Once that one is served, visitors are redirected there "
-                "with 308. Null removes the redirect, and PUT keeps it if the field is omitted."
-            ),
-        )
-    )
-    labels: DomainLabels | None = Field(
-        default=None,
-        examples=[{"customer": "42"}],
-        description="Your own metadata, which replaces all labels. If null, the labels are kept.",
-    )
-    source: str | None = Field(
-        default=None,
-        alias="from",
-        examples=["old-shop"],
-        description=(
-            "The app that currently has the domain, which must belong to the same tenant. The "
-            "domain moves immediately and its DNS records stay valid."
-        ),
-    )
-
-
-class DomainRecord(Model):
-    """A record to create at the domain's DNS provider."""
-
-    required: bool = Field(
-        description=(
-            "The required records together make the domain live. Any other record is an "
-            "alternative to the required records that have the same purpose."
-        )
-    )
-    verified: bool = Field(
-        description=(
-            "Whether this record proved ownership in the latest check. Always false for a record "
-            "that only routes traffic, because the gateways check where a name leads, and not how."
-        )
-    )
-    proof: DomainProof | None = Field(
-        description="The method by which the record proves ownership, or null if it does not."
-    )
-    routes: bool = Field(description="Whether the record sends visitors to the gateways.")
-    for_certificate: bool = Field(
-        description="Whether the domain's certificate needs the record, whatever proves ownership."
-    )
-    type: str = Field(
-        description="The record type, or `file` for a file on the domain's web server.",
-        examples=["CNAME"],
-    )
-    host: str = Field(
-        description="The name relative to the zone. `@` is the zone apex.", examples=["shop"]
-    )
-    name: str = Field(description="The fully qualified name.", examples=["shop.example.com"])
-    value: str = Field(examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"])
-    text: str = Field(description="An explanation of the record's purpose.")
-
-
-class DomainCheck(Model):
-    """One cluster's check result, recorded when it last changed."""
-
-    at: Time
-    proof: DomainProof
-    verdict: ProofVerdict
-    reason: ProofFailure | None
-    observed: str = Field(
-        description=(
-            "The unexpected value, name, server or address that the check found, or the target of "
-            "the CNAME record that proves ownership."
-        )
-    )
-
-
-class Domain(Model):
-    """An app's claim to a domain and whether the domain is live."""
-
-    domain: str = Field(examples=["shop.example.com"])
-    app_id: str = Field(examples=["shop"])
-    status: StatusView
-    ready_to_switch: bool = Field(
-        description=(
-            "Whether its DNS can point to the gateways without a failed request: every gateway has "
-            "the domain and a valid certificate for it, and the app is serving. It stays true "
-            "after the switch."
-        )
-    )
-    labels: dict[str, str] = Field(examples=[{"customer": "42"}])
-    state: ClaimState = Field(description="The state of ownership verification.")
-    mapped: bool = Field(
-        description="Whether to serve the domain once ownership is proven. False while paused."
-    )
-    redirect_to: str | None = Field(
-        examples=[None], description="The domain to which visitors are redirected."
-    )
-    zone: str = Field(
-        description="The DNS zone in which to create the records.", examples=["example.com"]
-    )
-    records: list[DomainRecord] = Field(description="The DNS records, required ones first.")
-    target: str = Field(
-        description="The hostname that resolves to the gateways' addresses for this domain.",
-        examples=["k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4.verify.smart-app.example"],
-    )
-    movable_from: str | None = Field(
-        description=(
-            "Another of your apps that serves the domain. To move the domain without a DNS change, "
-            "claim it with `from`."
-        )
-    )
-    checks: dict[str, DomainCheck] = Field(description="The check results, keyed by cluster.")
-    next_check_at: Time | None = Field(description="When the domain will be checked next.")
-    etag: str
-    updated_at: Time
-
-
 if TYPE_CHECKING:
     from smartgw.features.domains.service import DomainWatcher
 
-_MAX_SESSION_CLAIMS: Final = 1_000
-"""Sessions cannot add claims once an app has this many, in any state."""
+
 _MAX_EXPLAINED_CLAIMS: Final = 5
 """Maximum number of claims that `explain` shows."""
 _CHECK_SHARE_OF_TIMEOUT: Final = 0.75
@@ -287,13 +91,13 @@ class Domains(Endpoints, tag="domains"):
         self._watcher = watcher
         self._audit = gateway.audit
         self._records = Records(
-            gateway, kind=DOMAINS, name="domain", shown=self._json, exists=_is_claimed
+            gateway, kind=DOMAINS, name="domain", shown=self._json, exists=is_claimed
         )
 
     def routes(self) -> tuple[BoundOperation, ...]:
         session_operations = ("read_domain", "put_domain", "check_domain")
         return tuple(
-            _for_sessions(operation, handler, self._gateway.api.metering, self._allows_sessions)
+            for_sessions(operation, handler, self._gateway.api.metering, self._allows_sessions)
             if operation.name in session_operations
             else (operation, handler)
             for operation, handler in super().routes()
@@ -412,7 +216,7 @@ class Domains(Endpoints, tag="domains"):
             require_app(call.service.permissions, body.source)
         if call.service.role is Role.SESSION:
             exists = get_claim(store.state, domain, app_id) is not None
-            _check_session(body, 0 if exists else watcher.claim_count(app_id))
+            check_session(body, 0 if exists else watcher.claim_count(app_id))
         await store.sync()
         if get_app(store.state, app_id) is None:
             create = f"smartgw apps create {shlex.quote(app_id)}"
@@ -440,7 +244,7 @@ class Domains(Endpoints, tag="domains"):
         # Fail early, because `_check_contested` may release another app's claim.
         claim = make(before)
         if name_holder(store.state, domain) == app_id and (before is None or not before.served):
-            raise _name_taken(f"{domain} is already one of the app's hostnames and needs no proof")
+            raise name_taken(f"{domain} is already one of the app's hostnames and needs no proof")
         # After a conflict, the write below finds out whether the domain is free.
         with contextlib.suppress(Conflict):
             await self._check_contested(watcher, before, mapped=claim.admits_visitors)
@@ -454,7 +258,7 @@ class Domains(Endpoints, tag="domains"):
             reply = await self._records.change(call, key, make, subject, "put")
         except ApiError as error:
             if error.reason == "name_taken":  # The general error would identify the other app.
-                raise _name_taken(f"another app has {domain}") from None
+                raise name_taken(f"another app has {domain}") from None
             raise
         if claim != before:
             watcher.check_soon(key)
@@ -502,7 +306,7 @@ class Domains(Endpoints, tag="domains"):
         if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
             return
         if await watcher.is_held_by_other(claim, claim.proof or DomainProof.FILE):
-            raise _name_taken(
+            raise name_taken(
                 f"another app has {claim.domain}, and its record is still in DNS; remove the "
                 "verification records that do not belong to this app, then try again"
             )
@@ -700,21 +504,9 @@ def _zone_of(claim: DomainClaim) -> str:
     return claim.zone or registered_domain(proof_domain(claim.domain))
 
 
-def _is_claimed(claim: DomainClaim) -> bool:
-    return claim.state not in lifecycle.ENDED_STATES
-
-
 def _with_redirect(claim: DomainClaim, body: DomainWrite) -> DomainClaim:
     is_given = "redirect_to" in body.model_fields_set
     return replace(claim, redirect_to=body.redirect_to or "") if is_given else claim
-
-
-def relabeling(before: DomainClaim | None, after: DomainClaim) -> Effect | None:
-    """Return the effect of replacing a claim's labels, which may name the domain's customer."""
-    if before is None or not _is_claimed(before) or before.labels == after.labels:
-        return None
-    text = f"{before.domain} is already claimed with other labels, which would be replaced"
-    return Effect(key_of(before), "removed", text, needs_force=True)
 
 
 def _check_labels(call: ApiRequest, before: DomainClaim | None, after: DomainClaim) -> None:
@@ -724,142 +516,6 @@ def _check_labels(call: ApiRequest, before: DomainClaim | None, after: DomainCla
         raise ApiError(409, "needs_force", message, extra_fields={"warnings": [effect.as_json()]})
 
 
-def new_token() -> str:
-    """Return a random verification token, which is a valid DNS label."""
-    return base64.b32encode(secrets.token_bytes(TOKEN_BYTES)).decode().lower()
-
-
-def requested_claim(
-    before: DomainClaim | None,
-    domain: str,
-    app_id: str,
-    *,
-    mapped: bool | None,
-    labels: Mapping[str, str] | None = None,
-    held: bool = False,
-) -> DomainClaim:
-    """Return an app's claim after it requests a domain. See `lifecycle.request` for `held`.
-
-    If `labels` is None, the claim keeps its labels. If `mapped` is None, it keeps its pause.
-    """
-    if labels is None:
-        labels = {} if before is None else dict(before.labels)
-    pairs = tuple(sorted(labels.items()))
-    if before is not None and before.state in lifecycle.ENDED_STATES and before.labels != pairs:
-        # Different labels may mean a different customer of the same app, who must not be verified
-        # by the DNS records that the previous customer left behind.
-        before = None
-    now = time.time()
-    after = lifecycle.request(
-        None if before is None else before.life,
-        now,
-        new_token(),
-        mapped=mapped is not False,
-        held=held,
-    )
-    if before is not None and before.token == after.token and not before.has_ended:
-        claim = replace(before, state=after.state, mapped=after.mapped, since=after.since)
-        return with_mapping(replace(claim, labels=pairs), mapped)
-    claim = DomainClaim(
-        domain,
-        app_id,
-        after.token,
-        after.state,
-        after.mapped,
-        since=now,
-        requested_at=now,
-        labels=pairs,
-    )
-    if before is None or before.state is ClaimState.RELEASED:
-        return claim
-    # Nobody deleted a claim that merely ran out of time, so its pause and redirect still apply.
-    claim = replace(claim, paused=before.paused, redirect_to=before.redirect_to)
-    return with_mapping(replace(claim, mapped=claim.mapped or before.paused), mapped)
-
-
-def released_claim(claim: DomainClaim, *, app_deleted: bool = False) -> DomainClaim:
-    """Return a claim after its app releases it. See `lifecycle.release` for `app_deleted`."""
-    after = lifecycle.release(claim.life, time.time(), app_deleted=app_deleted)
-    return replace(claim, state=after.state, since=after.since, token=after.token)
-
-
-def restored_claim(
-    state: ConfigState, claim: DomainClaim, *, age: float, now: float
-) -> DomainClaim:
-    """Return a claim that was deleted with its app `age` seconds ago, with the same DNS records.
-
-    It must be verified again if it has missed a daily check, or another app now has the domain.
-    """
-    if age < lifecycle.DAY and serving_app(state, claim.domain) is None:
-        return replace(claim, requested_at=now)
-    pending = lifecycle.ClaimState.PENDING
-    return replace(claim, state=pending, since=now, requested_at=now, proof=None, checks=())
-
-
-def moved_claims(
-    state: ConfigState, domain: str, source: str, app_id: str, written: Mapping[str, object]
-) -> tuple[DomainClaim, DomainClaim]:
-    """Return the updated claims for moving a served domain from `source` to `app_id`.
-
-    `written` contains the other records in the same change, which may include the target app.
-
-    Raises:
-        ApiError: The apps belong to different tenants, or `source` does not serve the domain.
-    """
-    old = get_app(state, source)
-    new = written.get(app_key(app_id), get_app(state, app_id))
-    if old is None or not isinstance(new, App) or old.effective_tenant != new.effective_tenant:
-        raise _name_taken(f"{source} and {app_id} do not belong to the same tenant")
-    held = get_claim(state, domain, source)
-    if held is None or not held.served:
-        raise _name_taken(f"cannot move {domain} because {source} does not serve it")
-    if held.proof is DomainProof.SHARED:
-        raise _name_taken(
-            f"cannot move {domain} because only the shared CNAME target of {source} verifies it; "
-            "create its TXT record and check the domain first"
-        )
-    now = time.time()
-    claim = replace(held, app_id=app_id, mapped=True, since=now, requested_at=now)
-    return claim, released_claim(held, app_deleted=True)
-
-
 async def _load_public_suffixes() -> None:
     """Load the public suffix list in a thread, because it would block the event loop."""
     await asyncio.to_thread(is_public_suffix, "com")
-
-
-def _for_sessions(
-    operation: Operation,
-    handler: OperationHandler,
-    metering: DnsQuota,
-    is_allowed: Callable[[], bool],
-) -> BoundOperation:
-    """Allow sessions to call an operation, charging each call as one DNS query."""
-
-    async def metered_handler(call: ApiRequest) -> Reply | web.StreamResponse:
-        if call.service.role is not Role.SESSION:
-            return await handler(call)
-        await metering.charge(call.request, call.service, 1)
-        reply = await handler(call)
-        assert isinstance(reply, Reply)
-        assert isinstance(reply.body, dict)
-        # A session can read any domain of an app, and labels often identify other customers.
-        return replace(reply, body=reply.body | {"labels": {}})
-
-    return replace(operation, allows_sessions=is_allowed), metered_handler
-
-
-def _check_session(body: DomainWrite, claims: int) -> None:
-    """Raise ApiError if a session makes a service-only request or the app has too many claims."""
-    if body.mapped is not False or body.source is not None:
-        raise forbidden('only a service can map a domain; send {"mapped": false}')
-    if body.labels is not None:
-        raise forbidden("only a service can set labels")
-    if "redirect_to" in body.model_fields_set:
-        raise forbidden("only a service can redirect a domain")
-    if claims >= _MAX_SESSION_CLAIMS:
-        raise forbidden(f"the app already has {claims} domains; only a service can claim more")
-
-
-def _name_taken(message: str) -> ApiError:
-    return ApiError(409, "name_taken", message)
