@@ -165,17 +165,40 @@ def _content(message: Json) -> str:
         # The second alternative of a write's response applies only to a dry run.
         schema = content["schema"].get("anyOf", [content["schema"]])[0]
         names.append(_type(schema) if "$ref" in schema else f"`{media_type}`")
-    return " or ".join(names)
+    return " or ".join(dict.fromkeys(names))
+
+
+def _references(value: object) -> Iterator[str]:
+    """Yield the names of the schemas that a part of the document refers to."""
+    if isinstance(value, Mapping):
+        if "$ref" in value:
+            yield value["$ref"].rpartition("/")[2]
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            yield from _references(item)
+
+
+@cache
+def _listed_schemas() -> frozenset[str]:
+    """Return the schemas that a caller has to write, and those that all responses share."""
+    components = openapi()["components"]["schemas"]
+    bodies = [operation.get("requestBody") for _, operation in _operations()]
+    listed: set[str] = set()
+    found = {"Error", "WriteOutcome", *_references(bodies)}
+    while found:
+        listed |= found
+        found = set(_references([components[name] for name in found])) - listed
+    return frozenset(listed - rules_schema.schemas().keys())
 
 
 def schemas() -> str:
-    """Render every schema with its fields."""
+    """Render the listed schemas with their fields."""
     parts = []
     components = openapi()["components"]["schemas"]
     outcome = components["WriteOutcome"]["properties"]
-    for name, schema in sorted(components.items()):
-        if name in rules_schema.schemas():
-            continue
+    for name in sorted(_listed_schemas()):
+        schema = components[name]
         rows = [
             _field(key, field, required=key in schema.get("required", ()))
             for key, field in schema.get("properties", {}).items()
@@ -199,7 +222,7 @@ def _field(name: str, schema: Json, *, required: bool) -> tuple[str, str, str]:
 def _link(name: str) -> str:
     if name in rules_schema.schemas():
         return f"[{name}](rules.md)"
-    return f"[{name}](#{name.lower()}-schema)"
+    return f"[{name}](#{name.lower()}-schema)" if name in _listed_schemas() else f"`{name}`"
 
 
 def _type(schema: Json) -> str:
