@@ -55,7 +55,7 @@ Readings = Mapping[str, Reading]
 
 
 class Timed(NamedTuple):
-    """Something that a caller does. `group` is a key of `_GROUPS`."""
+    """Something that a caller does. `group` is a key of `_GROUPS`, or "round" for a total."""
 
     group: str
     role: str
@@ -99,6 +99,10 @@ def summarize(costs: Costs, smallest: Costs) -> Readings:
         readings[f"{title}: median CPU time"] = Reading(median, "ms")
         readings[f"{title}: highest"] = Reading(members[costliest].cpu, "ms", f"`{costliest.name}`")
         readings[f"{title}: longest stall"] = Reading(stall, "ms")
+    for timed, cost in costs.items():
+        if timed.group == "round":
+            row = f"All calls and pages of the {timed.role}, with background work"
+            readings[row] = Reading(cost.cpu, "ms")
     growth = {
         timed: cost.cpu / smallest[timed].cpu
         for timed, cost in costs.items()
