@@ -92,6 +92,7 @@ CALLS = (
     Call("PATCH apps/{new}", {"origins": ["https://example.com"]}),
     Call("POST apps/{new}/pin", {"cluster": "{cluster}"}),
     Call("POST apps/{new}/rules/format", _PLUGINS),
+    Call("POST apps/{new}/rules/split", {"version": "2.*", "version_share": 5}),
     Call("PUT apps/{new}/rules", _PLUGINS),
     Call("POST changes", {"rules": {"{new}": {"routes": [{"name": "{new}"}]}}}),
     Call("GET changes?app={new}&limit=1", keep={"request": "request_id", "at": "generation"}),

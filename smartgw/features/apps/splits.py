@@ -12,7 +12,7 @@ from smartgw.routing.rules.weights import remaining_hosts
 
 HealthyHosts = Collection[tuple[str, str]] | None
 """The version and region of an app's healthy hosts in all clusters, or None if they are unknown."""
-_WHOLE = 10_000
+WHOLE = 10_000
 """Shares are rounded to hundredths of a percent."""
 
 
@@ -92,9 +92,9 @@ def _split(rules: Rules, route: Route, hosts: HealthyHosts) -> RouteSplit:
             UpstreamShare(
                 upstream=name,
                 version=_version(targets[index]),
-                percent=100 * configured[index] / _WHOLE,
+                percent=100 * configured[index] / WHOLE,
                 has_hosts=has_hosts[index],
-                effective_percent=100 * effective[index] / _WHOLE,
+                effective_percent=100 * effective[index] / WHOLE,
             )
             for index, (name, _) in enumerate(route.to)
         ],
@@ -102,10 +102,10 @@ def _split(rules: Rules, route: Route, hosts: HealthyHosts) -> RouteSplit:
 
 
 def _parts(weights: list[int]) -> list[int]:
-    """Scale weights so that they add up to `_WHOLE`. The largest absorbs the rounding error."""
+    """Scale weights so that they add up to `WHOLE`. The largest absorbs the rounding error."""
     total = sum(weights) or 1
-    parts = [round(_WHOLE * weight / total) for weight in weights]
-    parts[parts.index(max(parts))] += _WHOLE - sum(parts)
+    parts = [round(WHOLE * weight / total) for weight in weights]
+    parts[parts.index(max(parts))] += WHOLE - sum(parts)
     return parts
 
 

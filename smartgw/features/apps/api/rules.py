@@ -45,6 +45,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.apps.restricted_urls import FIELD, added_urls
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.apps.rules_toml import format_rules
+from smartgw.features.apps.split_edits import SplitEdit, with_split
 from smartgw.features.apps.splits import HealthyHosts, RouteSplit, route_splits, split_warnings
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
@@ -85,6 +86,16 @@ class FormattedRules(Model):
         examples=['[[routes]]\nname = "all"\n'],
         description="The same rules in a standard layout, without comments.",
     )
+
+
+class SplitPreview(Model):
+    """The result of changing a traffic split."""
+
+    rules: dict[str, Any] = Field(
+        examples=[{"routes": [{"name": "beta", "to": {"hosts": 75, "v2": 25}}]}],
+        description="The app's rules with the new split.",
+    )
+    split: RouteSplit
 
 
 class RulesAdvice(Model):
@@ -217,6 +228,19 @@ class RulesApi(Endpoints, tag="apps"):
         """
         value, _ = await self._read_app_rules(call)
         return Reply(await self._formatted(call, value))
+
+    @endpoint("POST", f"{_RULES_PATH}/split", SplitPreview, stateless=True)
+    async def preview_split(self, call: ApiRequest, body: SplitEdit) -> Reply:
+        """Preview a traffic split.
+
+        Returns the app's rules with new shares for one route, and where its requests would go with
+        the hosts that are healthy now. Stores nothing.
+        """
+        app_id, state = call.path["app_id"], store_of(self._context).state
+        _check_apps(state, app_id, Rules())
+        hosts = self._context.extensions.healthy_hosts(app_id)
+        document = get_rules(state, app_id)
+        return Reply(await self._executor.run(call.tenants, _preview_split, document, body, hosts))
 
     async def _formatted(self, call: ApiRequest, rules: Any) -> dict[str, Any]:
         return {"rules": rules, "toml": await self._executor.run(call.tenants, format_rules, rules)}
@@ -493,6 +517,21 @@ def _splits(document: bytes | None, names: set[str], hosts: HealthyHosts) -> lis
     rules = readable_rules(document)
     listed = tuple(route for route in rules.routes if route.name in names)
     return [split.model_dump() for split in route_splits(replace(rules, routes=listed), hosts)]
+
+
+def _preview_split(document: bytes | None, edit: SplitEdit, hosts: HealthyHosts) -> dict[str, Any]:
+    """Return a `SplitPreview`. Raises ApiError."""
+    splits = route_splits(readable_rules(document), None)
+    routes = [split.route for split in splits]
+    if edit.route not in routes:
+        raise BadBody(("/route", "is not one of the app's routes"))
+    position = routes.index(edit.route)
+    edited = with_split(parse_object(document or b"{}"), splits[position], edit)
+    try:
+        rules = app_rules.read(edited)
+    except RulesRefused as refused:
+        raise _bad_rules_error(*refused.faults) from None
+    return {"rules": edited, "split": route_splits(rules, hosts)[position].model_dump()}
 
 
 def _build_summary(app_id: str, document: bytes) -> dict[str, Any]:

@@ -26,7 +26,7 @@ const LINK_PREFIX = "#code=";
  * @property {string} path
  * @property {import("./core/router.js").View | null} view Null until its module has loaded.
  * @property {any} data
- * @property {any} app The app in the header, if the view is one of an app's tabs.
+ * @property {any} app What the app's header shows, if the view is one of an app's tabs.
  * @property {number} loadedAt Unix milliseconds of the last successful load, or 0.
  * @property {unknown} error Why the last load failed, or null.
  */

@@ -7,15 +7,19 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.features.apps.rules_toml import format_rules
+from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api import issuer
 from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, open_dashboard
 from tests.support.federation import Federation
 from tests.support.gateway import wait_until
 from tests.support.rollout_gateways import (
     STICKY,
+    UNMATCHED_RULES,
     RolloutDriver,
     call,
     marked_rules,
+    markers_by_user,
+    reason,
     register,
     served_markers,
     wait_for_all_reports,
@@ -108,6 +112,7 @@ async def test_a_split_shows_where_requests_really_go(federation, chromium, app)
         await dashboard.wait_text("add up to at most 100%", DIALOG)
         assert "-10%" not in await dashboard.text(DIALOG)
         await dashboard.fill("New share (%)", "50")
+        await dashboard.wait_text("v2 0% (set to 50%, but no host is healthy)", DIALOG)
         await dashboard.click("Review changes")
         await dashboard.wait_text("but no such host is healthy", DIALOG)
         await dashboard.click("Apply")
@@ -115,6 +120,58 @@ async def test_a_split_shows_where_requests_really_go(federation, chromium, app)
         federation.host("c1", app, version="2.0")
         await dashboard.wait_no_text("no host is healthy", "main")
         await dashboard.wait_text("v2 50%", "main")
+
+
+async def test_a_deleted_app_is_restored_from_its_page(federation, chromium):
+    gateway = federation.gateways["c1"]
+    register(gateway, "deleted", {"tenant": "acme", "limit": 77})
+    call(gateway, "DELETE", "apps/deleted?wait=20&force=true")
+    async with open_dashboard(chromium, gateway, TENANT) as dashboard:
+        await dashboard.go("apps/never-existed")
+        await dashboard.wait_text("App not found")
+        assert not await dashboard.can_click("Roll back")
+        for tab in ("/settings", ""):
+            await dashboard.go(f"apps/deleted{tab}")
+            await dashboard.wait_text("You can roll this change back.")
+        await dashboard.assert_accessible()
+        await confirm(dashboard, "Roll back", "Create app deleted")
+        await dashboard.wait_text("77 requests per caller")
+        await dashboard.wait_no_text("You can roll this change back.")
+
+
+async def test_an_apps_changes_name_people_and_automatic_rollbacks(federation, chromium, app):
+    gateway = federation.gateways["c1"]
+    strategy = {"strategy": "canary", "min_requests": 10}
+    rollout = RolloutDriver(gateway, strategy, rules={app: UNMATCHED_RULES})
+    rollout.wait_for_state("paused", "start")
+
+    def has_failed():
+        for each in federation.gateways.values():
+            markers_by_user(each, app)
+        return rollout.fetch()["state"] == "rolled_back"
+
+    wait_until(has_failed, description=rollout.fetch)
+
+    def set_people(**passwords):
+        users = {name: hash_password(text.encode(), b"s" * 16) for name, text in passwords.items()}
+        policy = {"plugins": [{"basic_auth": {"users": users}}]}
+        assert reason(call(gateway, "PUT", f"policies/{app}?tenant=acme", policy)) is None
+
+    set_people(anna="first")
+    call(gateway, "PATCH", f"apps/{app}", {"policy": app})
+    set_people(anna="first", bo="first")
+    set_people(anna="first", bo="second")
+    set_people(bo="second")
+    async with open_dashboard(chromium, gateway, TENANT) as dashboard:
+        for route in (f"apps/{app}/changes", "changes"):
+            await dashboard.go(route)
+            for row in (
+                f"Rolled back rollout {rollout.id} automatically",
+                f"Added bo to policy acme/{app}",
+                f"Reset the password of bo in policy acme/{app}",
+                f"Removed anna from policy acme/{app}",
+            ):
+                await dashboard.wait_text(row, "main")
 
 
 async def test_the_history_is_the_same_after_a_restart(federation, chromium, app, capsys):

@@ -111,6 +111,23 @@ async def test_signing_out_ends_a_links_session_on_every_gateway(
             wait_until(lambda: whoami_status(second, token) == 401)
 
 
+async def test_a_link_that_allows_changes_is_opened_in_a_read_only_tab(
+    shared: Cluster, chromium: Chromium
+) -> None:
+    (gateway,) = shared.gateways
+    endpoint = f"127.0.0.1:{gateway.internal_port}"
+    used, unused = (run("dashboard", "--write", "--endpoint", endpoint)[1].strip() for _ in "12")
+    async with open_url(chromium, used) as other_tab:
+        await other_tab.wait_text("Add app")
+    async with open_dashboard(chromium, gateway, write=False) as dashboard:
+        await dashboard.page.evaluate(f"location.href = {json.dumps(used)}")
+        await dashboard.wait_text("link has already been used", "#toasts")
+        await dashboard.wait_text("Busiest apps")
+        assert not await dashboard.can_click("Add app")
+        await dashboard.page.evaluate(f"location.href = {json.dumps(unused)}")
+        await dashboard.wait_text("Add app")
+
+
 def whoami_status(gateway: Gateway, token: str) -> int:
     with closing(HTTPConnection("127.0.0.1", gateway.internal_port, timeout=10)) as connection:
         connection.request("GET", "/api/v3/whoami", headers={"Authorization": f"Bearer {token}"})

@@ -21,6 +21,8 @@ pytestmark = pytest.mark.slow
 
 DIALOG = "dialog[open]"
 RESULTS = "table[aria-label=Results]"
+SHOWS_SINCE = """import("/dashboard/core/format.js").then(({ dateTime }) =>
+  document.querySelector("main dd [title]").title === dateTime(%s))"""
 
 
 @pytest.fixture(scope="module")
@@ -135,7 +137,9 @@ async def test_actions_say_what_they_will_do(
         await dashboard.screenshot(tmp_path / "drain.png")
         await dashboard.click("Drain host")
         await dashboard.wait_text("This host is drained")
-        assert gateway.host_record(host.host_id)["since"] > healthy_since
+        drained_since = gateway.host_record(host.host_id)["since"]
+        assert drained_since > healthy_since
+        assert await dashboard.page.evaluate(SHOWS_SINCE % json.dumps(drained_since))
         await dashboard.go("")
         await dashboard.wait_text(f'The hosts of "{app}"')
         assert "Nothing is wrong" not in await dashboard.text()
@@ -143,12 +147,50 @@ async def test_actions_say_what_they_will_do(
         await dashboard.wait_text(f"smartgw hosts undrain {host.host_id}", timeout=45)
 
         await dashboard.go(f"hosts/{host.host_id}")
+        await dashboard.click(f"Undrain {host.host_id}")
+        await dashboard.click("Undrain host")
+        await dashboard.wait_dialog_closed()
         await dashboard.click(f"Revoke {host.host_id}")
         await dashboard.click("Revoke host")
         await dashboard.wait_text("This host was revoked")
         assert "hosts enroll" not in await dashboard.text()
         assert not await dashboard.can_click(f"Drain {host.host_id}")
         assert not await dashboard.can_click(f"Revoke {host.host_id}")
+        await dashboard.go(f"hosts?match={host.host_id}")
+        await dashboard.wait_text("Revoked", "main tbody")
+        assert (await dashboard.text("main tbody")).count("Revoked") == 1
+        await dashboard.go("")
+        for action in ("Undrained", "Revoked"):
+            await dashboard.wait_text(f"{action} host {host.host_id}", "main")
+
+
+async def test_requests_are_listed_by_relevance_and_explained(
+    federation: Federation, gateway: Gateway, chromium: Chromium
+) -> None:
+    app = federation.app("c1")
+    hostname = Federation.hostname(app)
+    request_id = gateway.request(hostname, "/first").header("x-request-id")
+    # This newer request also matches a search for the ID.
+    assert gateway.request(hostname, f"/about/{request_id}").status == 503
+    async with open_dashboard(chromium, gateway, route=f"requests?app={app}") as dashboard:
+        await dashboard.wait_text("/about/", "main tbody")
+        await dashboard.go(f"requests?match={request_id}")
+        await dashboard.wait_text("GET /first", "main tbody tr")
+        await dashboard.click("Explain", within="GET /first")
+        await dashboard.wait_text("What to do", DIALOG)
+        assert "detail" not in await dashboard.text(DIALOG)
+
+
+async def test_the_last_minute_is_the_gateways_count(
+    federation: Federation, gateway: Gateway, chromium: Chromium
+) -> None:
+    app = federation.app("c1")
+    federation.host("c1", app)
+    async with open_dashboard(chromium, gateway, route=f"apps/{app}") as dashboard:
+        for _ in range(20):
+            gateway.request(Federation.hostname(app), "/")
+        await dashboard.wait_text("20 in the last minute", "main")
+        assert call(gateway, "GET", f"traffic/apps/{app}")["stats"]["requests"] == 20
 
 
 async def test_a_lost_cluster_is_unknown_also_after_a_restart(
@@ -161,6 +203,7 @@ async def test_a_lost_cluster_is_unknown_also_after_a_restart(
         host = federation.host("c2", app)
         hostname = Federation.hostname(app)
         explain = f"explain?url={hostname}&method=POST"
+        request_id = lost.request(hostname, "/").header("x-request-id")
         async with open_dashboard(chromium, gateway, route=explain) as dashboard:
             await dashboard.wait_text("forwarded to cluster c2", ".notice.tone-ok")
             await dashboard.go("")
@@ -175,6 +218,9 @@ async def test_a_lost_cluster_is_unknown_also_after_a_restart(
             await dashboard.screenshot(tmp_path / "lost.png")
             await dashboard.go(f"hosts/{host.host_id}")
             await dashboard.wait_text("because cluster c2 does not respond")
+            await dashboard.go(f"search?q={request_id}")
+            await dashboard.wait_text("search the access log", "main")
+            await dashboard.wait_text("c2/gateway-", "main")
             await dashboard.go(explain)
             response = gateway.request(hostname, "/", "POST")
             refusal = f"{response.status} {json.loads(response.body)['error']['reason']}"

@@ -57,6 +57,7 @@ LIFE: list[tuple[str, Any]] = [
     ("PUT policies/NEW?tenant=OWNER", GUARD),
     ("GET policies/NEW?tenant=OWNER", None),
     ("POST apps/NEW/rules/format", GUARD),
+    ("POST apps/NEW/rules/split", {"version": "2.*", "version_share": 5}),
     ("PUT apps/NEW/rules", {"plugins": [{"policy": "NEW"}]}),
     ("PUT policies/NEW?tenant=OWNER&force=true", {"plugins": [{"body_limit": {"max_bytes": 9}}]}),
     ("POST changes", {"rules": {"NEW": GUARD}, "force": True}),

@@ -2,6 +2,8 @@
 
 import pytest
 
+from smartgw.control.api.responses import ApiError
+from smartgw.features.apps.split_edits import SplitEdit, with_split
 from smartgw.features.apps.splits import route_splits, split_warnings
 from smartgw.features.rollouts.strategy import describe_wave
 from smartgw.proxy import app_rules
@@ -50,3 +52,49 @@ def test_a_plugin_can_answer_instead_of_the_hosts(options, reaches):
 )
 def test_a_wave_says_who_has_the_change(shares, text):
     assert describe_wave(shares) == text
+
+
+def edited(document, **edit):
+    (current,) = route_splits(app_rules.read(document), None)
+    return with_split(document, current, SplitEdit(**edit))
+
+
+@pytest.mark.parametrize(
+    ("edit", "weights"),
+    [
+        ({}, {"hosts": 75, "v2": 25}),
+        ({"shares": {"v2": 100}}, {"hosts": 0, "v2": 100}),
+        ({"shares": {"v2": 0.29}}, {"hosts": 9971, "v2": 29}),
+        ({"version": "2.*", "version_share": 5}, {"hosts": 70, "v2": 30}),
+        ({"version": "3.*", "version_share": 5}, {"hosts": 70, "v2": 25, "v3": 5}),
+        ({"version": "V2", "version_share": 5}, {"hosts": 70, "v2": 25, "v2-2": 5}),
+    ],
+)
+def test_the_first_upstream_gets_what_an_edit_leaves(edit, weights):
+    document = {"routes": [{"name": "all", "to": {"hosts": 3, "v2": 1}}], "upstreams": UPSTREAMS}
+    result = edited(document, **edit)
+    assert result["routes"] == [{"name": "all", "to": weights}]
+    assert app_rules.read(result).routes[0].to == tuple(weights.items())
+    assert list(UPSTREAMS) == ["v2", "v3"]
+
+
+def test_an_app_without_routes_gets_one_for_its_split():
+    assert edited({}, version="2.*", version_share=10) == {
+        "routes": [{"name": "all", "to": {"hosts": 90, "v2": 10}}],
+        "upstreams": {"v2": UPSTREAMS["v2"]},
+    }
+
+
+@pytest.mark.parametrize(
+    ("edit", "message"),
+    [
+        ({"version": "3.*", "version_share": 51}, "at most 100%"),
+        ({"version_share": 1}, "needs a version"),
+        ({"shares": {"v2": -10}}, "between 0 and 100"),
+        ({"shares": {"hosts": 1}}, "hosts is not one of"),
+    ],
+)
+def test_impossible_shares_are_refused(edit, message):
+    document = {"routes": [{"name": "all", "to": {"hosts": 1, "v2": 1}}], "upstreams": UPSTREAMS}
+    with pytest.raises(ApiError, match=message):
+        edited(document, **edit)

@@ -16,8 +16,12 @@ const TABS = [
 ];
 
 /** @param {string} appId */
-export function loadAppHeader(appId) {
-  return getOrNull(path`traffic/apps/${appId}`);
+export async function loadAppHeader(appId) {
+  const app = await getOrNull(path`traffic/apps/${appId}`);
+  const isRegistered = Boolean(app?.state);
+  if (isRegistered || !hasAllApps()) return { app, deletion: null };
+  const { loadDeletionNotice } = await import("../views/shared/deletion.js");
+  return { app, deletion: await loadDeletionNotice(appId) };
 }
 
 /** @param {string} url */
@@ -29,9 +33,11 @@ function appLink(url) {
 
 /**
  * @param {string} appId
- * @param {any} app Null while loading, or if the app does not exist.
+ * @param {{app: any, deletion: unknown} | null} header Null while loading. Its `app` is null if the
+ *   app does not exist.
  */
-export function appHeader(appId, app) {
+export function appHeader(appId, header) {
+  const app = header?.app;
   const currentTab = readLocation().segments[2] ?? (hasAllApps() ? undefined : "settings");
   const tabs = TABS.filter((tab) => tab.isShown?.() ?? true).map(
     ({ label, segments }) => html`<a
@@ -48,5 +54,6 @@ export function appHeader(appId, app) {
       ${app?.url ? appLink(app.url) : nothing}
     </div>
     <nav class="tabs" aria-label="App">${tabs}</nav>
-  </div>`;
+  </div>
+  ${header?.deletion ? html`<div class="mb-3">${header.deletion}</div>` : nothing}`;
 }

@@ -25,6 +25,7 @@ import { toast } from "./toast.js";
  * @property {string} [success] A toast to show after submitting.
  * @property {() => unknown} [onReload] Fetches the latest version after a concurrent edit, so that
  *   the user can submit again. By default, reloading closes the dialog.
+ * @property {(values: Values) => void} [onInput]
  * @property {() => void} [onClose]
  */
 
@@ -99,6 +100,11 @@ class Dialog {
   #readValues() {
     this.#values = formValues(this.#form);
     this.draw();
+  }
+
+  #onInput() {
+    this.#readValues();
+    this.#options.onInput?.(this.#values);
   }
 
   /** @param {Event} event */
@@ -189,7 +195,7 @@ class Dialog {
     return html`<form
       novalidate
       @submit=${(/** @type {Event} */ event) => this.#submit(event)}
-      @input=${() => this.#readValues()}
+      @input=${() => this.#onInput()}
     >
       <div class="dialog-heading">
         <h2>${this.#options.title}</h2>

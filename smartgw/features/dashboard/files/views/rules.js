@@ -4,7 +4,6 @@ import { href } from "../core/router.js";
 import { button, card, html, loadStyles, nothing, notice, paginate, table } from "../ui/index.js";
 import { loadRules, rulesDocumentCard } from "./rules/editor.js";
 import { editSplit, splitBar } from "./rules/split.js";
-import { routesOf } from "./rules/split-model.js";
 import { optional } from "./shared/common.js";
 import { unregisteredApp } from "./shared/unregistered.js";
 
@@ -14,6 +13,8 @@ loadStyles(new URL("./rules/rules.css", import.meta.url));
 
 const MAX_MATCHES = 1000;
 const SEARCH_ABOVE = 10;
+/** An app without routes behaves as if it had only this route. */
+const DEFAULT_ROUTE = { name: "all" };
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -76,7 +77,9 @@ function routeTable({ stored, summary, isPinned }, route) {
   const conditions = new Map();
   for (const match of summary.routes)
     conditions.set(match.name, [...(conditions.get(match.name) ?? []), match]);
-  const byName = new Map(routesOf(stored.rules).map((item) => [item.name, item]));
+  /** @type {any[]} */
+  const declared = stored.rules.routes?.length ? stored.rules.routes : [DEFAULT_ROUTE];
+  const byName = new Map(declared.map((item) => [item.name, item]));
   const names = new Set([...conditions.keys(), ...byName.keys()]);
   const routes = [...names].map((name) => byName.get(name)).filter(Boolean);
   const splits = new Map(summary.splits.map((split) => [split.route, split]));
@@ -135,6 +138,6 @@ function splitButton(stored, route, split, isPinned) {
     label: split.shares.length > 1 ? "Change split" : "Split traffic",
     small: true,
     right: "write",
-    onClick: () => editSplit(stored, route, split.shares),
+    onClick: () => editSplit(stored, route.name, split),
   });
 }

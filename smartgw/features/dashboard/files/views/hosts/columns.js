@@ -49,10 +49,12 @@ function nameCell(host) {
 function stateCell(host) {
   const causes = [...new Set(host.avoided.map(({ message }) => message))].join(", ");
   if (causes) return html`${hostBadge(host)}<span class="cell-note">${humanize(causes)}</span>`;
-  const since = host.state === "unknown" ? nothing : html`, ${time(host.since)}`;
-  const cause = host.condition === "revoked" ? "Revoked" : humanize(host.reason);
-  const note = html`<span class="cell-note">${cause}${since}</span>`;
-  return html`${hostBadge(host)}${["healthy", "drained"].includes(host.state) ? nothing : note}`;
+  if (["healthy", "drained"].includes(host.state)) return hostBadge(host);
+  const cause = humanize(host.reason);
+  const repeatsBadge = host.condition === "revoked" || cause === hostState(host).label;
+  const parts = [!repeatsBadge && cause, host.state !== "unknown" && time(host.since)];
+  const note = parts.filter(Boolean).map((part, index) => [index ? ", " : "", part]);
+  return html`${hostBadge(host)}<span class="cell-note">${note}</span>`;
 }
 
 /** @param {Host} host */

@@ -1,28 +1,36 @@
 // Shows and edits the traffic split of a route.
-import { get } from "../../core/api.js";
+import { errorMessage, get, path, send } from "../../core/api.js";
 import { dialog, field, html, nothing, notice, svg } from "../../ui/index.js";
 import { previewRules, reviewRules } from "./review.js";
-import { DEFAULT_UPSTREAM, roundPercent, totalPercent, withShares } from "./split-model.js";
 
-/** @typedef {import("./split-model.js").Share} Share */
+/**
+ * The share of one upstream. `version` is null if the upstream does not select hosts by version.
+ * @typedef {object} Share
+ * @property {string} upstream
+ * @property {string | null} version
+ * @property {number} percent
+ * @property {boolean | null} has_hosts
+ * @property {number} effective_percent
+ */
 
+/** The upstream that always exists. In a split, it has the hosts that no other upstream selects. */
+const DEFAULT_UPSTREAM = "hosts";
 const COLORS = 4;
-const INVALID_SHARES = "The shares must be between 0 and 100, and add up to at most 100%.";
+const TYPING_PAUSE_MS = 200;
 
 /**
  * Draws shares as a bar with a legend.
  * @param {Share[]} shares
  */
 export function splitBar(shares) {
-  const served = shares.map((share) => ({ ...share, percent: servedPercent(share) }));
-  const segments = served.map(({ percent }, index) => {
-    const start = totalPercent(served.slice(0, index));
+  const segments = shares.map(({ effective_percent: percent }, index) => {
+    const start = shares.slice(0, index).reduce((sum, share) => sum + share.effective_percent, 0);
     return svg`<rect class="split-${index % COLORS}" x=${start} width=${percent} height="1"></rect>`;
   });
   const legend = shares.map(
     (share, index) => html`<li>
-      <span class="split-swatch split-${index % COLORS}"></span>${shareName(share)}
-      <strong>${servedPercent(share)}%</strong>${missingHostsNote(share)}
+      <span class="split-swatch split-${index % COLORS}"></span>${share.upstream}
+      <strong>${share.effective_percent}%</strong>${missingHostsNote(share)}
     </li>`,
   );
   return html`<div class="split">
@@ -32,39 +40,48 @@ export function splitBar(shares) {
 }
 
 /** @param {Share} share */
-function servedPercent(share) {
-  return share.effective_percent ?? share.percent;
-}
-
-/** @param {Share} share */
 function missingHostsNote({ has_hosts: hasHosts, percent }) {
   if (hasHosts !== false || !percent) return nothing;
   return html` <span class="has-errors">(set to ${percent}%, but no host is healthy)</span>`;
 }
 
-/** @param {Share} share */
-function shareName({ upstream, version }) {
-  return upstream || `version ${version}`;
-}
-
 /**
- * Opens the form for a route's split. The first upstream gets whatever the others leave.
+ * Opens the form for a route's split. The gateway works out the new rules and their effect.
  * @param {import("./review.js").RulesEdit} stored
- * @param {any} route
- * @param {Share[]} shares The route's current shares.
+ * @param {string} routeName
+ * @param {{route: string | null, shares: Share[]}} split The route's current split.
  */
-export async function editSplit(stored, route, shares) {
-  const current = shares.map(({ upstream, version, percent }) => ({ upstream, version, percent }));
+export async function editSplit(stored, routeName, split) {
   const versions = await runningVersions(stored.app);
-  const read = (/** @type {Record<string, any>} */ values) => sharesFromForm(current, values);
+  const previewSplit = (/** @type {Record<string, any>} */ values) =>
+    send("POST", path`apps/${stored.app}/rules/split`, { body: editFromForm(split, values) });
+  let effect = splitBar(split.shares);
+  let timer = 0;
+
+  /** @param {Record<string, any>} values */
+  function showEffect(values) {
+    clearTimeout(timer);
+    const scheduled = setTimeout(async () => {
+      const result = await previewSplit(values).then(
+        (preview) => splitBar(preview.split.shares),
+        (error) => notice("warning", errorMessage(error)),
+      );
+      const isOutdated = timer !== scheduled;
+      if (isOutdated) return;
+      effect = result;
+      form.draw();
+    }, TYPING_PAUSE_MS);
+    timer = scheduled;
+  }
+
   const form = dialog({
-    title: `Split the traffic of route "${route.name}"`,
+    title: `Split the traffic of route "${routeName}"`,
     submitLabel: "Review changes",
-    body: (values) => splitForm(current, read(values), versions),
+    body: () => splitForm(split.shares, effect, versions),
+    onInput: showEffect,
+    onClose: () => clearTimeout(timer),
     async onSubmit(values) {
-      const edited = read(values);
-      checkShares(edited, values);
-      const rules = withShares(stored.rules, route.name, edited);
+      const { rules } = await previewSplit(values);
       const { edit, preview } = await previewRules(stored, rules);
       if (preview.changed.length === 0) throw new Error("This is already the current split.");
       form.close();
@@ -87,42 +104,25 @@ async function runningVersions(app) {
 }
 
 /**
- * @param {Share[]} current
- * @param {Record<string, any>} values
- * @returns {Share[]}
- */
-function sharesFromForm([first, ...others], values) {
-  const shares = others.map((share, index) => ({
-    ...share,
-    percent: roundPercent(Number(values[`share-${index}`] ?? share.percent)),
-  }));
-  const version = values.version?.trim();
-  if (version) shares.push({ upstream: "", version, percent: roundPercent(Number(values.share)) });
-  return [{ ...first, percent: roundPercent(100 - totalPercent(shares)) }, ...shares];
-}
-
-/** @param {Share[]} shares */
-function areValid(shares) {
-  return shares.every(({ percent }) => percent >= 0);
-}
-
-/**
- * @param {Share[]} shares
+ * @param {{route: string | null, shares: Share[]}} split
  * @param {Record<string, any>} values
  */
-function checkShares(shares, values) {
-  if (!areValid(shares)) throw new Error(INVALID_SHARES);
-  if (Number(values.share) > 0 && !values.version?.trim()) {
-    throw new Error("Enter the version that gets the new share.");
-  }
+function editFromForm({ route, shares: [, ...others] }, values) {
+  const shares = others.map(({ upstream }, index) => [upstream, Number(values[`share-${index}`])]);
+  return {
+    route,
+    shares: Object.fromEntries(shares),
+    version: values.version.trim(),
+    version_share: Number(values.version_share),
+  };
 }
 
 /**
  * @param {Share[]} current
- * @param {Share[]} edited
+ * @param {unknown} effect Where the requests would go, or why the shares are invalid.
  * @param {string[]} versions
  */
-function splitForm([first, ...others], edited, versions) {
+function splitForm([first, ...others], effect, versions) {
   const remainder =
     first.upstream === DEFAULT_UPSTREAM
       ? "The app's other hosts get"
@@ -139,13 +139,13 @@ function splitForm([first, ...others], edited, versions) {
     ),
   );
   return html`<div class="stack">
-    ${areValid(edited) ? splitBar(edited) : notice("warning", INVALID_SHARES)}
+    ${effect}
     <p class="text-body-secondary mb-0">${remainder} the remaining traffic.</p>
     <div class="stack">
       ${existing}
       <div class="row g-3">
         <div class="col-7">${field({ name: "version", label: "Add a version", help: versionHelp })}</div>
-        <div class="col-5">${percentField("share", "New share (%)", "", "")}</div>
+        <div class="col-5">${percentField("version_share", "New share (%)", "", "")}</div>
       </div>
     </div>
   </div>`;
