@@ -183,10 +183,23 @@ class Supervisor:
         with suppress(OSError):
             self._publish_status()
         # The gateway needs NATS, Valkey and the steps' listeners until it has drained.
+        self._spawn("removal", self._end_drain_if_removed)
         await self._services.gateway.stop(self._stop_signal)
+        await cancel_and_wait(self._tasks["removal"])
         await self._close_steps()
         await self._services.stop_servers()
         os.close(self._lock)
+
+    async def _end_drain_if_removed(self) -> None:
+        """Kill the draining gateway once the machine is removed, because no move waits for it."""
+        is_removed = False
+        while not is_removed:
+            await asyncio.sleep(_PEER_CHECK_SECONDS)
+            async with self._attempt("peers"):
+                is_removed = await self._sync.is_removed()
+        self._services.gateway.kill()
+        if not self._directory.left.exists():
+            mark_departure(self._directory, Departure.REMOVED)
 
     async def _close_steps(self) -> None:
         await self._addresses.close()

@@ -178,6 +178,11 @@ class GatewayService(Service):
                 self._listener.close()
                 self._listener = None
 
+    def kill(self) -> None:
+        """End all drains at once. Call this during `stop`, or the gateway is started again."""
+        for process in filter(None, (self.process, *self._draining)):
+            process.kill()
+
     def reload(self) -> None:
         super().reload()
         if self._successor is not None:

@@ -161,19 +161,29 @@ class MembershipSync:
         answers, is_copy = await asyncio.gather(
             self._query_members(*known.values()), self._is_copy()
         )
-        # A machine that has responded may have been removed in the meantime.
-        membership = overrides.with_removals(self.membership)
-        notices = {machine_id: answer.notices for machine_id, answer in answers.items()}
         if is_copy:
             return Departure.COPY
-        if witness := removals.find_witness(membership, self.record, notices):
-            _log.warning("%s confirms that this machine was removed; stopping", witness.id)
+        if self._confirms_removal(answers):
             return Departure.REMOVED
         if await self._is_outdated(*(answer.receipt for answer in answers.values())):
             return Departure.OUTDATED
+        membership = overrides.with_removals(self.membership)
         for answer in answers.values():
             receipts.store_confirmations(directory, membership, answer.confirmations)
         return None
+
+    async def is_removed(self) -> bool:
+        """Ask the other machines whether they have removed this one. Raises OSError."""
+        return self._confirms_removal(await self._query_members())
+
+    def _confirms_removal(self, answers: Mapping[str, PeerAnswer]) -> bool:
+        # A machine that has responded may have been removed in the meantime.
+        membership = MembershipOverrides(self._directory).with_removals(self.membership)
+        notices = {machine_id: answer.notices for machine_id, answer in answers.items()}
+        witness = removals.find_witness(membership, self.record, notices)
+        if witness is not None:
+            _log.warning("%s confirms that this machine was removed; stopping", witness.id)
+        return witness is not None
 
     async def _is_outdated(self, *candidates: str) -> bool:
         """Return whether a receipt proves that this disk is outdated. If so, tell the others."""

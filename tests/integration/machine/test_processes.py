@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -16,7 +16,16 @@ from smartgw.base.build.compiler import installation_note
 from smartgw.client.errors import CommandError
 from smartgw.client.operator_proof import FILE_NAME
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.machine.supervisor import local_hosts, native, processes, services, systemd, upgrade
+from smartgw.features.gateways.local.status import Departure, read_departure
+from smartgw.machine.supervisor import (
+    local_hosts,
+    main,
+    native,
+    processes,
+    services,
+    systemd,
+    upgrade,
+)
 from smartgw.machine.supervisor.main import Supervisor
 from smartgw.machine.supervisor.processes import Process, Service
 from smartgw.machine.supervisor.services import GatewayService, MachineServices
@@ -185,6 +194,37 @@ async def test_an_upgrade_fails_if_a_round_starts_the_previous_version(
 
     await Supervisor._upgrade(supervisor, request)
     become.assert_called_once()
+
+
+async def test_a_removal_ends_a_drain_that_has_already_begun(
+    gateway: GatewayService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No move waits for a removed machine, so its open connections could reach an old owner."""
+    monkeypatch.setattr(main, "_PEER_CHECK_SECONDS", 0.01)
+    directory = MachineDirectory(tmp_path)
+    for folder in (directory.run, directory.left.parent):
+        folder.mkdir(exist_ok=True)
+    sync = MagicMock(record=Mock(progress={}), is_removed=AsyncMock(return_value=False))
+    monkeypatch.setattr(main, "load_machine", lambda _: ("gw-1", None))
+    monkeypatch.setattr(main, "MembershipSync", lambda *_: sync)
+    for name in ("integrity", "AddressFollower"):
+        monkeypatch.setattr(main, name, MagicMock())
+    supervisor = Supervisor(directory)
+    monkeypatch.setattr(supervisor, "_publish_status", Mock())
+    monkeypatch.setattr(supervisor, "_close_steps", AsyncMock())
+    supervisor._services.gateway = gateway
+    predecessor = gateway.process
+    await gateway.replace()
+    draining = [predecessor, gateway.process]
+
+    stopping = asyncio.create_task(supervisor._shut_down())
+    await until(lambda: sync.is_removed.await_count > 1)
+    assert [process.code for process in draining] == [None, None]
+    sync.is_removed.return_value = True
+    await until(stopping.done)
+    await stopping
+    assert [process.code for process in draining] == [-signal.SIGKILL, -signal.SIGKILL]
+    assert read_departure(directory) is Departure.REMOVED
 
 
 @pytest.mark.usefixtures("reaping")
