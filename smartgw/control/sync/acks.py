@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
+from typing import Final
 
 from smartgw.base.permissions import UNRESTRICTED, Permissions
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
@@ -19,6 +21,8 @@ from smartgw.state.store import JetStreamStore
 
 Reports = Iterable[tuple[GatewayReport, bool]]
 """The last report of each gateway that shares the state, and whether it is up to date."""
+_PROBLEM_DELAY_SECONDS: Final = 5.0
+"""How much later than its cause a problem may seem to begin, by another machine's clock."""
 
 
 @dataclass(slots=True)
@@ -132,23 +136,29 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
 
 
 def check_not_lost(state: ConfigState, change: StateChange, reports: Reports, bucket: str) -> None:
-    """Raise ChangeRefused for the first write to a bucket that other gateways report as lost.
+    """Raise ChangeRefused for a write to a bucket that lacks another gateway's changes.
 
-    A gateway that starts without a local copy mistakes a lost bucket for a new installation. Its
-    writes would conflict with the copies that the other gateways serve.
+    A gateway that never had those changes cannot notice their loss. Its writes would build on
+    outdated records, and conflict with the copies that the other gateways serve.
     """
-    is_data = BucketKind.STATE.is_data
-    if any(map(is_data, state.records)) or not any(map(is_data, change)):
+    if not any(map(BucketKind.STATE.is_data, change)):
         return
-    # A tenant may run a remote gateway, so its report must not block writes.
-    trusted = (report for report, current in reports if current and not report.tenants)
-    for problem in (problem for report in trusted for problem in report.problems):
-        if problem.id == BUCKET_LOST.id and problem.name == bucket and problem.ended is None:
-            raise ChangeRefused(
-                "bucket_lost",
-                "the shared state was lost, and a write now would conflict with the copies that "
-                "other gateways still serve; an operator must run smartgw backup restore first",
-            )
+    # Other gateways report the loss until they have read the restored bucket.
+    repaired_until = state.restored_at + _PROBLEM_DELAY_SECONDS
+    for report, is_current in reports:
+        # A tenant may run a remote gateway, so its report must not block writes. A live gateway
+        # has found an intact replica.
+        if not is_current or report.tenants or report.mode == "live":
+            continue
+        for problem in report.problems:
+            is_loss = problem.id == BUCKET_LOST.id and problem.name == bucket
+            if is_loss and problem.ended is None and problem.since > repaired_until:
+                raise ChangeRefused(
+                    "bucket_lost",
+                    "the shared state has lost changes, and a write now would conflict with the "
+                    "copies that other gateways still serve; an operator must run smartgw backup "
+                    "restore first",
+                )
 
 
 def _may_name(permissions: Permissions, report: GatewayReport) -> bool:
@@ -241,9 +251,9 @@ class AckTracker:
         return lagging
 
     def _check_change(self, state: ConfigState, change: StateChange) -> None:
-        reports = self._heartbeat.state_peers
-        check_readable(state, change, reports())
-        check_not_lost(state, change, reports(), self._bucket)
+        check_readable(state, change, self._heartbeat.state_peers())
+        others = self._heartbeat.reports.last(time.monotonic())
+        check_not_lost(state, change, others, self._bucket)
 
     def _report(self) -> dict[str, object]:
         return {

@@ -53,6 +53,39 @@ def test_a_new_gateway_rejects_writes_until_the_bucket_is_restored(tmp_path: Pat
 
 
 @pytest.mark.extended
+def test_a_new_gateway_does_not_edit_a_record_whose_change_was_lost() -> None:
+    async def lose_a_write(gateway: Gateway) -> None:
+        others = StoreGroup(nats)
+        try:
+            backup = await back_up(await others.client(), BUCKET)
+            assert gateway.internal("/api/v3/apps/shop", "PUT", {"limit": 7})[0] < 300
+            await restore_bucket(await others.client(), BUCKET, backup)
+        finally:
+            await others.stop()
+
+    nats = Nats(jetstream=True).start()
+    cluster = Cluster("eu-1", nats)
+    try:
+        running = cluster.gateway()
+        wait_until(lambda: running.internal("/api/v3/apps/shop", "PUT", {})[0] < 300)
+        asyncio.run(lose_a_write(running))
+        wait_until(lambda: reports_loss(running), description=running.log)
+
+        fresh = cluster.gateway()
+        wait_until(lambda: reports_loss(fresh), description=fresh.log)
+        wait_until(lambda: fresh.internal("/api/v3/apps/shop")[0] == 200)
+        status, body = fresh.internal("/api/v3/apps/shop", "PATCH", {"plain_http": True})
+        assert (status, b"bucket_lost" in body) == (409, True)
+
+        assert main(["backup", "restore", "--from-gateway", "--config", str(running.config)]) == 0
+        wait_until(lambda: json.loads(fresh.internal("/api/v3/apps/shop")[1])["limit"] == 7)
+        assert fresh.internal("/api/v3/apps/shop", "PATCH", {"plain_http": True})[0] == 200
+    finally:
+        cluster.stop()
+        nats.stop()
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("was_interrupted", [False, True])
 def test_a_repair_that_discards_later_changes_needs_force(was_interrupted: bool) -> None:
     async def lose_a_write_and_continue(gateway: Gateway) -> None:
