@@ -65,18 +65,18 @@ def prepare_command() -> None:
         paths = ssl.get_default_verify_paths()
         if not (paths.cafile or paths.capath):
             os.environ.setdefault("SSL_CERT_FILE", "/etc/ssl/cert.pem")
-    if sys.platform == "win32":
-        for stream in (sys.stdin, sys.stdout, sys.stderr):
-            if not isinstance(stream, io.TextIOWrapper):
-                continue
-            # Pipes and files default to a legacy code page.
+    for stream in (sys.stdin, sys.stdout, sys.stderr):
+        if not isinstance(stream, io.TextIOWrapper):
+            continue
+        # An ASCII locale cannot print all text, and Windows gives pipes a legacy code page.
+        if sys.platform == "win32" or stream.encoding == "ascii":
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
-            if stream.isatty() and stream.writable():
-                kernel = ctypes.windll.kernel32
-                console = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
-                mode = ctypes.c_ulong()
-                if kernel.GetConsoleMode(console, ctypes.byref(mode)):
-                    kernel.SetConsoleMode(console, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+        if sys.platform == "win32" and stream.isatty() and stream.writable():
+            kernel = ctypes.windll.kernel32
+            console = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
+            mode = ctypes.c_ulong()
+            if kernel.GetConsoleMode(console, ctypes.byref(mode)):
+                kernel.SetConsoleMode(console, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
 
 
 def overwrite_arguments(arguments: list[bytes], replacements: list[bytes]) -> None:

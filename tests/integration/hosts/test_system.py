@@ -108,7 +108,10 @@ system.new_event_loop().run_until_complete(main())
     assert result.returncode != 0
 
 
-def test_redirected_output_is_utf8() -> None:
+@pytest.mark.parametrize("locale", [{}, {"LC_ALL": "C", "PYTHONUTF8": "0"}])
+def test_redirected_output_is_utf8(locale: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in locale.items():
+        monkeypatch.setenv(name, value)
     assert python("system.prepare_command(); print('\\u5e97')").stdout.decode().strip() == "\u5e97"
 
 
