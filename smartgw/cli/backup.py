@@ -19,6 +19,7 @@ from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import (
     Backup,
     load_backup_key,
+    pack,
     read_backup,
     write_backup,
 )
@@ -81,23 +82,30 @@ def _create(args: argparse.Namespace) -> int:
     encryptor = _encryptor(settings)
     backup = _copy(settings) if args.from_gateway else _read(settings, config_path(args))
     backup, recipient = split_recipient(backup, encryptor)
-    write_backup(args.file, backup, encryptor, recipient)
     notes = list(_key_lines(backup, keys))
     if recipient is None:
         notes.append(
             f"The file is encrypted with {keys[encryptor.key_id]}. Keep a copy of that key."
         )
-    return _describe(args, "Wrote and verified", backup, notes)
+    summary, text = _describe(args, "Wrote and verified", backup, notes)
+    packed = pack(backup)
+    del backup  # encrypting makes three more copies, which need its memory
+    memory.trim_heap()
+    write_backup(args.file, packed, encryptor, recipient)
+    return print_result(args, summary, text)
 
 
 def _verify(args: argparse.Namespace) -> int:
     prepare_for_records()
     backup = open_backup(args)
-    return _describe(args, "Verified", backup, _key_lines(backup, None))
+    return print_result(args, *_describe(args, "Verified", backup, _key_lines(backup, None)))
 
 
-def _describe(args: argparse.Namespace, done: str, backup: Backup, notes: Iterable[str]) -> int:
-    summary = {
+def _describe(
+    args: argparse.Namespace, done: str, backup: Backup, notes: Iterable[str]
+) -> tuple[dict[str, object], str]:
+    """Return the result for --json, and as text."""
+    summary: dict[str, object] = {
         "file": str(args.file),
         "created": backup.created,
         "records": {kind.label: len(bucket.records) for kind, bucket in backup.buckets.items()},
@@ -112,7 +120,7 @@ def _describe(args: argparse.Namespace, done: str, backup: Backup, notes: Iterab
         ),
         *notes,
     ]
-    return print_result(args, summary, "\n".join(lines))
+    return summary, "\n".join(lines)
 
 
 def _read(settings: Settings, path: Path | None) -> Backup:

@@ -104,8 +104,24 @@ class Backup:
         return counts
 
 
+@dataclass(frozen=True, slots=True)
+class PackedBackup:
+    """A compressed backup, which takes a fifth of the memory of its records."""
+
+    content: bytes = field(repr=False)
+    has_state: bool
+
+
+def pack(backup: Backup) -> PackedBackup:
+    """Compress a backup, and verify that it reads back unchanged. Raises BackupError."""
+    content = _compress(backup)
+    if _unpack("the new file", content, backup.buckets) != backup:
+        raise BackupError("no backup was written: the data read back differs")
+    return PackedBackup(content, has_state=bool(backup.state))
+
+
 def write_backup(
-    path: Path, backup: Backup, encryptor: Encryptor, recipient: Recipient | None = None
+    path: Path, backup: PackedBackup, encryptor: Encryptor, recipient: Recipient | None = None
 ) -> None:
     """Write a backup with mode 0600, replacing `path` only after verifying the new file.
 
@@ -114,16 +130,16 @@ def write_backup(
     """
     if path.exists() and not path.is_file():
         raise BackupError(f"{path} is not a regular file; give the name of the backup file")
-    if not backup.state and _may_have_state(path, encryptor):
+    if not backup.has_state and _may_have_state(path, encryptor):
         raise BackupError(
             f"the shared state is empty, so the backup in {path} was not replaced. If NATS has "
             "lost its data, run `smartgw backup restore`; otherwise choose another file name"
         )
     try:
         with open_atomic(path, random_name=True) as file:
-            file.write(envelope.encrypt(_compress(backup), encryptor, recipient))
+            file.write(envelope.encrypt(backup.content, encryptor, recipient))
             file.flush()
-            if read_backup(Path(file.name), encryptor, expected=backup) != backup:
+            if _decrypt(Path(file.name), encryptor) != backup.content:
                 raise BackupError(f"{path} was not written: the data read back differs")
     except OSError as error:
         raise BackupError(f"cannot write {path}: {error.strerror}") from None
@@ -176,39 +192,43 @@ def load_backup_key(path: Path) -> BackupKey:
         raise BackupError(f"--backup-key: {error.problem}") from None
 
 
-def read_backup(path: Path, key: envelope.ReadKey, *, expected: Backup | None = None) -> Backup:
+def read_backup(path: Path, key: envelope.ReadKey) -> Backup:
     """Authenticate a whole backup file, and then read it.
-
-    Records that equal those of `expected` share their memory.
 
     Raises:
         BackupError: The file is unreadable, not authentic, or from an incompatible version.
     """
+    return _unpack(str(path), _decrypt(path, key), {})
+
+
+def _decrypt(path: Path, key: envelope.ReadKey) -> bytes:
     try:
         with path.open("rb") as file:
-            content = envelope.decrypt(file, key)
+            return envelope.decrypt(file, key)
     except OSError as error:
         raise BackupError(f"cannot read {path}: {error.strerror}") from None
     except envelope.EnvelopeError as error:
         raise BackupError(f"cannot authenticate {path}: {error}") from error
+
+
+def _unpack(name: str, content: bytes, expected: Mapping[BucketKind, BucketSnapshot]) -> Backup:
+    """Read compressed records. Those that equal the `expected` ones share their memory."""
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as lines:
-            return _parse(path, lines, {} if expected is None else expected.buckets)
+            return _parse(name, lines, expected)
     except (EOFError, OSError, zlib.error, ValueError, TypeError, KeyError, AttributeError):
-        raise BackupError(f"{path} is not a valid backup. Use another backup file") from None
+        raise BackupError(f"{name} is not a valid backup. Use another backup file") from None
 
 
-def _parse(
-    path: Path, file: gzip.GzipFile, expected: Mapping[BucketKind, BucketSnapshot]
-) -> Backup:
+def _parse(name: str, file: gzip.GzipFile, expected: Mapping[BucketKind, BucketSnapshot]) -> Backup:
     def next_document() -> Any:
         return json.loads(file.readline(_MAX_LINE_BYTES))
 
     header = next_document()
     if not header["buckets"].keys() <= _KINDS.keys():
-        raise BackupError(f"{path} was written by a newer version; upgrade smartgw to read it")
+        raise BackupError(f"{name} was written by a newer version; upgrade smartgw to read it")
     if header.get("data_format") != DATA_FORMAT:
-        raise BackupError(incompatible(f"the backup {path}", fix="use another backup file"))
+        raise BackupError(incompatible(f"the backup {name}", fix="use another backup file"))
     buckets = {}
     for label, summary in header["buckets"].items():
         entries = (_entry(*next_document()) for _ in range(summary["records"]))
