@@ -22,6 +22,7 @@ from smartgw.state.kinds import (
     Record,
     UnreadableRecord,
     all_kinds,
+    claims_of,
     decode,
     encode,
     kind_at,
@@ -157,9 +158,11 @@ def stored_value(value: bytes) -> bytes:
     return value
 
 
-def parse_bundle_value(key: str, value: bytes, revision: int, time: float) -> Entry:
-    """Parse a value produced by `bundle_value` into an entry."""
-    return _decode_entry(KeyValueEntry(key, stored_value(value), revision, time))
+def parse_bundle_value(
+    key: str, value: bytes, revision: int, time: float, digest_part: int | None = None
+) -> Entry:
+    """Parse a value produced by `bundle_value` into an entry. Pass `digest_part` if it is known."""
+    return _decode_entry(key, stored_value(value), revision, time, digest_part)
 
 
 class _ChecksumCache:
@@ -406,7 +409,12 @@ class Draft:
             return False
         if old is not None and not first_in_new_bucket and revision <= old.revision:
             return False
-        self._put(key, old, None if entry.value is None else _decode_entry(entry))
+        if entry.value is None:
+            self._put(key, old, None)
+        elif full_sync is not None and isinstance(old, Stored) and _is_restored_copy(entry, old):
+            self._renumber(key, old, revision, digest_part_of(key, revision, entry.value))
+        else:
+            self._put(key, old, _decode_entry(key, entry.value, revision, entry.time))
         replacing = full_sync is not None and full_sync.replace
         self._written.setdefault(0 if replacing else entry.commit or revision, []).append(key)
         return True
@@ -544,6 +552,13 @@ class Draft:
                 self._claim(name, key, holds=False)
             for name in self._claims.put_new(new_claims, key):
                 self._claim(name, key, holds=True)
+
+    def _renumber(self, key: str, old: Stored, revision: int, digest_part: int) -> None:
+        """Give a record another revision. It stays out of the diff, which a restore would fill."""
+        self._records.put(key, Stored(old.record, revision, old.time, digest_part))
+        self._total = (self._total - old.digest_part + digest_part) % _MODULUS
+        for name in claims_of(old.record):
+            self._claim(name, key, holds=True)  # the revisions decide who holds a contested name
 
     def _claim(self, name: str, key: str, *, holds: bool) -> None:
         """Add or remove a claim on a name that is already claimed."""
@@ -683,16 +698,21 @@ def _creators(kind: Kind[Any], record: Record | None) -> tuple[str, ...]:
     return (*found.creator.tokens, found.creator.name.lower())
 
 
-def _decode_entry(entry: KeyValueEntry) -> Entry:
-    assert entry.value is not None
-    digest_part = digest_part_of(entry.key, entry.revision, entry.value)
+def _is_restored_copy(entry: KeyValueEntry, old: Stored) -> bool:
+    """Return whether an entry is the same write as `old`. A restore keeps its value and time."""
+    digest_part = digest_part_of(entry.key, old.revision, entry.value or b"")
+    return entry.time == old.time and digest_part == old.digest_part
+
+
+def _decode_entry(
+    key: str, value: bytes, revision: int, time: float, digest_part: int | None = None
+) -> Entry:
+    if digest_part is None:
+        digest_part = digest_part_of(key, revision, value)
     try:
-        record = decode(entry.key, entry.value)
+        return Stored(decode(key, value), revision, time, digest_part)
     except UnreadableRecord as error:
-        return Skipped(
-            entry.value, str(error), error.newer, entry.revision, entry.time, digest_part
-        )
-    return Stored(record, entry.revision, entry.time, digest_part)
+        return Skipped(value, str(error), error.newer, revision, time, digest_part)
 
 
 def provisional_entry(key: str, record: Record, revision: int) -> Stored:

@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -276,9 +276,8 @@ def _fields(key: str, line: bytes, values: RecordValues) -> tuple[int, float, in
 
 def _record(key: str, line: bytes, values: RecordValues) -> Entry:
     revision, written, digest_part, value = _fields(key, line, values)
-    stored = parse_bundle_value(key, value, revision, written)
     # The bucket may hold a different serialization of the record, so keep the saved digest.
-    return stored if stored.digest_part == digest_part else replace(stored, digest_part=digest_part)
+    return parse_bundle_value(key, value, revision, written, digest_part)
 
 
 class StateFileWriter(BundleWriter[SavedState]):

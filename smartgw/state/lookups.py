@@ -68,14 +68,16 @@ class LookupBuilder:
 
     def move(self, table: _TableId, key: str, old: Collection[str], new: Collection[str]) -> None:
         """List a key under the `new` names. `old` must be the names that it is listed under."""
-        if old == new:
+        if old == new or not (old or new):
             return
         if table not in self._tables:
             self._tables[table] = (self._base.tables.get(table) or PersistentMap()).edit()
-        before, after = set(old), set(new)
-        for name in before - after:
-            self._remove(table, name, key)
-        for name in after - before:
+        added = set(new)
+        if old:
+            for name in set(old) - added:
+                self._remove(table, name, key)
+            added.difference_update(old)
+        for name in added:
             self._add(table, name, key)
 
     def done(self) -> LookupTables:

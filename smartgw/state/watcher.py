@@ -253,6 +253,8 @@ class BucketFollower(BackgroundService):
         self._raw = raw
         self._must_reload = False
         self._check: LossCheck | None = None
+        self._latest_record: tuple[str, tuple[int, str] | None] = "", None
+        """The digest of a copy, and the result of `LossCheck.latest_record` for all of it."""
         self.bad_reads = 0
         self._first_bad_read_at = 0.0
         self._lost_keys: frozenset[str] = frozenset()
@@ -541,7 +543,12 @@ class BucketFollower(BackgroundService):
         # The last write is often a presence record, which the next one removes from the bucket.
         latest = check.latest_record(self._comparison.latest_keys if self._comparison else ())
         if latest is None:
-            latest = await asyncio.to_thread(check.latest_record, yielding_gil(check.copy.records))
+            # While a bucket is lost or being restored, every attempt to read it gets here.
+            if self._latest_record[0] != check.copy.digest:
+                keys = yielding_gil(check.copy.records)
+                found = await asyncio.to_thread(check.latest_record, keys)
+                self._latest_record = check.copy.digest, found
+            latest = self._latest_record[1]
         assert latest is not None, "there is no check for a copy without data"
         revision, key = latest
         if write := await self._past_write(revision, key):

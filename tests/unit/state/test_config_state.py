@@ -1,6 +1,7 @@
 """Tests the shared state as an immutable value, including name ownership."""
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -196,9 +197,9 @@ def test_reading_the_same_again_changes_nothing() -> None:
     """R09: a full resync of unchanged records affects no route."""
     history = [entry(register(app_id=app_id), n) for n, app_id in enumerate(APPS, 1)]
     state, _ = apply_entries(ConfigState(), history)
-    for replace in (False, True):
+    for is_new_bucket in (False, True):
         resynced, difference = apply_entries(
-            state, history, FullSync("b", len(history), replace=replace)
+            state, history, FullSync("b", len(history), replace=is_new_bucket)
         )
         assert not difference
         assert states_equal(resynced, state)
@@ -244,3 +245,21 @@ def test_features_never_get_the_key_of_an_unreadable_record(key: str) -> None:
     assert state.unreadable == {key}
     assert not difference
     assert not state.full_diff()
+
+
+@given(writes(), st.data())
+def test_a_restore_reports_only_what_it_changes(
+    history: list[KeyValueEntry], data: st.DataObject
+) -> None:
+    """The same writes in any other order give the state that a new gateway would read."""
+    old, _ = apply_entries(ConfigState(), history)
+    kept = data.draw(st.permutations([item for item in latest_entries(history) if item.value]))
+    restored = [replace(item, revision=100 + number) for number, item in enumerate(kept)]
+    new, difference = apply_entries(old, restored, FullSync("other", 99, replace=True), "other")
+    assert states_equal(new, apply_entries(ConfigState(), restored)[0])
+    before, after = names_of(old), names_of(new)
+    moved = {
+        names[name] for names in (before, after) for name in names if before[name] != after[name]
+    }
+    assert moved <= changed_apps(difference)
+    assert old.contested or old.skipped or not difference
