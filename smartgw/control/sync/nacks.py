@@ -147,7 +147,14 @@ class ChangeFilter:
         ]
         self.retry(now, NackReason.MISSING_PLUGIN)
         held = {key for item in self.refused for key in item.former}
+        may_need_files = tuple(
+            f"{kind.prefix}."
+            for kind in linked_kinds()
+            if kind.staging is not None and kind.staging.missing_file is not None
+        )
         for key in self.target.records:
+            if not key.startswith(may_need_files):
+                continue
             if key not in held and (detail := self._missing_plugin((key,))):
                 # There are no previous rules to fall back to, so these rules fail closed.
                 generation, former = self._generation(key), _records(self.target, (key,))

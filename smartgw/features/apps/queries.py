@@ -3,11 +3,12 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Final, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.secrets import SECRETS, Secret, find_secret_references, secret_key
+from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.expansion import LeakingPolicy, UnusablePolicy, expand
 from smartgw.features.apps.holders import LABELED_POLICY, SITE_PREFIX, Disagreement
 from smartgw.features.apps.labeled_paths import read_paths
@@ -34,7 +35,7 @@ from smartgw.features.apps.records import (
     tenant_of_policy_key,
 )
 from smartgw.features.apps.references import missing_file_in, policy_names, restricted_hosts
-from smartgw.routing.app_config import UNREADABLE_CONFIG, AppConfig, AppState
+from smartgw.routing.app_config import DEFAULT_CONFIG, UNREADABLE_CONFIG, AppConfig, AppState
 from smartgw.routing.model_catalog import ModelProvider
 from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, domain_of
@@ -60,7 +61,6 @@ class TenantConfig(NamedTuple):
     networks: tuple[str, ...] = ()
 
 
-@runtime_checkable
 class _CustomDomain(Protocol):
     """What routing needs from a claim. The domains feature, which is above this one, defines it."""
 
@@ -95,6 +95,8 @@ BY_WILDCARD: Final = Lookup()
 ORPHANS: Final = Index[str]()
 """The former tenant of each name that wildcard apps don't get, because its app was deleted."""
 _DEFAULT_TENANT_CONFIG: Final = TenantConfig()
+_PUBLIC_ONLY_CONFIG: Final = AppConfig(networks=())
+"""Shared by most of the tenants' apps that have rules."""
 _NO_APPS: Final[frozenset[str]] = frozenset()
 
 
@@ -509,10 +511,11 @@ def routing_update(
         keys = desired.claimants(domain)
         if not keys or desired.get(keys[0], App) is not None:
             return None
-        app_id, claim = app_of_claim(keys[0]), desired.record(keys[0])
-        if isinstance(claim, _CustomDomain):
+        app_id, prefix = app_of_claim(keys[0]), kind_of(keys[0])
+        if prefix == DOMAINS:
+            claim = cast(_CustomDomain, desired.record(keys[0]))
             return DomainUpdate(domain, app_id, paused=claim.paused, redirect_to=claim.redirect_to)
-        return DomainUpdate(domain, app_id, is_labeled=keys[0].startswith(f"{LABELED_HOSTNAMES}."))
+        return DomainUpdate(domain, app_id, is_labeled=prefix == LABELED_HOSTNAMES)
     app = get_app(desired, app_id)
     if app is None:
         return _closed_update(desired, app_id)
@@ -535,7 +538,8 @@ def routing_update(
     is_restricted = app.effective_tenant != DEFAULT_TENANT or app_id.startswith(SITE_PREFIX)
     networks = tuple(map(ip_network, tenant_config.networks)) if rules or has_providers else ()
     if is_restricted and (rules or has_providers):
-        config = replace(config, networks=networks)
+        is_plain = config is DEFAULT_CONFIG and not networks
+        config = _PUBLIC_ONLY_CONFIG if is_plain else replace(config, networks=networks)
     if hosts := restricted_hosts(rules):
         config = replace(config, restricted=dict.fromkeys(hosts, networks))
     return AppUpdate(

@@ -20,7 +20,7 @@ from smartgw.base.encryption import Encryptor
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.routing.app_config import AppConfig, AppState
-from smartgw.routing.rules.protection import Protection
+from smartgw.routing.rules.protection import Protection, protection_of
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
 from smartgw_hosts.tasks import spawn
@@ -41,6 +41,7 @@ _MAX_COMPILED_AT_START: Final = 200
 _MAX_DEFERRED_BYTES: Final = 2_048
 """Rules of this size take a few milliseconds at most."""
 _NOT_COMPILED: Final = RouteTable("", None)
+_REFUSES_ALL: Final = protection_of(_NOT_COMPILED)
 _GLOBAL_KEY: Final = "\0"
 """The key of a batch that is ordered against all others. IDs never contain NUL."""
 
@@ -294,7 +295,7 @@ class ChangeQueue:
         if not is_crowded or not isinstance(update, AppUpdate) or not _can_wait(update.rules):
             return self._compile(changed_id, update)
         load = _DeferredConfig(self._compile, update)
-        config = replace(update.config, rules=_NOT_COMPILED, load=load)
+        config = replace(update.config, rules=_NOT_COMPILED, protection=_REFUSES_ALL, load=load)
         return replace(update, config=config, rules=None)
 
     def _is_compiled(self, update: AppUpdate) -> bool:
