@@ -10,6 +10,19 @@ from smartgw.base import pacing
 _SLICE_SECONDS: Final = 0.004
 _SLICE_PAUSE: Final = 0.016
 """Seconds to yield to other tasks between two slices of work."""
+_IDLE_PAUSE: Final = 0.001
+"""The same while nothing else runs. A request that arrives meanwhile restores the longer pause."""
+_IDLE_SHARE: Final = 0.15
+"""An event loop that is busy for less than this share of a pause is only running its timers."""
+
+
+def next_pause(planned: float, actual: float, cpu: float) -> float:
+    """Return the seconds until the next slice, given the last pause and the CPU time used in it.
+
+    A pause also ends late while the process has used up its share of a core.
+    """
+    is_idle = cpu < _IDLE_SHARE * actual and actual < planned + _SLICE_SECONDS
+    return _IDLE_PAUSE if is_idle else _SLICE_PAUSE
 
 
 class Backlog:
@@ -25,6 +38,8 @@ class Backlog:
         self._loop = asyncio.get_running_loop()
         self._begin = self._loop.time() + delay
         self._next: asyncio.Handle | None = None
+        self._pause = _SLICE_PAUSE
+        self._paused_at = self._cpu_at_pause = 0.0
 
     def __bool__(self) -> bool:
         """Return whether any work is pending."""
@@ -47,12 +62,17 @@ class Backlog:
         self._due.clear()
 
     def _run_slice(self) -> None:
-        end = time.monotonic() + (0.0 if pacing.is_starting() else _SLICE_SECONDS)
+        end = time.monotonic()
+        if not pacing.is_starting():
+            cpu = time.thread_time() - self._cpu_at_pause
+            self._pause = next_pause(self._pause, end - self._paused_at, cpu)
+            end += _SLICE_SECONDS
         try:
             while self._due and time.monotonic() < end:
                 (handle, key), _ = self._due.popitem()
                 handle(key)
         finally:
-            self._next = self._loop.call_later(_SLICE_PAUSE, self._run_slice) if self._due else None
+            self._paused_at, self._cpu_at_pause = time.monotonic(), time.thread_time()
+            self._next = self._loop.call_later(self._pause, self._run_slice) if self._due else None
             if not self._due:
                 self._on_done()

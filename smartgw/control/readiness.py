@@ -25,7 +25,9 @@ _SETTLE_MARGIN = 1.0
 _LARGE_STATE_RECORDS = 2_000
 _MAX_HOLD_SECONDS = 30.0
 """How long background work waits for readiness, once the routing table has all apps."""
-_CATCH_UP_SECONDS = 120
+_CATCH_UP_SECONDS, _CATCH_UP_RECORDS_PER_SECOND = 60.0, 1_000
+"""The postponed work is over after the former, plus the time for all records at the latter."""
+_FREEZE_SECONDS = 0.2
 _POLL_SECONDS = 0.05
 _log = logging.getLogger("smartgw.app")
 
@@ -58,15 +60,16 @@ class ReadinessTracker:
         if records >= _LARGE_STATE_RECORDS and self._hurrying is None:
             held = contextlib.ExitStack()
             held.enter_context(pacing.starting())
-            self._hurrying = asyncio.create_task(self._start_large(held), name="starting")
+            self._hurrying = asyncio.create_task(self._start_large(held, records), name="starting")
             self._hurrying.add_done_callback(lambda _: held.close())
 
-    async def _start_large(self, held: contextlib.ExitStack) -> None:
+    async def _start_large(self, held: contextlib.ExitStack, records: int) -> None:
         await self._wait_until_served()
         held.close()
         # The postponed work builds large tables, which one collection would take 0.2 s to visit.
-        for _ in range(_CATCH_UP_SECONDS):
-            await next_tick(1.0)
+        deadline = time.monotonic() + _CATCH_UP_SECONDS + records / _CATCH_UP_RECORDS_PER_SECOND
+        while time.monotonic() < deadline:
+            await next_tick(_FREEZE_SECONDS)
             memory.freeze_growth()
 
     async def _wait_until_served(self) -> None:

@@ -1,13 +1,11 @@
 """Runs CPU-heavy work, such as parsing a large zone or rules document, off the event loop.
 
-A busy thread would hold the GIL for 5 ms at a time, and a garbage collection for hundreds of
-milliseconds. The switch interval is therefore shortened, and the collector disabled, while the work
-runs.
+A garbage collection would hold the GIL for hundreds of milliseconds, so the collector is disabled
+while the work runs.
 """
 
 import asyncio
 import gc
-import sys
 from collections.abc import Callable
 from typing import Final, ParamSpec, TypeVar
 
@@ -16,8 +14,6 @@ from smartgw.base.os import memory
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_SWITCH_SECONDS: Final = 0.0005
-_DEFAULT_SWITCH_SECONDS: Final = sys.getswitchinterval()
 _FREEZE_THRESHOLD: Final = 100_000
 """If a job allocates more objects than this, they are excluded from garbage collection."""
 
@@ -31,7 +27,6 @@ class BackgroundExecutor:
     async def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in a thread once earlier jobs have finished, and return its result."""
         async with self._lock:
-            sys.setswitchinterval(_SWITCH_SECONDS)
             gc.disable()
             try:
                 return await asyncio.to_thread(work, *args, **kwargs)
@@ -40,4 +35,3 @@ class BackgroundExecutor:
                     # Otherwise the next collection would traverse all the new objects.
                     memory.freeze_heap()
                 gc.enable()
-                sys.setswitchinterval(_DEFAULT_SWITCH_SECONDS)

@@ -30,9 +30,12 @@ _ALLOCATOR = {
 }
 # Reference counting frees what a request allocates, so the collector can run rarely.
 _GC_THRESHOLD = 20_000
+# The event loop waits this long for a busy thread after each of its system calls. With the default
+# of 5 ms, one turn with 40 calls would take 0.2 s.
+_SWITCH_SECONDS = 0.0005
 _FREE_BATCH_SIZE, _FREE_PAUSE_SECONDS = 32, 0.002
 _BULK_CHANGE_ENTRIES, _BULK_CHANGE_SECONDS = 1_000, 2.0
-_GROWTH_ENTRIES = 2_000
+_GROWTH_ENTRIES, _GROWTH_OBJECTS = 2_000, 4_000
 _CHECK_SECONDS = 300.0
 _TRIM_SECONDS, _COLLECT_SECONDS = 0.5, 10.0
 
@@ -53,7 +56,7 @@ def tune_for_bulk_command() -> None:
 
 
 def tune_for_traffic() -> None:
-    """Tune the allocator, descriptor table and garbage collector for serving requests.
+    """Tune the allocator, descriptor table, GIL and garbage collector for serving requests.
 
     Call this once after startup.
     """
@@ -62,6 +65,7 @@ def tune_for_traffic() -> None:
         for option, value in _ALLOCATOR.items():
             libc.mallopt(option, value)
     descriptors.grow_table()
+    sys.setswitchinterval(_SWITCH_SECONDS)
     # A start that has disabled the collector has made too little garbage to search 0.1 s for it.
     if gc.isenabled():
         gc.collect()
@@ -87,9 +91,13 @@ def freeze_heap() -> None:
 
 
 def freeze_growth() -> None:
-    """Exclude new objects from garbage collection if there are many, while that is still quick."""
-    has_grown = gc.get_count()[1] > 0
-    if has_grown:
+    """Exclude new objects from garbage collection if there are many, while that is still quick.
+
+    Call this regularly while building a table with an entry for each customer. Otherwise, one
+    collection visits up to 400,000 new objects, which takes 0.3 s.
+    """
+    new_objects, collections, _ = gc.get_count()
+    if collections or new_objects > _GROWTH_OBJECTS:
         gc.collect(1)
         gc.freeze()
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from smartgw.base import slices
+from smartgw.base.os import memory
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.webhooks.queue import SUMMARY, Entry, Event, Queue, WebhookDelivery
@@ -21,6 +22,8 @@ CONCURRENT_EVENTS: Final = 4
 _CONCURRENT_WRITES: Final = 8
 SUBJECTS_PER_SLICE: Final = 50
 """How many subjects to examine before yielding to the event loop."""
+SUBJECTS_PER_FREEZE: Final = 500
+"""After how many more subjects a growing table is excluded from garbage collection."""
 
 Send = Callable[[Event], Awaitable[str | None]]
 """Makes one attempt to deliver an event, and returns why it failed, or None."""
@@ -51,6 +54,7 @@ class Outbox:
         """Restarts in each `reconcile`, so that a single change overtakes a mass of changes."""
         self._retry_delays: dict[_Key, int] = {}
         self._is_accepting = False
+        self._stores = 0
 
     async def load(self) -> None:
         self.summary = await self._queue.summary()
@@ -168,6 +172,9 @@ class Outbox:
         if entry.events and not queued_before:
             heapq.heappush(self._schedule, (0.0, next(self._ranks), key))  # ahead of all retries
         self._update_summary(pending=self.summary.pending + len(entry.events) - queued_before)
+        self._stores += 1
+        if self._stores % SUBJECTS_PER_FREEZE == 0 and len(self._entries) >= SUBJECTS_PER_FREEZE:
+            memory.freeze_growth()
 
     def _unschedule(self, key: _Key) -> None:
         self._retry_delays.pop(key, None)

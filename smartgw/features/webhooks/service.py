@@ -8,10 +8,11 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from smartgw.base.os import memory
 from smartgw.control.api.models import parse_unix_time
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
-from smartgw.features.webhooks.outbox import Outbox
+from smartgw.features.webhooks.outbox import SUBJECTS_PER_FREEZE, Outbox
 from smartgw.features.webhooks.problems import WEBHOOK_FAILING
 from smartgw.features.webhooks.queue import SUMMARY, Queue, queue_bucket
 from smartgw.features.webhooks.records import WEBHOOKS, Webhook, webhook_key
@@ -180,7 +181,10 @@ class Dispatcher:
                     snapshots[tenant][source] = with_changes(before, changes, tenant)
                 continue
             observed = {tenant: snapshots[tenant].setdefault(source, {}) for tenant in audiences}
+            count = 0
             async for observation in source.observe(audiences):
+                if (count := count + 1) % SUBJECTS_PER_FREEZE == 0:
+                    memory.freeze_growth()
                 for tenant in audiences.intersection(observation.audience):
                     observed[tenant][observation.subject] = observation
         return snapshots

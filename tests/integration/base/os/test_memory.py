@@ -44,3 +44,21 @@ def test_garbage_is_collected_while_memory_is_short() -> None:
     """The first collection is immediate; later ones are rare because they block requests."""
     freed = subprocess.check_output([sys.executable, "-c", RECLAIM_PROGRAM]).split()
     assert freed == [b"True", b"False", b"True"]
+
+
+GROWTH_PROGRAM = """
+import gc
+from smartgw.base.os import memory
+
+memory.tune_for_traffic()
+table, largest = [], 0
+for step in range(200):
+    table += [[] for _ in range(1_000)]
+    largest = max(largest, len(gc.get_objects()))
+    memory.freeze_growth()
+print(largest)
+"""
+
+
+def test_no_collection_visits_all_of_a_growing_table() -> None:
+    assert int(subprocess.check_output([sys.executable, "-c", GROWTH_PROGRAM])) < 10_000
