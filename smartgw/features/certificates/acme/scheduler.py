@@ -17,7 +17,7 @@ from smartgw.base import pacing
 from smartgw.base.backlog import Backlog
 from smartgw.base.codec import NewerVersion
 from smartgw.base.encryption import DecryptionError
-from smartgw.base.hostnames import WILDCARD
+from smartgw.base.hostnames import WILDCARD, is_wildcard
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.queries import changed_apps
@@ -44,7 +44,7 @@ from smartgw.features.certificates.data.records import (
     hostname_from_key,
 )
 from smartgw.features.certificates.settings import AcmeConfig
-from smartgw.features.certificates.sites import own_sites
+from smartgw.features.certificates.sites import Site, own_sites
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.domains.scheduler import FairSlots
 from smartgw.settings.gateway import Settings
@@ -189,6 +189,8 @@ class OrderScheduler:
         )
         self._pending: dict[str, PendingOrder] = {}
         self._tenant_uploads: set[str] = set()
+        self._notified: dict[str, object] = {}
+        """What the status of each wildcard depended on when `on_change` last got it."""
         self._queue: list[tuple[float, str]] = []
         self._attempts: dict[str, asyncio.Task[None]] = {}
         self._slots = FairSlots(MAX_ATTEMPTS)
@@ -367,9 +369,7 @@ class OrderScheduler:
         stored = stored or inventory.get(name)
         now = time.time()
         site = inventory.site(name)
-        for listener in self.on_change:
-            for hostname in stored.record.names if stored.exists else (name,):
-                listener(hostname)
+        self._notify(name, stored, site)
         if stored.record.uploader:
             self._tenant_uploads.add(name)
         else:
@@ -403,6 +403,23 @@ class OrderScheduler:
             self._queue = [(at, name) for name, at in inventory.planned.items()]
             heapq.heapify(self._queue)
         self._wake.set()
+
+    def _notify(self, name: str, stored: StoredCertificate, site: Site | None) -> None:
+        """Call `on_change`, but not for a wildcard that has only been checked again.
+
+        That can happen every minute, and each time concerns the subdomains of all apps.
+        """
+        hostnames = stored.record.names if stored.exists else (name,)
+        before = self._notified.pop(name, None)
+        if site is not None and any(map(is_wildcard, site.names)):
+            pause = self._runner.last_pause(self._inventory.tenant(site))
+            obstacle = self._inventory.obstacles.get(name)
+            self._notified[name] = stored.revision, stored.written, site, obstacle, pause
+            if self._notified[name] == before:
+                return
+        for listener in self.on_change:
+            for hostname in hostnames:
+                listener(hostname)
 
     async def _run(self) -> None:
         bucket = self._inventory.bucket

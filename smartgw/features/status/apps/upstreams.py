@@ -1,7 +1,7 @@
 """Shares the condition of each gateway's hosts and upstream URLs with all other gateways.
 
-A report carries the first page, which is everything in most installations. Further pages are
-fetched when their digest changes, unless this gateway's own list has the same digest.
+A report carries the whole list if it is short, as in most installations. A longer one is fetched in
+pages when its digest changes, unless this gateway's own list has the same digest.
 """
 
 import asyncio
@@ -149,7 +149,10 @@ class Upstreams:
         await slices.run(self._list.replace(_URLS, failing))
         if self._list.digest != self._first_page.digest:
             self._own = tuple(self._list.groups)
-            self._first_page = _page(self._own, self._list.digest, 0, _REPORTED_BYTES)
+            can_be_fetched = context.heartbeat.nats is not None
+            self._first_page = reported_page(
+                self._own, self._list.digest, can_be_fetched=can_be_fetched
+            )
             context.heartbeat.report_soon()
 
     async def _disconnected_hosts(self) -> set[str]:
@@ -213,6 +216,16 @@ def _group(host: HostRecord, disconnected: set[str]) -> UpstreamGroup | None:
     if (condition := _condition(host, disconnected)) is None:
         return None
     return UpstreamGroup(condition, host.version, host.region, host.deployment, host.apps)
+
+
+def reported_page(
+    groups: tuple[UpstreamGroup, ...], digest: str, *, can_be_fetched: bool
+) -> UpstreamsPage:
+    """Return what each report carries. Repeating a part of a list that peers fetch is a waste."""
+    page = _page(groups, digest, 0, _REPORTED_BYTES)
+    if can_be_fetched and len(page.groups) < page.total:
+        return UpstreamsPage(digest=digest, total=page.total)
+    return page
 
 
 def _page(

@@ -753,6 +753,25 @@ async def test_a_zone_that_seems_undelegated_is_tried_without_raising_a_problem(
         assert not gateway.problems(base)
 
 
+async def test_checking_a_wildcard_again_leaves_the_status_of_subdomains_alone(
+    fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base = "apps.example.com"
+    monkeypatch.setattr(orders, "RECHECK_SECONDS", 0.02)
+    checks = AsyncMock(return_value=[])
+    monkeypatch.setattr(PreflightChecks, "persistent_records", checks)
+    gateway = await fleet.start(pebble, hostnames=[])
+    changed: list[str] = []
+    gateway.scheduler.on_change.append(changed.append)
+    gateway.settings = gateway.settings.model_copy(update={"base_domains": (base,)})
+    gateway.scheduler.configure()
+    await until(lambda: checks.call_count >= 3)
+    assert base in changed
+    changed.clear()
+    await until(lambda: checks.call_count >= 8)
+    assert not changed
+
+
 async def test_a_delegation_to_a_name_that_nobody_hosts_falls_back_to_http(
     fleet: Fleet, pebble: Pebble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
