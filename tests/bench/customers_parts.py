@@ -9,6 +9,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
@@ -19,6 +20,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from smartgw.features.certificates.probes.schedule import (
+    MIN_INTERVAL_SECONDS,
+    ROUTINE_PROBES_PER_SECOND,
+)
+from smartgw.features.certificates.probes.verdict import Routing
+from smartgw.features.domains.lifecycle import DAY
 from smartgw.features.tenants.ledger import Ledger
 from smartgw_certs.local import key_to_pem
 from tests.bench import customers_stage as stage
@@ -40,7 +47,9 @@ CUSTOMER = Customer(7)
 """The customer that the calls are about, and whose token makes a tenant's calls."""
 _ROUNDS = 3
 _SAMPLED_CUSTOMERS = 100
-_PROBING_SECONDS = 3.0
+_CHECKED_DOMAINS = 21
+_FLUSH_SECONDS = 4.0
+"""Gateways save how far they have read the certificates every 3 seconds."""
 _HOOK_URL = f"http://{stage.ADDRESS}:{stage.APP_PORT}/"
 _WEBHOOK_SECONDS = 8.0
 _fresh = count(20)
@@ -86,21 +95,17 @@ def first_start(platform: Platform) -> Readings:
     }
 
 
-def first_probes(platform: Platform) -> Readings:
-    """Connect the new customers' hosts, and measure the probes that follow a first start."""
-    wait_until_started(platform)
-    platform.add_shared_hosts()
-    platform.settle(is_probing=True)
-    before = platform.machine_cpu()
-    time.sleep(_PROBING_SECONDS)
-    cores = (platform.machine_cpu() - before) / _PROBING_SECONDS
-    return {"First probes of the domains: share of a core": Reading(100 * cores, "%")}
-
-
 def crash(platform: Platform) -> Readings:
-    """Kill the gateway, which then starts from its copy on disk."""
-    pid = platform.gateway_pid()
+    """Kill a gateway that has begun to start as soon as its files are complete.
+
+    It then starts from its copy on disk, with a probe result for every domain.
+    """
+    wait_until_started(platform)
     wait_until_saved(platform)
+    time.sleep(_FLUSH_SECONDS)
+    pid = platform.gateway_pid()
+    os.kill(pid, signal.SIGSTOP)
+    _mark_as_probed(platform)
     os.kill(pid, signal.SIGKILL)
     wait_for("the gateway's end", lambda: platform.gateway_pid() != pid, 0.01)
     cpu, seconds = _until_served(platform)
@@ -111,15 +116,13 @@ def crash(platform: Platform) -> Readings:
 
 
 def restart(platform: Platform) -> Readings:
-    """Measure a crash with every domain probed, the work that follows, and the memory then."""
-    wait_until_saved(platform)
-    os.kill(platform.gateway_pid(), signal.SIGSTOP)
-    _mark_as_probed(platform)
+    """Measure a crash, the work that follows while the hosts connect, and the memory then."""
+    first_peak = peak_mib(platform.gateway_pid())
     readings = crash(platform)
 
     def finish() -> None:
         wait_until_started(platform)
-        platform.wait_for_hosts(platform.size - 1)
+        platform.add_shared_hosts()
         platform.settle()
 
     stall = _metered(platform, finish).stall
@@ -127,7 +130,7 @@ def restart(platform: Platform) -> Readings:
         **readings,
         "Restart: CPU time until it is idle": Reading(process_cpu(platform.gateway_pid()), "s"),
         "Restart: longest stall once it serves": Reading(stall, "ms"),
-        **memory(platform),
+        **memory(platform, first_peak),
     }
 
 
@@ -147,25 +150,21 @@ def _disk_bytes(platform: Platform) -> int:
 
 
 def _mark_as_probed(platform: Platform) -> None:
-    """Give all domains the result of the first probed one, which saves 0.1 s for each."""
+    """Store that all domains have passed their first probe, which saves 0.1 s for each."""
     assert platform.settings.state.dir is not None
+    passed = asdict(Routing(reached=True, ever_reached=True, hairpins=True))
+    domains = (Customer(number).domain for number in range(platform.size))
     file = platform.settings.state.dir / "probes.json"
-    results = json.loads(file.read_text()) if file.exists() else {}
-    domains = [Customer(number).domain for number in range(platform.size)]
-    probed = next((results[domain] for domain in domains if domain in results), None)
-    if probed is None or probed["failure"]:
-        print(f"bench: no domain has passed its probe: {probed}", file=sys.stderr)
-        return
-    file.write_text(json.dumps(results | dict.fromkeys(domains, probed)))
+    file.write_text(json.dumps(dict.fromkeys(domains, passed)))
 
 
-def memory(platform: Platform) -> Readings:
+def memory(platform: Platform, earlier_peak: float = 0.0) -> Readings:
     ledger = Ledger()
     for _ in ledger.catch_up(customers_state(_SAMPLED_CUSTOMERS)):
         pass
     return {
         CHARGED_MEMORY: Reading(ledger.total_memory / _SAMPLED_CUSTOMERS / 1_024, "KiB"),
-        GATEWAY_MEMORY: Reading(peak_mib(platform.gateway_pid()), "MiB"),
+        GATEWAY_MEMORY: Reading(max(earlier_peak, peak_mib(platform.gateway_pid())), "MiB"),
         MACHINE_MEMORY: Reading(platform.machine_mib(), "MiB"),
     }
 
@@ -178,6 +177,29 @@ def idle(platform: Platform, seconds: float) -> Readings:
         "Idle: share of a core": Reading(100 * cpu / seconds, "%"),
         "Idle: NATS traffic": Reading(traffic / seconds / 1_000, "kB/s"),
     }
+
+
+def routine_checks(platform: Platform) -> Readings:
+    """Derive the average cost of the checks and probes that are too rare for `idle` to see.
+
+    Each call runs one of each. Its cost also includes the API's, so this is an upper bound.
+    """
+    customers = [Customer(platform.size - 1 - number) for number in range(_CHECKED_DOMAINS)]
+
+    def check(customer: Customer) -> None:
+        domain = platform.call("POST", f"apps/{customer.app}/domains/{customer.domain}/check")
+        if not domain["status"]["live"] or domain["state"] != "active":
+            sys.exit(f"bench: a domain has failed its check: {domain}")
+
+    check(customers.pop())  # this one also imports the code
+    before = platform.machine_cpu()
+    for customer in customers:
+        check(customer)
+    cpu = (platform.machine_cpu() - before) / len(customers)
+    names = 2 * platform.size  # a domain and a subdomain
+    probes = min(names / MIN_INTERVAL_SECONDS, ROUTINE_PROBES_PER_SECOND)
+    cores = cpu * max(probes, platform.size / DAY)
+    return {"Routine checks and probes of domains: share of a core": Reading(100 * cores, "%")}
 
 
 # ---- backups and webhooks ----

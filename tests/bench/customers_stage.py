@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import http.client
 import json
+import multiprocessing
 import os
 import re
 import shutil
@@ -20,12 +21,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+import dns.flags
 import dns.message
 import dns.rdatatype
 import dns.rrset
@@ -33,13 +36,20 @@ import dns.rrset
 from smartgw.base.os.parent import die_with
 from smartgw.base.os.programs import find_nats_server
 from smartgw.cli.config import load_config
+from smartgw.features.domains.proofs import cname_target
 from smartgw.machine.cli.options import DEFAULT_PORTS
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.buckets import BucketKind
 from tests.bench import installation, proc
 from tests.bench.fleet import Fleet
 from tests.bench.stall_meter import StallMeter
-from tests.support.customers import Customer, certificate_entries, state_entries, store_entries
+from tests.support.customers import (
+    ZONE,
+    Customer,
+    certificate_entries,
+    state_entries,
+    store_entries,
+)
 from tests.support.networks import Machine
 from tests.support.resources import raise_file_limit
 
@@ -49,6 +59,7 @@ APP_PORT = 3000
 TIMEOUT = 600.0
 _SMARTGW = (sys.executable, "-P", "-m", "smartgw")
 _RESOLVER = ("127.0.0.1", 5300)
+_NAME_SERVER = "10.18.0.53"
 _SETTINGS = {
     "domains.resolvers": ["{}:{}".format(*_RESOLVER)],
     "rate_limits.service_requests": 1_000_000,
@@ -60,6 +71,7 @@ _PROBING_CORES = 0.35
 _APPS_PER_SHARED_HOST = 500
 """The previous release accepts no more in a tunnel's handshake."""
 _FIRST_SHARED_HOST = 1_000_000
+_CUSTOMERS_PER_JOB = 2_000
 
 
 class _App(BaseHTTPRequestHandler):
@@ -82,16 +94,39 @@ class _App(BaseHTTPRequestHandler):
 received_events: list[bytes] = []
 
 
-def _resolve(server: socket.socket) -> None:
-    """Answer that every name has the machine's address, and no other records."""
-    while True:
-        packet, client = server.recvfrom(4096)
-        query = dns.message.from_wire(packet)
-        response = dns.message.make_response(query, recursion_available=True)
-        question = query.question[0]
-        if question.rdtype == dns.rdatatype.A:
-            response.answer.append(dns.rrset.from_text(question.name, 300, "IN", "A", ADDRESS))
-        server.sendto(response.to_wire(), client)
+def _records(name: str, kind: dns.rdatatype.RdataType) -> Iterator[tuple[str, str, str]]:
+    """Each customer's domain is an alias that proves it, and other names lead to the machine."""
+    if found := re.fullmatch(rf"shop\.c(\d+)\.{ZONE}\.", name):
+        target = f"{cname_target(Customer(int(found[1])).domain_token, BASE_DOMAIN)}."
+        yield name, "CNAME", target
+        name = target
+    if kind == dns.rdatatype.A:
+        yield name, "A", _NAME_SERVER if name == f"ns.{ZONE}." else ADDRESS
+    elif kind == dns.rdatatype.NS and name == f"{ZONE}.":
+        yield name, "NS", f"ns.{ZONE}."
+
+
+def _serve_dns(address: tuple[str, int]) -> None:
+    server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    server.bind(address)
+
+    def serve() -> None:
+        while True:
+            packet, client = server.recvfrom(4096)
+            query = dns.message.from_wire(packet)
+            response = dns.message.make_response(query, recursion_available=True)
+            response.flags |= dns.flags.AA
+            question = query.question[0]
+            for name, kind, value in _records(question.name.to_text(), question.rdtype):
+                response.answer.append(dns.rrset.from_text(name, 300, "IN", kind, value))
+            server.sendto(response.to_wire(), client)
+
+    threading.Thread(target=serve, daemon=True).start()
+
+
+def start_name_server() -> None:
+    """Let the checks of the customers' domains succeed. Call this inside `own_network`."""
+    _serve_dns((_NAME_SERVER, 53))
 
 
 @contextlib.contextmanager
@@ -100,11 +135,9 @@ def own_network() -> Iterator[None]:
     raise_file_limit()
     with Machine().inside():
         subprocess.run(["ip", "address", "add", f"{ADDRESS}/24", "dev", "lo"], check=True)
-        resolver = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        resolver.bind(_RESOLVER)
+        _serve_dns(_RESOLVER)
         app = ThreadingHTTPServer(("", APP_PORT), _App)
-        for serve in (partial(_resolve, resolver), app.serve_forever):
-            threading.Thread(target=serve, daemon=True).start()
+        threading.Thread(target=app.serve_forever, daemon=True).start()
         yield
 
 
@@ -142,7 +175,7 @@ class Platform:
     """The machine under test.
 
     Args:
-        folder: A new, empty folder with a short path.
+        folder: A new, empty folder with a short path and mode 0700, so that the machine stays root.
         source: A checkout whose code the machine runs instead of this one's.
         env: More environment variables for the machine and its commands.
     """
@@ -324,14 +357,17 @@ class Platform:
         return sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", sockets)))
 
     def settle(self, *, is_probing: bool = False) -> None:
-        """Wait until the gateway has been nearly idle for a second, or give up and say so."""
-        pid, deadline = self.gateway_pid(), time.monotonic() + 20 + self.size / 150
+        """Wait until the gateway has been nearly idle for a second.
+
+        Later figures would include the work that remains, so the benchmark ends if it never is.
+        """
+        pid, deadline = self.gateway_pid(), time.monotonic() + 60 + self.size / 100
         while time.monotonic() < deadline:
             before = process_cpu(pid)
             time.sleep(1)
             if process_cpu(pid) - before < (_PROBING_CORES if is_probing else _QUIET_CORES):
                 return
-        print(f"bench: the gateway with {self.size:,} customers stays busy", file=sys.stderr)
+        sys.exit(f"bench: the gateway with {self.size:,} customers stays busy")
 
     # ---- growing ----
 
@@ -348,7 +384,7 @@ class Platform:
         nats = self._spawn([str(find_nats_server({})), "--config", str(config)], "nats.log")
         try:
             wait_for("NATS", lambda: "Server is ready" in (self.folder / "nats.log").read_text())
-            asyncio.run(self._store(range(self.size, size)))
+            self._store(range(self.size, size))
         finally:
             nats.terminate()
             nats.wait()
@@ -379,15 +415,27 @@ class Platform:
         wait_for("the tunnels", lambda: self.fleet.connected() == len(self.fleet))
         wait_for("an app's response", lambda: self.visit(Customer(customer).domain) == 204)
 
-    async def _store(self, numbers: range) -> None:
-        settings = self.settings
-        encryptor = load_encryptor(settings)
-        assert encryptor is not None
-        for kind, entries in (
-            (BucketKind.CERTS, certificate_entries(numbers, encryptor)),
-            (BucketKind.STATE, state_entries(numbers, settings.cluster, BASE_DOMAIN)),
-        ):
-            await store_entries(settings, kind.bucket(settings.state.bucket), entries)
+    def _store(self, numbers: range) -> None:
+        """Build the records on all cores, unless starting the processes would take longer."""
+        build = partial(_entries, self.directory / "smartgw.toml")
+        jobs = [
+            numbers[n : n + _CUSTOMERS_PER_JOB] for n in range(0, len(numbers), _CUSTOMERS_PER_JOB)
+        ]
+        with ProcessPoolExecutor(mp_context=multiprocessing.get_context("spawn")) as pool:
+            for buckets in (pool.map if len(jobs) > 1 else map)(build, jobs):
+                for bucket, entries in buckets.items():
+                    asyncio.run(store_entries(self.settings, bucket, entries))
+
+
+def _entries(config: Path, numbers: range) -> dict[str, list[tuple[str, bytes]]]:
+    """Return the customers' entries by bucket."""
+    settings = load_config(config, {})
+    encryptor = load_encryptor(settings)
+    assert encryptor is not None
+    return {
+        BucketKind.CERTS.bucket(settings.state.bucket): [*certificate_entries(numbers, encryptor)],
+        settings.state.bucket: [*state_entries(numbers, settings.cluster, BASE_DOMAIN)],
+    }
 
 
 def _is_running(pid: int) -> bool:

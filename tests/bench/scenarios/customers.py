@@ -2,8 +2,8 @@
 
 A customer has a tenant, an app with rules, a verified domain with a certificate, a used join token
 and an API key. One machine from `smartgw init` grows through the sizes, and the chosen parts are
-measured at each. Above 10,000 customers, only the first start is. `tunnels` and `previous` use
-machines of their own.
+measured at each. Above 10,000 customers, only `start`, `restart` and `idle` are. `tunnels` and
+`previous` use machines of their own.
 """
 
 import argparse
@@ -20,14 +20,14 @@ from pathlib import Path
 from tests.bench import compare
 from tests.bench import customers_parts as parts
 from tests.bench.customers_report import Costs, Readings, Results, every_call, summarize
-from tests.bench.customers_stage import Platform, own_network
+from tests.bench.customers_stage import Platform, own_network, start_name_server
 from tests.bench.load import ROOT
 from tests.support.baseline import check_out_baseline
 
 _PARTS = {
     "start": "the first start",
     "restart": "a restart after a crash, and memory",
-    "idle": "CPU time and NATS traffic without visitors",
+    "idle": "CPU time and NATS traffic without visitors, and the cost of routine checks",
     "calls": "API calls and dashboard pages as the operator and as a tenant, and commands",
     "webhooks": "a new webhook",
     "backup": "`backup create`",
@@ -40,8 +40,6 @@ _SMALLEST = 50
 _SIZES = (100, 1_000, 10_000)
 _MAX_FULL_SIZE = 10_000
 """With more customers, each of the other parts takes many minutes."""
-_FLUSH_SECONDS = 4.0
-"""Both versions save how far they have read the certificates every 3 seconds."""
 _INTERPRETED = {"SMARTGW_NATIVE": "off"}
 
 
@@ -54,11 +52,7 @@ def _platform(source: Path | None, env: Mapping[str, str] | None = None) -> Iter
         yield platform
 
 
-def _crash_soon(platform: Platform) -> Readings:
-    """Measure a crash of a starting gateway, as soon as its files are complete."""
-    parts.wait_until_started(platform)
-    parts.wait_until_saved(platform)
-    time.sleep(_FLUSH_SECONDS)
+def _crash(platform: Platform) -> Readings:
     readings = parts.crash(platform)
     return {f"{row}, with {platform.size:,} customers": item for row, item in readings.items()}
 
@@ -104,10 +98,12 @@ class _Run:
                     first_start = parts.first_start(platform)
                     if "start" in self._parts:
                         self._record("platform", column, first_start)
-                if size > _MAX_FULL_SIZE or self._parts - _OWN_MACHINE == {"start"}:
+                if self._parts - _OWN_MACHINE == {"start"}:
                     continue
                 for readings in self._restart_and_idle(platform):
                     self._record("platform", column, readings)
+                if size > _MAX_FULL_SIZE:
+                    continue
                 if size and "calls" in self._parts:
                     costs[size] = parts.calls(platform)
                     untimed = parts.untimed_operations(platform)
@@ -120,9 +116,6 @@ class _Run:
 
     def _restart_and_idle(self, platform: Platform) -> Iterator[Readings]:
         if platform.size:
-            probes = parts.first_probes(platform)
-            if "start" in self._parts:
-                yield probes
             restart = parts.restart(platform)  # which also ends the first probes
             if "restart" in self._parts:
                 yield restart
@@ -131,6 +124,8 @@ class _Run:
             yield parts.memory(platform)
         if "idle" in self._parts:
             yield parts.idle(platform, self._args.idle)
+            if platform.size:
+                yield parts.routine_checks(platform)
 
     def _webhooks_and_backups(self, platform: Platform) -> Iterator[Readings]:
         if platform.size and "webhooks" in self._parts:
@@ -146,11 +141,11 @@ class _Run:
         self.results.tables.pop("previous", None)
         with _platform(self._baseline, _INTERPRETED) as platform:
             platform.grow_to(size)
-            self._record("previous", "0.1.0", _crash_soon(platform))
+            self._record("previous", "0.1.0", _crash(platform))
             platform.stop()
             platform.use_source(None)
             platform.start()
-            self._record("previous", "This version", _crash_soon(platform))
+            self._record("previous", "This version", _crash(platform))
 
     def _add_tunnels(self) -> None:
         sizes = sorted(self._args.tunnels)
@@ -197,6 +192,7 @@ def main(argv: Sequence[str]) -> int:
     logging.getLogger("smartgw_hosts").setLevel(logging.ERROR)  # every host reports each restart
     needs_baseline = args.previous or "previous" in (args.only or _PARTS)
     with tempfile.TemporaryDirectory(prefix="previous") as folder, own_network():
+        start_name_server()
         run = _Run(args, check_out_baseline(Path(folder)) if needs_baseline else None)
         run.measure()
     print("\n\n".join(text for _, text in run.results.sections()))
