@@ -160,10 +160,11 @@ class UsageMeter:
             row.calls += 1
         if stream is not None:
             stream.is_counted = True
-            _add_new_bytes(row, stream, exchange.received, exchange.sent_bytes)
+            sent = max(stream.sent, _billable_bytes(exchange))
+            _add_new_bytes(row, stream, exchange.received, sent)
         elif not is_forwarded:
             row.bytes_received += exchange.received
-            row.bytes_sent += exchange.sent_bytes
+            row.bytes_sent += _billable_bytes(exchange)
 
     def take(self, snapshot: Snapshot) -> list[MeteredUsage]:
         """Return the usage since the last call, including that of open streams."""
@@ -192,7 +193,7 @@ class UsageMeter:
         if (is_model_call and exchange.relay is None) or _is_refused(exchange):
             return
         received = exchange.received
-        sent = exchange.sent_bytes
+        sent = max(stream.sent, _billable_bytes(exchange))
         if exchange.relay is not None:
             received += exchange.relay.bytes_received
             sent += exchange.relay.bytes_sent
@@ -249,6 +250,11 @@ def _is_refused(exchange: Exchange) -> bool:
     # An upload that breaks off gets a 4xx too, but only after it has used the app. A model call may
     # have been sent to servers that declined it.
     return exchange.sent is Sent.NONE or (exchange.call is not None and exchange.call.is_model)
+
+
+def _billable_bytes(exchange: Exchange) -> int:
+    """Return the response's bytes so far, unless it is the gateway's page for a server error."""
+    return 0 if exchange.reason is not None and exchange.status >= 500 else exchange.sent_bytes
 
 
 def _add_new_bytes(row: _Row, stream: _Stream, received: int, sent: int) -> None:

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from smartgw.base.errors import Reason
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.features.models.usage import UsageKey, UsageSums
 from smartgw.proxy.usage_meter import configured_name
@@ -87,6 +88,22 @@ async def test_refusals_have_no_bytes_and_unknown_hosts_no_row() -> None:
     assert await gateway.send("shop", bearer("guess")) == "unauthorized"
     assert await gateway.send("invented") == "unknown_host"
     assert take(gateway) == {SHOP._replace(caller=UNKNOWN): UsageSums(refusals=1)}
+
+
+@pytest.mark.parametrize("body", [False, True])
+async def test_the_gateways_error_page_is_not_billed(body: bool) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", "acme")
+    headers = {"Transfer-Encoding": "chunked"} if body else {}
+    down = start(gateway, headers, request="POST /", body=body)
+    gateway.proxy.fail(down, Reason.NO_UPSTREAM)
+    assert down.sent_bytes
+    assert take(gateway) == {SHOP: UsageSums(calls=1)}
+    own_error = start(gateway)
+    own_error.begin_response(500)
+    own_error.sent_bytes = 9
+    gateway.proxy.settle(own_error)
+    assert take(gateway) == {SHOP: UsageSums(calls=1, bytes_sent=9)}
 
 
 async def test_a_stream_is_counted_as_it_flows() -> None:
