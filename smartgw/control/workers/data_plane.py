@@ -389,8 +389,9 @@ class WorkerPool(DataPlane):
         yield from super().findings()
         serving = sum(slot.serving.is_set() for slot in self.slots)
         if serving < len(self.slots):
+            verb = "is" if serving == 1 else "are"
             facts = {
-                "why": f"only {serving} of {len(self.slots)} workers are running.",
+                "why": f"only {serving} of {len(self.slots)} workers {verb} running.",
                 "effect": "The other workers are being restarted, and their connections were lost.",
             }
             severity = None if serving else Severity.CRITICAL

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from smartgw.base.wording import summarize_names
+from smartgw.base.wording import pluralize, summarize_names
 from smartgw.control.health.events import EventKind, EventLog
 from smartgw.features.hosts.problems import (
     HOST_CLOCK_SKEW,
@@ -229,7 +229,8 @@ class HostMonitor:
         )
         facts = {
             "lost": len(records),
-            "all": len(self._hosts) - excluded,
+            "all": pluralize(len(self._hosts) - excluded, "host"),
+            "are": "is" if len(records) == 1 else "are",
             "cluster": self._cluster,
             "hosts": _names(records),
             "at": f" ({summarize_names(addresses)})" if addresses else "",

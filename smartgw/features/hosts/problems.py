@@ -27,7 +27,7 @@ HOST_UNTRUSTED = ProblemType(
 HOSTS_UNREACHABLE = ProblemType(
     id="hosts_unreachable",
     severity=Severity.WARNING,
-    message="{lost} of {all} hosts in {cluster} are unavailable: {hosts} ({why}).",
+    message="{lost} of {all} in {cluster} {are} unavailable: {hosts} ({why}).",
     effect="Their requests go to other hosts or gateways. An app that has none left is down.",
     next="On their machines{at}: {next}",
 )

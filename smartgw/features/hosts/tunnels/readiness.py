@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from smartgw.base.wording import summarize_names
+from smartgw.base.wording import pluralize, summarize_names
 from smartgw.control.context import Context
 from smartgw.features.hosts.cache import DiscoveryState
 from smartgw.features.hosts.dialed import TunneledHosts
@@ -80,9 +80,10 @@ class TunnelReadiness:
         if not replica or counts[replica] >= expected:
             self._complete_at = now
         elif now >= self._complete_at + START_SECONDS:
+            verb = "is" if counts[replica] == 1 else "are"
             why = (
-                f"Only {counts[replica]} of {expected} tunnel hosts are connected to replica "
-                f"{replica} of {self._gateway.settings.gateway}."
+                f"Only {counts[replica]} of {pluralize(expected, 'tunnel host')} {verb} connected "
+                f"to replica {replica} of {self._gateway.settings.gateway}."
             )
             yield Finding(TUNNELS_MISSING, {"why": why})
 

@@ -60,7 +60,7 @@ _ABANDONED_SECONDS: Final = 45.0
 _COUNTING_SECONDS: Final = 3.0
 """How long a request can take to be counted."""
 _FAILURES: Final = {
-    ABANDONED: "the client gave up before any response",
+    ABANDONED: "clients gave up waiting for a response",
     APP_ERROR: "the app returned a 5xx status",
     **{
         reason.value: f"of the error {reason}. {spec.text.removesuffix('.')}"
@@ -390,8 +390,9 @@ def _destination(app: App, destination: RouteOrModel, facts: Facts) -> Status:
         key=lambda status: (not status.live, status.reason is not None),
         default=None,
     ) or fault("upstream_missing", app.app_id)
-    if best.reason and destination.label:
-        return replace(best, message=f"{destination.label}: {best.message}")
+    # The default route stands for the whole app.
+    if best.reason and destination.label and not destination.is_default:
+        return replace(best, message=f"{best.message} This affects {destination.label}.")
     return best
 
 

@@ -69,7 +69,7 @@ def destinations(app: App, document: bytes | None) -> tuple[RouteOrModel, ...] |
     if app.access is not None and app.access.catalog is not None:
         return tuple(
             RouteOrModel(
-                f'Model "{model}"',
+                f'model "{model}"',
                 tuple(
                     deployment_target(app, deployment)
                     for deployment in deployments
@@ -83,7 +83,7 @@ def destinations(app: App, document: bytes | None) -> tuple[RouteOrModel, ...] |
     for route in rules.routes or (_IMPLICIT_ROUTE,):
         targets = tuple(_targets(app, rules, route))
         is_default = _ANY_REQUEST in route.matches
-        label = route.name and f'Route "{route.name}"'
+        label = route.name and f'route "{route.name}"'
         distinct.setdefault((targets, is_default), RouteOrModel(label, targets, is_default))
     return tuple(distinct.values())
 

@@ -278,7 +278,7 @@ async def test_unhealthy_hosts_and_apps_are_prominent(visitor: DashboardClient) 
     for now in (1.0, 2.0):
         gateway.monitor.history.update(problems(host_monitor), now)
     _, result = await visitor.request("GET", "/api/v3/problems", visitor.operator)
-    assert "1 of 2 hosts in east are unavailable: bank-1" in result["problems"][0]["message"]
+    assert "1 of 2 hosts in east is unavailable: bank-1" in result["problems"][0]["message"]
     _, result = await visitor.request("GET", "/api/v3/traffic/apps", visitor.operator)
     healthy = [(app["app_id"], app["hosts"]["healthy"]) for app in result["apps"]]
     assert healthy == [("bank", 0), ("shop", 1)]

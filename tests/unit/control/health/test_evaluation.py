@@ -16,6 +16,7 @@ LOST = Finding(
     HOSTS_UNREACHABLE,
     {
         "lost": 1,
+        "are": "is",
         "all": 2,
         "cluster": "east",
         "hosts": "shop-2",

@@ -37,11 +37,11 @@ def test_a_host_with_two_processes() -> None:
         ),
         (
             ["verified", "verification: bad_status"],
-            ["warning 1 of 2 hosts in east are unavailable: h1 (bad_status)."],
+            ["warning 1 of 2 hosts in east is unavailable: h1 (bad_status)."],
         ),
         (
             ["verified", "not_enrolled", "lease_expired"],
-            ["warning 1 of 2 hosts in east are unavailable: h2 (lease_expired)."],
+            ["warning 1 of 2 hosts in east is unavailable: h2 (lease_expired)."],
         ),
         (
             ["verified", "key_changed"],

@@ -140,7 +140,7 @@ CASES = {
         "degraded no_hosts",
         [BACKEND_WEST],
         rules=route_to({"app": "backend"}, admin_route(to="hosts")),
-        says='Route "admin"',
+        says='. This affects route "admin".',
     ),
     "the default route fails": Case(
         "pending no_hosts", [WEST], rules=route_to({"app": "backend"}, admin_route(to="hosts"))
