@@ -4,7 +4,7 @@ import asyncio
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -234,6 +234,25 @@ class RecentRequestLog:
         self._failures = {}
         self._successes = {}
         self.add(requests)
+
+    def disown(self, apps: Set[str], tenants: Set[str]) -> None:
+        """Detach requests from deleted apps and tenants, whose names others may take.
+
+        They can still be found by their IDs. Those of a deleted tenant become the platform's.
+        """
+        for queues in (self._failures, self._successes):
+            former = [key for key in queues if key[0] in tenants or key[1] in apps]
+            for tenant, app_id, kind in former:
+                owner = "" if tenant in tenants else tenant
+                detached = queues.pop((tenant, app_id, kind))
+                merged = [request._replace(app_id="", tenant=owner) for request in detached]
+                merged += queues.get((owner, "", kind), ())
+                merged.sort(key=attrgetter("ended"))
+                queues[owner, "", kind] = merged[-MAX_REQUESTS_PER_KIND:]
+            if former:
+                by_activity = sorted(queues.items(), key=lambda item: item[1][-1].ended)
+                queues.clear()
+                queues.update(by_activity)
 
     def newest_failures(self, limit: int) -> list[FinishedRequest]:
         """Return up to `limit` failures, which tenants and then their apps share equally."""

@@ -1,6 +1,7 @@
 """Combines the hosts discovered through NATS and the hosts connected by tunnels into one table."""
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
@@ -20,6 +21,8 @@ from smartgw_hosts.tunnel.inventory import split_host_id
 
 _BATCH_SIZE: Final = 128
 """Changed hosts to pass to a follower before yielding to the event loop."""
+_REVOCATION_SECONDS: Final = 2.0
+"""How long after an app's creation the hosts that lose their enrollment by it are revoked."""
 
 
 class KnownHosts:
@@ -54,6 +57,8 @@ class KnownHosts:
         self._routed_by_app: dict[str, set[str]] = {}
         self._announced_apps: dict[str, tuple[str, ...]] = {}
         self._announcers: dict[str, set[str]] = {}
+        self._created_at: dict[str, float] = {}
+        """When the announced apps were created or got their tenant, as far as this process saw."""
         self._state = state
         self._pool = state.pool
         self._dialed = dialed
@@ -87,6 +92,14 @@ class KnownHosts:
         """Return whether a host announces an app that its enrollment matches."""
         return any(app_id in host.apps for host in self.announcing((app_id,)))
 
+    def on_new_apps(self, app_ids: Iterable[str]) -> None:
+        """Stop showing some apps with the revoked hosts of their namesakes or former tenants."""
+        announced = [app_id for app_id in app_ids if app_id in self._announcers]
+        self._created_at |= dict.fromkeys(announced, time.monotonic())
+        for host in self.announcing(announced):
+            if host.reason == RejectionReason.NOT_ENROLLED:
+                self._reroute(host.host_id)
+
     def follow(self) -> set[str]:
         """Return a set that collects the IDs of changed hosts. Empty it with `take_changed`."""
         self._followers.append(set())
@@ -113,7 +126,11 @@ class KnownHosts:
             changed.update((record.host_id for record in records), removed)
         for host_id in removed:
             self._index(host_id, ())
+            named = self._announced_apps.get(host_id, ())
             _reindex(self._announced_apps, self._announcers, host_id, ())
+            for app_id in named:
+                if app_id not in self._announcers:
+                    self._created_at.pop(app_id, None)
         for record in records:
             named = (*record.apps, *(app_id for app_id, _ in record.refused_apps))
             _reindex(self._announced_apps, self._announcers, record.host_id, named)
@@ -242,9 +259,24 @@ class KnownHosts:
         records = [self.with_served_apps(record) for record in records]
         if self.discovery is not None:
             records = self.discovery.clock_skew.status_records(records, time.monotonic())
+        if self._created_at:
+            records = list(map(self._without_later_apps, records))
         if self.drained or self._drain_changed:
             records = [self._dated(with_drain_state(record, self.drained)) for record in records]
         return records
+
+    def _without_later_apps(self, record: HostRecord) -> HostRecord:
+        if record.reason != RejectionReason.NOT_ENROLLED or record.state is not HostState.UNHEALTHY:
+            return record
+
+        def is_older(app_id: str) -> bool:
+            return self._created_at.get(app_id, -math.inf) + _REVOCATION_SECONDS < record.since
+
+        return replace(
+            record,
+            apps=tuple(filter(is_older, record.apps)),
+            refused_apps=tuple(item for item in record.refused_apps if is_older(item[0])),
+        )
 
     def _dated(self, record: HostRecord) -> HostRecord:
         """Count a host's time in its state from when it was drained or undrained."""

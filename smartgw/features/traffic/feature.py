@@ -22,6 +22,7 @@ from smartgw.features.traffic.peers import Peers, SharedResults
 from smartgw.features.traffic.recorder import TallyTable
 from smartgw.features.traffic.service import TrafficRecording
 from smartgw.features.traffic.tally import Tally
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.traffic_counts import TrafficCounts
 
@@ -59,6 +60,9 @@ class TrafficFeature(Feature):
 
     async def start(self) -> None:
         self._recording.start()
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self._recording.apply(state, changed)
 
     async def release_files(self) -> None:
         await self._recording.stop()

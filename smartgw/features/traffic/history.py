@@ -6,7 +6,7 @@ Steps are aligned to the wall clock, so that the steps of different gateways can
 import base64
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
@@ -153,6 +153,13 @@ class History:
         """Return the time before which a series may have lost traffic to an eviction."""
         series = self._series.get(key)
         return self.evicted_at if series is None else series.complete_since
+
+    def forget(self, is_gone: Callable[[SeriesKey], bool]) -> Iterator[None]:
+        """Drop some series. Yields between series."""
+        for key in list(self._series):
+            if is_gone(key):
+                self.size -= self._series.pop(key).size
+            yield
 
     def trim(self, now: float) -> Iterator[None]:
         """Drop expired steps, and evict series if the history is full. Yields between series."""

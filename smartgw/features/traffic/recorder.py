@@ -7,7 +7,7 @@ the event loop.
 import json
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from itertools import chain
@@ -121,6 +121,14 @@ class Minute:
         if not rows:
             del self._tables[row.table][row.key]
 
+    def forget(self, is_gone: Callable[[SeriesKey], bool]) -> Iterator[None]:
+        """Drop some series."""
+        for table in list(self._tables.values()):
+            for key in list(table):
+                if is_gone(key):
+                    del table[key]
+                yield
+
     def series(self, table: TallyTable) -> list[SeriesKey]:
         """Return the series that have rows in a table."""
         return list(self._tables[table])
@@ -182,6 +190,21 @@ class Recorder:
             self._trimmed_at = now
             for history in histories:
                 yield from history.trim(now)
+
+    def forget(self, apps: Set[str], tenants: Set[str]) -> Iterator[None]:
+        """Drop the series of deleted apps and tenants. The totals above them stay as they are."""
+
+        def is_gone(key: SeriesKey) -> bool:
+            tenant, name = key
+            return bool(tenant) and (tenant in tenants or name.partition("\n")[0] in apps)
+
+        for series in (self.minute, self._expired, self.history, self.parts, self._baselines):
+            yield from series.forget(is_gone)
+        for step in list(self._steps.values()):
+            for row in list(step.rows):
+                if is_gone(row.key):
+                    del step.rows[row]
+                yield
 
     def _rows_of(self, counts: TrafficCounts) -> Iterator[tuple[TallyKey, Tally]]:
         def key_of(app_id: str) -> SeriesKey:

@@ -14,7 +14,9 @@ from smartgw.base import slices
 from smartgw.base.os import disk
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.context import Context
+from smartgw.features.tenants.former import Deletions
 from smartgw.features.traffic.recorder import Recorder
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.tasks import cancel_and_wait
@@ -46,6 +48,9 @@ class TrafficRecording:
         self._arrived = asyncio.Event()
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
+        self._deletions = Deletions(context)
+        self._file_time = context.started_at
+        """The Unix time up to which the loaded history reflects deletions."""
         self._is_loaded = False
         self._saved_at = time.monotonic()
         self._save_failed = False
@@ -64,7 +69,12 @@ class TrafficRecording:
             if task is not None and self._is_loaded and self._path is not None:
                 await self._context.monitor.flush()
                 await self._record()
+                await self._forget_deleted()
                 await self._save(self._path, with_minute=True)
+
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        """Note the deleted apps and tenants, whose traffic the next update drops."""
+        self._deletions.apply(state, changed)
 
     def _receive(self, counts: TrafficCounts) -> None:
         self._pending.append((counts, time.time()))
@@ -87,6 +97,7 @@ class TrafficRecording:
             if self._path is not None:
                 await self._load(self._path)
         await self._record()
+        await self._forget_deleted()
         interval = max(SAVE_SECONDS, self.recorder.history.size / _SAVED_BYTES_PER_SECOND)
         if self._path is not None and time.monotonic() >= self._saved_at + interval:
             await self._save(self._path, with_minute=False)
@@ -97,11 +108,18 @@ class TrafficRecording:
             await slices.run(self.recorder.add(counts, now))
             self._on_recorded(counts)
 
+    async def _forget_deleted(self) -> None:
+        deleted = await self._deletions.take(since=self._file_time)
+        if deleted.apps or deleted.tenants:
+            await self._record()
+            await slices.run(self.recorder.forget(deleted.apps, deleted.tenants))
+
     def _tenant_of(self, app_id: str) -> str:
         return self._context.apps.tenant_of(app_id) or DEFAULT_TENANT
 
     async def _load(self, path: Path) -> None:
         try:
+            self._file_time = (await asyncio.to_thread(path.stat)).st_mtime
             await slices.run(self.recorder.restore(await asyncio.to_thread(_read_lines, path)))
         except FileNotFoundError:
             return

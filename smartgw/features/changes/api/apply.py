@@ -93,6 +93,7 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.former_hosts import LostGrant, has_grants, keeping_access, lost_grant
 from smartgw.features.rollouts.api import RolloutsApi
+from smartgw.features.tenants.former import was_deleted_after
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import (
@@ -287,7 +288,15 @@ async def can_access_past_change(
             return False
         apps.append(app)
     apps += filter(None, map(partial(get_app, durable.state), app_ids))
-    return all(call.can_access(app.effective_tenant) for app in apps)
+    tenants = {app.effective_tenant for app in apps}
+    if not all(map(call.can_access, tenants)):
+        return False
+    # The caller may be another customer, who has been given the name of a deleted tenant.
+    revision = generation - durable.state.generation_offset
+    for tenant in tenants.union(filter(None, map(tenant_of_policy_key, policies))):
+        if await was_deleted_after(durable, tenant, revision):
+            return False
+    return True
 
 
 def can_access_record(call: ApiRequest, desired: ConfigState, key: str) -> bool:
