@@ -22,6 +22,12 @@ from smartgw.client.tables import (
     problem_lines,
     status_cell,
 )
+from smartgw.telemetry.installation_health import (
+    Overview,
+    are_all_ready,
+    has_critical,
+    lacks_gateways,
+)
 
 EXAMPLES = """\
 Exits with 1 if a problem is critical or a gateway is not ready, and otherwise with 0. With --json,
@@ -68,10 +74,25 @@ def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     """Show the problems of a tenant's apps, which is all that its token may know."""
     listed = ApiClient(endpoint).get("/api/v3/problems")
     apps = _apps_table(endpoint) if args.apps else ()
-    is_healthy = not _has_critical(listed["problems"])
-    lines = (*_summary(listed["problems"], listed["summary"]), *apps)
+    summary = _summary_of(listed)
+    is_healthy = summary["healthy"]
+    lines = (*_summary(listed["problems"], summary), *apps)
     print_result(args, {"healthy": is_healthy, **listed}, lines)
     return 0 if is_healthy else 1
+
+
+def _summary_of(listed: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the summary of a list of problems. During an upgrade, the gateway may send none."""
+    if "healthy" in (summary := listed.get("summary", {})):
+        return dict(summary)
+    return {
+        "state": "ok",
+        "message": "No problems.",
+        "apps": [],
+        "app_count": 0,
+        "problem_count": None,
+        "healthy": not has_critical(listed["problems"]),
+    }
 
 
 def _summary(problems: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> Iterator[str]:
@@ -79,37 +100,27 @@ def _summary(problems: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) 
 
     Not every such app is a problem: it may be new, or only one of its routes may fail.
     """
-    lines = list(problem_lines(problems))
+    lines = list(problem_lines(problems, summary["problem_count"]))
     yield from lines
-    if summary["apps"] and not _has_critical(problems):
+    if summary["apps"] and summary["healthy"]:
         yield from [""] if lines else []
         yield "These apps are not fully served. For the cause and the fix: smartgw apps show APP"
         yield from table(
             [(f"  {app['app_id']}", status_cell(app["status"])) for app in summary["apps"]]
         )
-        if summary["more_apps"]:
-            yield "  ... and more (smartgw apps lists all)"
+        if more := summary["app_count"] - len(summary["apps"]):
+            yield f"  ... and {more:,} more (smartgw apps lists all)"
     elif not lines or summary["state"] == "unknown":
         yield summary["message"]
 
 
-def _has_critical(problems: Iterable[Mapping[str, Any]]) -> bool:
-    return any(
-        problem["severity"] == "critical" and problem["resolved_at"] is None for problem in problems
-    )
-
-
-def _is_healthy(results: Sequence[Mapping[str, Any]], overview: installation.Overview) -> bool:
-    """Return whether every gateway is ready and no problem is critical."""
-    if any("error" in gateway for gateway in results) or installation.lacks_gateways(overview):
+def _is_healthy(results: Sequence[Mapping[str, Any]], overview: Overview) -> bool:
+    """Return the selected gateway's verdict, provided that every query was answered."""
+    if any("error" in gateway for gateway in results):
         return False
-    # The selected gateway's report has the problems and the machines of the whole installation.
-    status, problems = results[0]["status"], results[0]["problems"]
-    machines = status.get("machines") or {"total": 0, "down": ()}
-    ready = sum(item["state"] == "ready" and not item["remote"] for item in overview["gateways"])
-    # A machine counts as up once its NATS server runs, which is before its gateway is ready.
-    lacks_machines = bool(machines["down"]) or ready < machines["total"]
-    return status["readiness"]["ready"] and not lacks_machines and not _has_critical(problems)
+    if "healthy" in overview:
+        return bool(overview["healthy"])
+    return are_all_ready(results[0]["status"], overview) and _summary_of(results[0])["healthy"]
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
@@ -161,7 +172,7 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
 
 def _lines(
     reports: Sequence[Mapping[str, Any]],
-    overview: installation.Overview,
+    overview: Overview,
     failed_count: int,
     args: argparse.Namespace,
 ) -> Iterator[str]:
@@ -177,14 +188,14 @@ def _lines(
         subjects = {
             problem["subject"]["kind"] for problem in active if problem["severity"] != "info"
         }
-        lacks_gateways = installation.lacks_gateways(overview)
-        if (failed_count or lacks_gateways) and not active:
+        is_short_of_gateways = lacks_gateways(overview)
+        if (failed_count or is_short_of_gateways) and not active:
             yield "Some gateways are not ready. The others report no problems."
         else:
-            yield from _summary(active, reports[0]["summary"])
+            yield from _summary(active, _summary_of(reports[0]))
         clusters = installation.cluster_rows(overview, active)
         yield from ("", *table([installation.CLUSTER_COLUMNS, *clusters]))
-        if args.gateways or lacks_gateways or subjects & {"gateway", "redis"}:
+        if args.gateways or is_short_of_gateways or subjects & {"gateway", "redis"}:
             yield from ("", *installation.gateways_table(overview))
         if machines := reports[0]["status"].get("machines"):
             yield from ("", *machines_lines(machines))

@@ -7,6 +7,7 @@ from typing import Any
 from smartgw.client import output
 from smartgw.client.client import ApiEndpoint, response_body, send_api_request
 from smartgw.client.errors import CommandError
+from smartgw.telemetry.installation_health import Overview, by_cluster
 
 CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
 GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
@@ -14,9 +15,6 @@ PATH = "/api/v3/gateways"
 
 TENANT_TOKEN = "tenant_token"
 """The reason of the error that `fetch_overview` raises for a tenant-scoped token."""
-
-Overview = Mapping[str, Any]
-"""The body of `GET /api/v3/gateways`."""
 
 
 def fetch_overview(endpoint: ApiEndpoint) -> Overview:
@@ -91,29 +89,9 @@ def cluster_rows(
     for problem in problems:
         if problem["id"] == "cluster_unreachable" and problem["resolved_at"] is None:
             states[problem["subject"]["name"]] = "unreachable"
-    for cluster, (gateways, total) in _by_cluster(overview).items():
+    for cluster, (gateways, total) in by_cluster(overview).items():
         ready_count = _format_ready_count(gateways, total, connected=overview["connected"])
         yield cluster, states.get(cluster, "alone"), ready_count, *_stats_cells(gateways)
-
-
-def _by_cluster(overview: Overview) -> dict[str, tuple[list[Mapping[str, Any]], int]]:
-    """Return the gateways of each cluster, and how many the cluster should have."""
-    expected_counts = {entry["id"]: entry["addresses"] for entry in overview["clusters"]}
-    members: dict[str, list[Mapping[str, Any]]] = {cluster: [] for cluster in expected_counts}
-    for gateway in overview["gateways"]:
-        # Remote gateways serve other clients, so they add no redundancy to their cluster.
-        if gateway["stats"] or not gateway["remote"]:
-            members.setdefault(gateway["cluster"], []).append(gateway)
-    result = {}
-    for cluster, gateways in members.items():
-        running = sum(entry["state"] != "stopped" for entry in gateways)
-        # A stopped gateway has usually been replaced, so count it only if the cluster would
-        # otherwise lack redundancy.
-        result[cluster] = (
-            gateways,
-            max(running, min(2, len(gateways)), expected_counts.get(cluster, 0)),
-        )
-    return result
 
 
 def _format_ready_count(
@@ -141,14 +119,6 @@ def _stats_cells(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, 
         str(max(entry["apps"] for entry in stats)),
         f"{sum(entry['requests'] for entry in stats):,}",
         f"{sum(entry['failed'] for entry in stats):,}",
-    )
-
-
-def lacks_gateways(overview: Overview) -> bool:
-    """Return whether a cluster that has reported has fewer ready gateways than it should have."""
-    return any(
-        gateways and sum(entry["state"] == "ready" for entry in gateways) < total
-        for gateways, total in _by_cluster(overview).values()
     )
 
 

@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from smartgw.base.wording import summarize_names
 from smartgw.client.output import duration, table, with_label
 
 AVOIDED = "avoided"
@@ -14,8 +13,12 @@ MAX_PROBLEMS = 10
 _INDENT = " " * 10
 
 
-def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
-    """Yield the output lines for the unresolved problems, each cause with its effects below it."""
+def problem_lines(problems: Iterable[Mapping[str, Any]], total: int | None = None) -> Iterable[str]:
+    """Yield the output lines for the unresolved problems, each cause with its effects below it.
+
+    Args:
+        total: The gateway's count of the problems, if `problems` is its whole list.
+    """
     active = [problem for problem in problems if problem["resolved_at"] is None]
     listed = set(map(_key, active))
     ordered = []
@@ -49,7 +52,7 @@ def problem_lines(problems: Iterable[Mapping[str, Any]]) -> Iterable[str]:
         yield from with_label(_INDENT, f"Next: {problem['next_step']}")
         yield from with_label(_INDENT, f"More: {problem['runbook']}")
     if len(ordered) > MAX_PROBLEMS:
-        yield f"For all {len(ordered):,} problems with their next steps, add --json."
+        yield f"There are {total or len(ordered):,} problems. For more next steps, add --json."
 
 
 def _key(problem: Mapping[str, Any]) -> tuple[str, str, str]:
@@ -58,14 +61,22 @@ def _key(problem: Mapping[str, Any]) -> tuple[str, str, str]:
 
 def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> Iterable[str]:
     names = defaultdict[str, list[str]](list)
+    totals = Counter[str]()
     for problem in effects:
         is_shared = problem["subject"]["kind"] == "apps"
         # Next to a list of read-only apps, the ID alone would read as a contradiction.
         kind = "down or read-only apps" if problem["id"] == "app_down" else problem["id"]
         names[kind].append("other apps" if is_shared else problem["subject"]["name"])
+        totals[kind] += problem.get("count", 1)
     if names:
-        parts = (f"{kind} ({summarize_names(each, MAX_PROBLEMS)})" for kind, each in names.items())
+        parts = (f"{kind} ({_first_names(each, totals[kind])})" for kind, each in names.items())
         yield from with_label(_INDENT, f"Includes: {', '.join(parts)}")
+
+
+def _first_names(names: Sequence[str], total: int) -> str:
+    shown = names[:MAX_PROBLEMS]
+    more = total - len(shown)
+    return ", ".join(shown) + (f" and {more:,} more" if more > 0 else "")
 
 
 def hosts_table(

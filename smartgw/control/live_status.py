@@ -203,6 +203,9 @@ class Statuses:
         """Return an entry for each app, of any tenant, whose requests avoid a host."""
         return ()
 
+    def resume_outages(self, starts: Mapping[str, float]) -> None:
+        """Date the status of apps that are still down from before the restart, in Unix seconds."""
+
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""
         return lambda: None

@@ -173,7 +173,9 @@ class HealthMonitor(BackgroundService):
         )
         # An expected problem is dropped only now, so that it still hides its symptoms.
         problems = tuple(problem for problem in causes if not self._is_expected(problem.id))
-        started, ended = self.history.update(problems, wall_time)
+        started, ended = self.history.update(
+            problems, wall_time, is_complete=self._health.mode == "live"
+        )
         for tracked in started:
             problem = tracked.problem
             self._events.record(EventKind.PROBLEM, problem.id, problem.message, _apps_of(problem))

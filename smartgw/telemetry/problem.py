@@ -36,6 +36,8 @@ class SubjectKind(StrEnum):
     """Common kinds of subjects. A feature may use any other string."""
 
     APP = "app"
+    APPS = "apps"
+    """The apps of an owner that are too many to have a problem each."""
     NATS = "nats"
     CLUSTER = "cluster"
     DOMAIN = "domain"
@@ -135,6 +137,9 @@ class Finding:
         cause: The problem under which this one is shown, if both are active.
         repeats_cause: The problem adds nothing to its `cause`, and so does not begin.
         effect_note: A sentence that follows the effect of the problem type.
+        count: The number of problems that the finding stands for.
+        overflow: The name of the `apps` subject that takes this kind of problem when there are too
+            many to list. Gateways may differ in which apps they list separately.
     """
 
     type: ProblemType
@@ -148,6 +153,8 @@ class Finding:
     cause: ProblemKey | None = None
     repeats_cause: bool = False
     effect_note: str = ""
+    count: int = 1
+    overflow: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +172,8 @@ class Problem:
     requests: int = 0
     tenant_apps: Sequence[str] = ()
     cause: ProblemKey | None = None
+    count: int = 1
+    overflow: str = ""
 
     @property
     def key(self) -> ProblemKey:
@@ -197,6 +206,8 @@ def render_finding(finding: Finding, gateway: Subject, runtime: Runtime | None =
         requests=finding.requests,
         tenant_apps=finding.tenant_apps,
         cause=finding.cause,
+        count=finding.count,
+        overflow=finding.overflow,
     )
 
 

@@ -31,10 +31,9 @@ from smartgw.control.health.heartbeat import (
 )
 from smartgw.control.health.history import RESOLVED_SECONDS
 from smartgw.control.health.summary import ImpairedApps, summarize
-from smartgw.control.health.tenant_problems import tenant_problems
+from smartgw.control.health.tenant_problems import shortened, tenant_problems
 from smartgw.telemetry import exposition, metrics
 from smartgw.telemetry.metrics import Family
-from smartgw.telemetry.problem import Severity
 
 
 class Alive(Model):
@@ -114,6 +113,11 @@ class ListedProblem(Model):
     next_step: str = Field(description="The suggested command or action.")
     runbook: str = Field(examples=["docs/reference/problems.md#cluster_unreachable"])
     requests: int = Field(examples=[312], description="The number of affected requests.")
+    count: int = Field(
+        examples=[1],
+        description="The number of problems that this entry stands for, if there are too many of "
+        "its type to list.",
+    )
     gateways: list[str] = Field(
         examples=[["eu-1/gw-1"]],
         description="The gateways that report the problem, as `cluster/id`.",
@@ -140,14 +144,24 @@ class HealthSummary(Model):
         description="`impaired` if no problem needs attention yet, but an app is not live."
     )
     message: str = Field(examples=["Nothing is wrong."])
+    healthy: bool = Field(
+        description="Whether no problem is critical. For operators, `healthy` in the list of "
+        "gateways also requires every gateway to be ready."
+    )
+    problem_count: int = Field(
+        examples=[0],
+        description="The number of unresolved problems, including those that are too many to list. "
+        "Problems that are grouped under another one do not count.",
+    )
+    app_count: int = Field(examples=[0], description="The number of apps that are not live.")
     apps: list[ImpairedApp] = Field(
         description="Up to ten apps that are not live, the worst first. Apps that were turned off "
         "are omitted."
     )
     more_apps: bool = Field(description="Whether further apps are not live.")
     restarted_at: Time | None = Field(
-        description="When this gateway started, if that was in the last 10 minutes. It does not "
-        "know when its problems began before that, or which ones were resolved."
+        description="When this gateway started, if that was in the last 10 minutes and it had "
+        "no record of its earlier problems, as on a new machine."
     )
 
 
@@ -374,26 +388,24 @@ class ProblemsApi(Endpoints, tag="gateway"):
         call.require_permission()
         gateway = self._gateway
         problems = merge_duplicates(gateway.heartbeat.problems())
+        apps = next((check(call.tenants) for check in gateway.monitor.app_checks), ImpairedApps())
         if not call.can_access(None):
-            types = {item.id: item for item in problem_types(gateway.features)}
-            problems = tenant_problems(
+            own = tenant_problems(
                 problems,
-                types,
+                {item.id: item for item in problem_types(gateway.features)},
                 lambda app_id: call.can_access(gateway.apps.tenant(app_id)),
                 gateway.monitor.tenant_findings,
+                apps.by_problem,
             )
+            problems = shortened(own)
         now = time.time()
         is_new = now - gateway.started_at < RESOLVED_SECONDS
+        lacks_history = is_new and not gateway.monitor.history.is_restored
         summary = summarize(
-            has_problems=any(
-                item.problem.ended is None and item.problem.severity is not Severity.INFO
-                for item in problems
-            ),
-            apps=next(
-                (check(call.tenants) for check in gateway.monitor.app_checks), ImpairedApps()
-            ),
+            problems,
+            apps=apps,
             silent=self._silent(call),
-            restarted_at=rfc3339(gateway.started_at) if is_new else None,
+            restarted_at=rfc3339(gateway.started_at) if lacks_history else None,
         )
         rows = [problem_json(item, now) for item in problems]
         return Reply({"summary": summary, "problems": rows})
@@ -467,6 +479,7 @@ def problem_json(shared: SharedProblem, now: float) -> dict[str, Any]:
         "next_step": problem.next,
         "runbook": f"{RUNBOOK}#{problem.id}",
         "requests": problem.requests,
+        "count": problem.count,
         "gateways": list(shared.gateways),
         "grouped_under": root,
     }

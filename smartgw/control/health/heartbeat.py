@@ -112,6 +112,8 @@ class ReportedProblem(ReportModel):
     requests: int
     tenant_apps: tuple[str, ...] = ()
     cause: ReportedKey | None = None
+    count: Count = 1
+    overflow: Name = ""
 
     @property
     def key(self) -> ReportedKey:
@@ -139,6 +141,8 @@ class ReportedProblem(ReportModel):
             requests=problem.requests,
             tenant_apps=_first_names(problem.tenant_apps),
             cause=cause,
+            count=problem.count,
+            overflow=problem.overflow,
         )
 
 
@@ -702,13 +706,41 @@ def merge_problems(reports: Iterable[GatewayReport]) -> list[SharedProblem]:
     may be down in only one cluster.
     """
     groups: dict[ReportedKey, list[SharedProblem]] = {}
+    totals = Counter[tuple[str, str]]()
     for report in reports:
+        totals |= _overflow_totals(report.problems)
         for problem in report.problems:
             groups.setdefault(problem.key, []).append(SharedProblem(problem, (report.name,)))
-    merged = list(map(_combine, groups.values()))
+    merged = _counting_apps_once(list(map(_combine, groups.values())), totals)
     active = {each.problem.key: each.problem for each in merged if each.problem.ended is None}
     linked = (replace(each, shown_under=_root_cause(each.problem, active)) for each in merged)
     return sorted(linked, key=_order)
+
+
+def _overflow_totals(problems: Iterable[ReportedProblem]) -> Counter[tuple[str, str]]:
+    """Count the apps with active problems, by problem ID and `overflow`."""
+    totals = Counter[tuple[str, str]]()
+    for problem in problems:
+        if problem.overflow and problem.ended is None:
+            totals[problem.id, problem.overflow] += problem.count
+    return totals
+
+
+def _counting_apps_once(
+    merged: Sequence[SharedProblem], totals: Counter[tuple[str, str]]
+) -> list[SharedProblem]:
+    """Let each problem of many apps count only those that no gateway lists separately."""
+    separate = (each.problem for each in merged if each.problem.kind != SubjectKind.APPS)
+    unlisted = totals - _overflow_totals(separate)
+
+    def recounted(shared: SharedProblem) -> SharedProblem:
+        problem = shared.problem
+        if problem.kind != SubjectKind.APPS or not problem.overflow or problem.ended is not None:
+            return shared
+        count = unlisted[problem.id, problem.overflow]
+        return replace(shared, problem=problem.model_copy(update={"count": count}))
+
+    return list(map(recounted, merged))
 
 
 def merge_duplicates(problems: Iterable[SharedProblem]) -> list[SharedProblem]:

@@ -1,10 +1,13 @@
 """Identifies root causes among findings, and tracks those problems over time."""
 
 import heapq
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+import math
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from typing import Final
 
+from smartgw.control.health.problems import GATEWAY_NOT_REPORTING
 from smartgw.state.quorum import FIX_MUST_WAIT
 from smartgw.telemetry.problem import (
     MAX_PROBLEMS,
@@ -13,6 +16,7 @@ from smartgw.telemetry.problem import (
     ProblemKey,
     ProblemType,
     Subject,
+    SubjectKind,
     render_finding,
     urgency,
 )
@@ -20,6 +24,8 @@ from smartgw.telemetry.runtime import Runtime
 
 RESOLVED_SECONDS: Final = 600.0
 """How long a resolved problem stays listed."""
+RESUME_SECONDS: Final = 90.0
+"""How long a new process may take to find a problem of the previous one again."""
 
 
 @dataclass(slots=True)
@@ -38,11 +44,23 @@ class TrackedProblem:
 
 
 class ProblemHistory:
-    """Tracks the active and recently resolved problems."""
+    """Tracks the active and recently resolved problems.
+
+    Attributes:
+        version: Changes whenever a problem begins, ends or is dropped.
+        is_restored: Whether it includes what the previous process knew.
+    """
 
     def __init__(self) -> None:
+        self.version = 0
+        self.is_restored = False
         self._tracked: dict[ProblemKey, TrackedProblem] = {}
         self._new: dict[ProblemKey, float] = {}
+        self._interrupted: dict[ProblemKey, TrackedProblem] = {}
+        """The previous process's active problems that have not been found again. They are not
+        listed, because the restart may have been their fix."""
+        self._restored_at = 0.0
+        self._resume_until = math.inf
 
     @property
     def tracked(self) -> Sequence[TrackedProblem]:
@@ -54,14 +72,48 @@ class ProblemHistory:
         """The problems that have begun and are not resolved."""
         return {key for key, entry in self._tracked.items() if entry.ended is None}
 
+    def dump(self) -> list[TrackedProblem]:
+        """Return a copy of everything that the next process should `restore`."""
+        return [replace(entry) for entry in (self._tracked | self._interrupted).values()]
+
+    def restore(self, earlier: Iterable[TrackedProblem], now: float) -> None:
+        """Add the problems of the previous process, so that those that last keep their age."""
+        self.is_restored = True
+        self.version += 1
+        self._restored_at = now
+        self._resume_until = now + RESUME_SECONDS
+        for entry in earlier:
+            key = entry.problem.key
+            if (own := self._tracked.get(key)) is None:
+                (self._interrupted if entry.ended is None else self._tracked)[key] = entry
+            elif entry.ended is None:
+                own.since = min(own.since, entry.since)
+                own.times = max(own.times, entry.times)
+
+    def forget_apps(self, app_ids: Set[str]) -> None:
+        """Drop what is known about some apps, so that the next app with that ID inherits none."""
+        self.version += 1
+        for entries in (self._tracked, self._interrupted):
+            for key, entry in list(entries.items()):
+                problem = entry.problem
+                if problem.subject.kind == SubjectKind.APP and problem.subject.name in app_ids:
+                    del entries[key]
+                elif not app_ids.isdisjoint(problem.tenant_apps):
+                    others = [app_id for app_id in problem.tenant_apps if app_id not in app_ids]
+                    entry.problem = replace(problem, tenant_apps=others)
+
     def update(
-        self, problems: Sequence[Problem], now: float
+        self, problems: Sequence[Problem], now: float, *, is_complete: bool = True
     ) -> tuple[list[TrackedProblem], list[TrackedProblem]]:
         """Record the current problems, and return those that started and those that ended.
 
         A problem must be present in two consecutive checks, because busy machines have many brief
-        spikes.
+        spikes. `is_complete` is False while the gateway cannot look for all problems.
         """
+        if not is_complete:
+            self._resume_until = now + RESUME_SECONDS
+        elif self._interrupted and now >= self._resume_until:
+            self._resolve_interrupted()
         before, self._tracked = self._tracked, {}
         new, self._new = self._new, {}
         started, ended = [], []
@@ -73,7 +125,8 @@ class ProblemHistory:
                     self._new[problem.key] = now
                     continue
                 times = 1 if entry is None else entry.times + 1
-                entry = TrackedProblem(problem, since, times)
+                resumed = self._interrupted.pop(problem.key, None)
+                entry = resumed or TrackedProblem(problem, since, times)
                 started.append(entry)
             before.pop(problem.key, None)
             entry.problem = problem
@@ -84,7 +137,17 @@ class ProblemHistory:
                 ended.append(entry)
             if now - entry.ended < RESOLVED_SECONDS and len(self._tracked) < MAX_PROBLEMS:
                 self._tracked[key] = entry
+        if started or ended:
+            self.version += 1
         return started, ended
+
+    def _resolve_interrupted(self) -> None:
+        for key, entry in self._interrupted.items():
+            # A new process has never heard from a gateway that is still silent.
+            if entry.problem.id != GATEWAY_NOT_REPORTING.id:
+                self._tracked[key] = replace(entry, ended=self._restored_at)
+        self._interrupted = {}
+        self.version += 1
 
 
 def root_causes(
@@ -109,13 +172,31 @@ def root_causes(
         if (first := unique.setdefault(key, finding)) != finding and key[1] == gateway:
             unique[key], other = sorted((first, finding), key=_severity_rank)
             others.setdefault(key, []).append(other)
-    causes = _without_new_symptoms(unique, active)
+    causes = list(_without_new_symptoms(unique, active))
     # Select before rendering, because rendering thousands of findings would stall requests.
     most_urgent = heapq.nsmallest(MAX_PROBLEMS, causes, key=_urgency)
+    if len(causes) > MAX_PROBLEMS:
+        most_urgent = _counting_the_rest(most_urgent, causes)
     return tuple(
         _render(finding, others.get((finding.type, subject), ()), gateway, runtime, has_quorum)
         for subject, finding in most_urgent
     )
+
+
+def _counting_the_rest(
+    listed: Sequence[tuple[Subject, Finding]], causes: Iterable[tuple[Subject, Finding]]
+) -> list[tuple[Subject, Finding]]:
+    """Let the last listed finding of each type stand for those of its type that do not fit."""
+    unlisted = Counter[ProblemType]()
+    for _, finding in causes:
+        unlisted[finding.type] += finding.count
+    for _, finding in listed:
+        unlisted[finding.type] -= finding.count
+    counted = [
+        (subject, replace(finding, count=finding.count + unlisted.pop(finding.type, 0)))
+        for subject, finding in reversed(listed)
+    ]
+    return counted[::-1]
 
 
 def _without_new_symptoms(

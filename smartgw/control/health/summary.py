@@ -5,8 +5,11 @@ that has just started has not looked yet.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+
+from smartgw.control.health.heartbeat import SharedProblem
+from smartgw.telemetry.problem import Severity
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,24 +18,40 @@ class ImpairedApps:
 
     Attributes:
         worst: The IDs and JSON statuses of the first few, those that are down first.
+        total: The number of such apps.
         is_complete: Whether every app has been checked.
+        by_problem: For some tenants, the IDs of all their apps that fail, by problem ID.
     """
 
     worst: Sequence[tuple[str, Mapping[str, Any]]] = ()
-    has_more: bool = False
+    total: int = 0
     is_complete: bool = False
+    by_problem: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+def has_critical(problems: Sequence[SharedProblem]) -> bool:
+    """Return whether an unresolved problem is critical."""
+    return any(
+        item.problem.ended is None and item.problem.severity is Severity.CRITICAL
+        for item in problems
+    )
 
 
 def summarize(
-    *, has_problems: bool, apps: ImpairedApps, silent: Collection[str], restarted_at: str | None
+    problems: Sequence[SharedProblem],
+    *,
+    apps: ImpairedApps,
+    silent: Collection[str],
+    restarted_at: str | None,
 ) -> dict[str, Any]:
     """Return the JSON values of a `HealthSummary`.
 
     Args:
-        has_problems: Whether an unresolved problem is a warning or critical.
         silent: The gateways and clusters without a recent report, as the caller may name them.
     """
-    if has_problems:
+    active = [item for item in problems if item.problem.ended is None]
+    listed = {item.problem.key for item in active}
+    if any(item.problem.severity is not Severity.INFO for item in active):
         state, message = "problems", "Some problems need attention."
     elif apps.worst:
         state, message = "impaired", "These apps are not fully served."
@@ -46,7 +65,12 @@ def summarize(
     return {
         "state": state,
         "message": message,
+        "healthy": not has_critical(problems),
+        "problem_count": sum(
+            item.problem.count for item in active if item.shown_under not in listed
+        ),
+        "app_count": apps.total,
         "apps": [{"app_id": app_id, "status": status} for app_id, status in apps.worst],
-        "more_apps": apps.has_more,
+        "more_apps": apps.total > len(apps.worst),
         "restarted_at": restarted_at,
     }

@@ -1,11 +1,14 @@
 """Selects and rewords the problems that a tenant may see."""
 
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
 from smartgw.control.health.history import TrackedProblem
 from smartgw.telemetry.problem import (
+    MAX_PROBLEMS,
     Finding,
     ProblemType,
     Subject,
@@ -20,11 +23,16 @@ def tenant_problems(
     types: Mapping[str, ProblemType],
     is_own_app: Callable[[str], bool],
     tenant_findings: Iterable[Callable[[Callable[[str], bool]], Iterable[Finding]]] = (),
+    failing_apps: Mapping[str, Sequence[str]] | None = None,
 ) -> list[SharedProblem]:
     """Return one problem for each affected app of a tenant, in the order of `problems`.
 
     Problem types without a `tenant_text` are omitted, including those of newer gateways, unless
     one of `tenant_findings` restates the problem for the tenant's apps.
+
+    Args:
+        failing_apps: The tenant's apps by problem ID, because a problem of very many apps has room
+            for only some of their names.
     """
     restated = {
         (finding.type.id, finding.subject): finding
@@ -44,10 +52,31 @@ def tenant_problems(
         if text is None:
             continue
         apps = (problem.name,) if problem.kind == SubjectKind.APP else problem.tenant_apps
+        if failing_apps and problem.kind == SubjectKind.APPS and problem.ended is None:
+            apps = (*apps, *failing_apps.get(problem.id, ()))
         for app_id in filter(is_own_app, apps):
             own = _reword(problem, text, app_id)
             found.setdefault((own.id, own.kind, own.name), SharedProblem(own, gateways=()))
     return list(found.values())
+
+
+def shortened(problems: Sequence[SharedProblem]) -> list[SharedProblem]:
+    """Limit a tenant's list. The last listed problem of each type counts those that do not fit."""
+    unlisted = Counter[str]()
+    listed: list[SharedProblem] = []
+    last: dict[str, int] = {}
+    for shared in problems:
+        problem = shared.problem
+        if len(listed) < MAX_PROBLEMS or (problem.ended is None and problem.id not in last):
+            last[problem.id] = len(listed)
+            listed.append(shared)
+        elif problem.ended is None:
+            unlisted[problem.id] += 1
+    for problem_id, count in unlisted.items():
+        shared = listed[last[problem_id]]
+        counted = shared.problem.model_copy(update={"count": 1 + count})
+        listed[last[problem_id]] = replace(shared, problem=counted)
+    return listed
 
 
 def _reword(problem: ReportedProblem, text: TenantText, app_id: str) -> ReportedProblem:
@@ -66,5 +95,6 @@ def _reword(problem: ReportedProblem, text: TenantText, app_id: str) -> Reported
             "next": choose(text.next, problem.next),
             "requests": problem.requests if is_own_subject else 0,
             "tenant_apps": (),
+            "count": 1,
         }
     )

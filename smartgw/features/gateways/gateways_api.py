@@ -30,11 +30,13 @@ from smartgw.control.health.heartbeat import (
     Presence,
     ReportModel,
 )
+from smartgw.control.health.summary import has_critical
 from smartgw.features.credentials.remote.api import GATEWAY_PATH, registrations
 from smartgw.features.credentials.tokens.records import gateway_key
 from smartgw.features.gateways.machines_api import running_machines
 from smartgw.features.gateways.records import MachineState
 from smartgw.features.gateways.service import membership_of
+from smartgw.telemetry.installation_health import are_all_ready
 from smartgw.telemetry.metrics import Family, by_label
 
 MAX_ABSENT: Final = 200
@@ -167,6 +169,10 @@ class GatewayList(Model):
     """The gateways and their clusters."""
 
     answered_by: str | None = Field(examples=["eu-1/gw-1"], description="Null for tenants.")
+    healthy: bool | None = Field(
+        description="Whether every gateway is ready and no problem is critical, which decides the "
+        "exit code of `smartgw status`. Null for tenants, and after the first page."
+    )
     connected: bool = Field(description="False if NATS is down, so other gateways are unknown.")
     generation: int = Field(examples=[42], description="The generation of the latest change.")
     clusters: list[InstalledCluster]
@@ -234,6 +240,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
         gateways: list[Gateway] = []
         clusters = []
         next_cursor = None
+        healthy = None
         if call.can_access(None) and not query.cursor:
             status = await self._status()
             gateways = await self._regular(status)
@@ -243,6 +250,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
                 )
                 for item in (status.get("peers") or {}).get("clusters", ())
             ]
+            healthy = self._is_healthy(status, clusters, gateways)
         # The list must work without the shared state, because it helps to diagnose that.
         if context.store is not None and context.store.age is not None:
             page = (await self._registrations.page(call, "gateways")).body
@@ -250,6 +258,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
             next_cursor = page["next_cursor"]
         listed = GatewayList(
             answered_by=context.heartbeat.name if call.can_access(None) else None,
+            healthy=healthy,
             connected=context.heartbeat.connected,
             generation=context.state.generation,
             clusters=clusters,
@@ -282,6 +291,14 @@ class GatewaysApi(Endpoints, tag="gateways"):
                 "cluster", f"several clusters have a gateway {name}; select one with ?cluster="
             )
         return Reply(found[0].model_dump())
+
+    def _is_healthy(
+        self, status: Mapping[str, Any], clusters: list[InstalledCluster], gateways: list[Gateway]
+    ) -> bool:
+        reported = [dict(gateway) for gateway in gateways if gateway.last_seen]
+        overview = {"clusters": list(map(dict, clusters)), "gateways": reported}
+        problems = self._context.heartbeat.problems()
+        return are_all_ready(status, overview) and not has_critical(problems)
 
     def families(self) -> Iterator[Family]:
         """Yield the per-gateway metrics."""

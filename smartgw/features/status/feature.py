@@ -1,7 +1,7 @@
 """Connects the status feature to the gateway."""
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
@@ -103,6 +103,9 @@ class StatusFeature(Feature, Statuses):
 
     def avoided_at_host(self, cluster: str, host_id: str) -> Sequence[AvoidedHost]:
         return self._avoided.by_host.get((cluster, host_id), ())
+
+    def resume_outages(self, starts: Mapping[str, float]) -> None:
+        self.apps.resume_outages(starts)
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)

@@ -38,7 +38,14 @@ STATUS_SECTIONS: Mapping[str, Any] = {
     "traffic": {"requests": 12, "in_flight": 1, "by_status": {"2xx": 11, "5xx": 0}},
     "discovery": {"refused": {"stale": 3}},
 }
-ALL_IS_WELL = {"state": "ok", "message": "Nothing is wrong.", "apps": [], "more_apps": False}
+ALL_IS_WELL = {
+    "state": "ok",
+    "message": "Nothing is wrong.",
+    "apps": [],
+    "app_count": 0,
+    "problem_count": 0,
+    "healthy": True,
+}
 
 
 def gateway() -> FakeGateway:
@@ -126,6 +133,7 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
     document = json.loads(capsys.readouterr().out)
     (gateway,) = document["gateways"]
     assert (code, document["healthy"]) == (1, False)
+    assert document["installation"]["healthy"] is gateway["summary"]["healthy"] is False
     assert gateway["endpoint"] == endpoint
     assert len(gateway["hosts"]) == 1502
     assert gateway["status"]["hosts"]["total"] == 1502
@@ -143,7 +151,9 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
         ({"down": ["gw-3"]}, False),
     ],
 )
-def test_the_overall_verdict(change: dict[str, Any], is_healthy: bool) -> None:
+def test_the_verdict_for_a_gateway_that_gives_none(
+    change: dict[str, Any], is_healthy: bool
+) -> None:
     facts: dict[str, Any] = {"severity": "warning", "resolved_at": None, "ready": True, "down": []}
     facts |= change
     report = {
@@ -159,6 +169,12 @@ def test_the_overall_verdict(change: dict[str, Any], is_healthy: bool) -> None:
     ]
     overview = {"connected": True, "clusters": [], "gateways": gateways}
     assert status._is_healthy([report], overview) == is_healthy
+    assert status._is_healthy([report], overview | {"healthy": not is_healthy}) != is_healthy
+
+
+def test_a_gateway_of_the_first_release_sends_no_summary() -> None:
+    overview = {"connected": True, "clusters": [], "gateways": []}
+    assert next(status._lines([{"problems": []}], overview, 0, parse())) == "No problems."
 
 
 @pytest.mark.parametrize(

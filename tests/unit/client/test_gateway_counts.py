@@ -2,7 +2,8 @@
 
 import pytest
 
-from smartgw.client.installation import cluster_rows, gateways_table, lacks_gateways
+from smartgw.client.installation import cluster_rows, gateways_table
+from smartgw.telemetry.installation_health import lacks_gateways
 
 
 @pytest.mark.parametrize(

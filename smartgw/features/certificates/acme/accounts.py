@@ -190,6 +190,15 @@ class CaAccounts:
                     roots[domain] = local_ca.root.decode()
         return roots
 
+    def awaits_root(self, name: str | None) -> bool:
+        """Return whether the first order for a base domain will add a root to `roots`."""
+        return any(
+            self.candidates(domain)[:1] == (LOCAL,)
+            and self._bucket.records.get(root_key(domain)) is None
+            for domain in self._settings().base_domains
+            if name is None or domain == self._domain_of(name)
+        )
+
     def _domain_of(self, name: str) -> str:
         bases = self._settings().base_domains
         return next((base for base in bases if f".{name}".endswith(f".{base}")), name)

@@ -73,7 +73,8 @@ class AppProblems:
         self._hosts = hosts
         self._subjects: dict[_Entry, Subject] = {}
         """The subject of the problem that covers each entry, in the order in which they began."""
-        self._separate: list[tuple[ProblemType, Subject, Status]] = []
+        self._separate: list[tuple[ProblemType, Subject, Status, str]] = []
+        """The apps with a problem of their own, each with its `Finding.overflow`."""
         self._shared: list[Finding] = []
         self._valid = (0.0, 0.0)
         """The Unix times between which only a change of an app can alter the two lists."""
@@ -107,8 +108,8 @@ class AppProblems:
             await self._classify(down, failing, routable, now)
         first_with_advice: dict[tuple[str, str], ProblemKey] = {}
         own = [
-            self._own_finding(kind, subject, status, lost_quorum, first_with_advice)
-            async for kind, subject, status in slices.sliced(self._separate)
+            self._own_finding(kind, subject, status, lost_quorum, overflow, first_with_advice)
+            async for kind, subject, status, overflow in slices.sliced(self._separate)
         ]
         return [*own, *self._shared]
 
@@ -140,7 +141,8 @@ class AppProblems:
         self._shared = []
         async for (kind, subject), apps in slices.sliced(covered.items()):
             if subject.kind == SubjectKind.APP:
-                self._separate.append((kind, subject, statuses[subject.name]))
+                app_id = subject.name
+                self._separate.append((kind, subject, statuses[app_id], self._overflow(app_id)))
             else:
                 self._shared.append(_shared_finding(kind, subject, apps, statuses.__getitem__))
         self._valid = now, valid_until
@@ -184,9 +186,11 @@ class AppProblems:
                 separate += 1
                 subjects[kind, app_id] = Subject(SubjectKind.APP, app_id)
             else:
-                owner = self._context.apps.owner(app_id) or self._context.settings.cluster
-                subjects[kind, app_id] = Subject("apps", owner)
+                subjects[kind, app_id] = Subject(SubjectKind.APPS, self._overflow(app_id))
         self._subjects = subjects
+
+    def _overflow(self, app_id: str) -> str:
+        return self._context.apps.owner(app_id) or self._context.settings.cluster
 
     def _own_finding(
         self,
@@ -194,6 +198,7 @@ class AppProblems:
         subject: Subject,
         status: Status,
         lost_quorum: LostQuorum | None,
+        overflow: str,
         first_with_advice: dict[tuple[str, str], ProblemKey],
     ) -> Finding:
         """Describe one app. Apps that have lost the same host are shown under the first of them."""
@@ -201,7 +206,7 @@ class AppProblems:
         facts = {"why": status.message, "next": status.next_step, "effect": _SOME_REQUESTS_FAIL}
         if kind is APP_FAILING:
             cause = None if status.live else (APP_DOWN.id, subject)
-            return Finding(kind, facts, subject, _severity(status), cause=cause)
+            return Finding(kind, facts, subject, _severity(status), cause=cause, overflow=overflow)
         facts["effect"] = self._effect(app_id, status)
         cause = None
         if status.lost_cluster:
@@ -214,7 +219,7 @@ class AppProblems:
         if not (status.lost_cluster or lost_quorum or status.reason == REQUESTS_FAILING):
             retire = f"If that is intended: smartgw apps retire {shlex.quote(app_id)}"
             facts["effect"] = f"{facts['effect']} {retire}"
-        return Finding(kind, facts, subject, cause=cause)
+        return Finding(kind, facts, subject, cause=cause, overflow=overflow)
 
     def _effect(self, app_id: str, status: Status) -> str:
         context = self._context
@@ -226,6 +231,15 @@ class AppProblems:
         outage = context.heartbeat.outages.get(status.lost_cluster)
         where = f" through {context.settings.gateway}" if outage and outage.is_running else ""
         return f"{requests} to {app_id}{where} fail."
+
+
+def problem_of(status: Status) -> ProblemType | None:
+    """Return the problem that a lasting status amounts to, whichever gateway reports it."""
+    if status.reason in (*_NOT_REPORTED, "app_moving"):
+        return None
+    if status.is_outage:
+        return APP_DOWN
+    return APP_FAILING if status.reason in (REQUESTS_FAILING, URL_FAILING) else None
 
 
 def _next_threshold(status: Status, now: float) -> float:
@@ -257,7 +271,16 @@ def _shared_finding(
     severity = min(map(_severity, statuses), key=lambda each: each.rank)
     is_owner_lost = all(status.lost_cluster == subject.name for status in statuses)
     cause = outage_key(subject.name) if is_owner_lost else None
-    return Finding(kind, facts, subject, severity, tenant_apps=apps, cause=cause)
+    return Finding(
+        kind,
+        facts,
+        subject,
+        severity,
+        tenant_apps=apps,
+        cause=cause,
+        count=len(apps),
+        overflow=subject.name,
+    )
 
 
 def _host_advice(hosts: HostsFeature, app_id: str, status: Status) -> tuple[str, str] | None:

@@ -16,6 +16,7 @@ from smartgw.control.health.summary import ImpairedApps
 from smartgw.control.live_status import LiveState, LostApps, Status, Transition
 from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.apps.queries import (
+    REASSIGNED,
     changed_apps,
     effective_rules,
     get_app,
@@ -24,7 +25,7 @@ from smartgw.features.apps.records import POLICIES, App, rules_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps import decide
 from smartgw.features.status.apps.enrolled import EnrolledApps
-from smartgw.features.status.apps.findings import AppProblems
+from smartgw.features.status.apps.findings import AppProblems, problem_of
 from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.features.status.apps.routes import (
     Hosts,
@@ -48,6 +49,8 @@ _MAX_INLINE_RULES_BYTES: Final = 8_192
 """Larger rules are parsed in a thread, and the app keeps its status until then."""
 _MAX_IMPAIRED: Final = 10
 _MAX_INLINE_UPDATES: Final = 20
+_RESUME_SECONDS: Final = 90.0
+"""How long after a restart an outage may be found to have continued."""
 _WORST_FIRST: Final = (LiveState.DOWN, LiveState.READ_ONLY, LiveState.DEGRADED, LiveState.PENDING)
 
 _log = logging.getLogger(__name__)
@@ -117,6 +120,9 @@ class AppStatuses(BackgroundService):
         self._impaired: dict[LiveState, dict[str, Status]] = {state: {} for state in _WORST_FIRST}
         """The apps that are not live, except those that were turned off."""
         self._has_checked_all = False
+        self._down_since: dict[str, float] = {}
+        """When the outages began that the previous process left."""
+        self._resume_until = 0.0
         context.monitor.app_checks.append(self.impaired)
 
     def start(self) -> None:
@@ -132,10 +138,21 @@ class AppStatuses(BackgroundService):
         """Apply a change of the shared state."""
         self._enrolled.apply(state, diff)
         self._stale |= changed_apps(diff)
+        if former := diff.of(REASSIGNED):
+            self._context.monitor.history.forget_apps(former)
+        for app_id in former:
+            self._outcomes.forget(app_id)
+            self._down_since.pop(app_id, None)
         for app_id in changed_apps(diff) if diff.of(POLICIES) else ():
             self._set_routing(app_id, None)
         for app_id in self._dependents.keys() & changed_apps(diff):
             self.invalidate(app_id)
+
+    def resume_outages(self, starts: Mapping[str, float]) -> None:
+        """See `Statuses.resume_outages`."""
+        self._down_since = dict(starts)
+        self._resume_until = time.time() + _RESUME_SECONDS
+        self._stale.update(starts)
 
     def invalidate(self, name: str) -> None:
         """Schedule the evaluation of an app, and of the apps that route to this app or URL key."""
@@ -167,9 +184,11 @@ class AppStatuses(BackgroundService):
         is_current = len(self._stale) <= _MAX_INLINE_UPDATES
         for app_id in list(self._stale) if is_current else ():
             self._update(app_id)
+        by_problem = defaultdict[str, list[str]](list)
         if tenants is None:
+            total = sum(map(len, self._impaired.values()))
             by_state = (self._impaired[state].items() for state in _WORST_FIRST)
-            found = list(islice(chain.from_iterable(by_state), _MAX_IMPAIRED + 1))
+            found = list(islice(chain.from_iterable(by_state), _MAX_IMPAIRED))
         else:
             state = self._context.state
             found = [
@@ -178,10 +197,15 @@ class AppStatuses(BackgroundService):
                 for app in state.find(App, BY_TENANT, tenant)
                 if (status := self._statuses.get(app.app_id)) and _is_impaired(app, status)
             ]
+            total = len(found)
+            for app_id, status in found:
+                if kind := problem_of(status):
+                    by_problem[kind.id].append(app_id)
         found.sort(key=lambda item: (_WORST_FIRST.index(item[1].state), item[0]))
         return ImpairedApps(
             worst=[(app_id, status.view()) for app_id, status in found[:_MAX_IMPAIRED]],
-            has_more=len(found) > _MAX_IMPAIRED,
+            total=total,
+            by_problem=by_problem,
             is_complete=self._has_checked_all,
         )
 
@@ -232,6 +256,8 @@ class AppStatuses(BackgroundService):
     async def _refresh(self) -> None:
         context = self._context
         await pacing.after_start()
+        if self._down_since and time.time() > self._resume_until:
+            self._down_since = {}
         await self._upstreams.refresh(has_urls=bool(self._dependents))
         # A gateway that starts without a quorum serves its saved state for as long as that lasts.
         has_started = context.readiness.discovery_complete and context.shared.known
@@ -325,6 +351,8 @@ class AppStatuses(BackgroundService):
             failing = self._with_outcomes(app, status)
             status = failing or status
             after = _dated(decide.with_hostnames(status, self.reachability(app_id)), before)
+            if after.is_outage and app_id in self._down_since:
+                after = replace(after, since=min(after.since, self._down_since.pop(app_id)))
             self._statuses[app_id] = after
             self._serving[app_id] = _dated(_for_hostnames(app_id, status), served_before)
             if failing is not None:

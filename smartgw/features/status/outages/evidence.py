@@ -1,4 +1,4 @@
-"""Encodes the events and failed requests that explain an outage, for the next process."""
+"""Encodes the problems, events and failed requests that explain an outage, for the next process."""
 
 import contextlib
 import time
@@ -8,11 +8,13 @@ from typing import Final
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from smartgw.control.health.events import OperatorEvent
+from smartgw.control.health.history import TrackedProblem
 from smartgw.telemetry.recent_requests import MESSAGES, FinishedRequest
 
 MAX_REQUESTS: Final = 2_000
 
 _EVENT: Final = TypeAdapter(tuple[OperatorEvent], config=ConfigDict(defer_build=True))
+_PROBLEMS: Final = TypeAdapter(list[TrackedProblem], config=ConfigDict(defer_build=True))
 _REQUESTS: Final = TypeAdapter(list[FinishedRequest], config=ConfigDict(defer_build=True))
 
 
@@ -27,6 +29,18 @@ def decode_events(encoded: Iterable[bytes]) -> list[OperatorEvent]:
         with contextlib.suppress(ValidationError):
             events += _EVENT.validate_json(data)
     return events
+
+
+def encode_problems(problems: list[TrackedProblem]) -> bytes:
+    return _PROBLEMS.dump_json(problems)
+
+
+def decode_problems(data: bytes) -> list[TrackedProblem] | None:
+    """Return the problems, or None if there is no record that this version can read."""
+    try:
+        return _PROBLEMS.validate_json(data)
+    except ValidationError:
+        return None
 
 
 def encode_requests(requests: Iterable[FinishedRequest]) -> bytes:

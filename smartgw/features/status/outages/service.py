@@ -31,7 +31,13 @@ from smartgw.features.status.outages.store import (
     Previous,
     is_temporary,
 )
-from smartgw.features.status.outages.tracker import APP_REASONS, OutageTracker, Subject
+from smartgw.features.status.outages.tracker import (
+    APP_REASONS,
+    STARTUP_SECONDS,
+    OutageTracker,
+    Subject,
+)
+from smartgw.features.tenants.former import Deletions
 from smartgw.features.tenants.records import DELETED_TENANTS
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.readiness import Phase
@@ -94,6 +100,11 @@ class OutageRecording:
         self._uncounted: deque[tuple[TrafficCounts, float]] = deque(maxlen=_MAX_UNCOUNTED)
         self._deleted_at: dict[str, float] = {}
         self._batch = Batch()
+        self._deletions = Deletions(context)
+        self._last_alive = 0.0
+        """When the previous process was last running."""
+        self._resumed_at = 0.0
+        self._problems_version = -1
         self._last_event = 0
         self._has_served = False
         self._write_failed = False
@@ -123,14 +134,29 @@ class OutageRecording:
 
     async def find(self, selection: Selection) -> GatewayHistory | None:
         """Return this gateway's outages, or None if it cannot read them now."""
-        if self._tracker is None:
+        if (tracker := self._tracker) is None:
             return None
         try:
             async with asyncio.timeout(_READ_SECONDS):
-                return await self._in_thread(lambda: self._store.find(selection))
+                history = await self._in_thread(lambda: self._store.find(selection))
         except _STORE_ERRORS as error:
             _log.warning("cannot read the history of outages: %s", str(error) or "timed out")
             return None
+        outages = [
+            tracker.latest(outage) if outage.app_id else self._latest_downtime(outage)
+            for outage in history.outages
+        ]
+        return history.model_copy(update={"outages": outages})
+
+    def _latest_downtime(self, stored: Outage) -> Outage:
+        """A gateway that answers is back, even if its downtime grows until it has its hosts."""
+        if stored.name != self._name or stored.end is not None:
+            return stored
+        now = time.time()
+        own = self._downtimes.ongoing.get(self._name)
+        is_starting = self._startup is not None and now < self._resumed_at + STARTUP_SECONDS
+        is_over = own is None or own.key != stored.key or (is_starting and self._is_watching)
+        return stored._replace(end=max(stored.start, now)) if is_over else stored
 
     # ---- inputs ----
 
@@ -170,8 +196,9 @@ class OutageRecording:
         for key in changed.of(DELETED_TENANTS):
             if key in state.records:
                 tenant = key.removeprefix(f"{DELETED_TENANTS}.")
-                self._batch.deleted_tenants.add(tenant)
+                self._batch.deleted_tenants[tenant] = now
                 self._deleted_at[tenant] = now
+        self._deletions.apply(state, changed)
         if self._tracker is not None:
             for app_id in changed.of(REASSIGNED):
                 self._forget(self._tracker, app_id)
@@ -249,6 +276,32 @@ class OutageRecording:
         self._last_event = max([self._last_event, *(event.number for event in events)])
         self._context.changes.events.restore(events)
         self._context.monitor.requests.restore(evidence.decode_requests(previous.requests))
+        self._last_alive = previous.last_alive
+        self._resumed_at = time.time()
+        if (problems := evidence.decode_problems(previous.problems)) is not None:
+            self._context.monitor.history.restore(problems, self._resumed_at)
+        whole = (item for item in previous.interrupted if item.app_id and not item.name)
+        self._context.extensions.statuses.resume_outages(
+            {item.app_id: item.start for item in whole}
+        )
+
+    async def _forget_deleted(self) -> None:
+        """Also cover what was deleted and created again while the gateway was not running."""
+        monitor = self._context.monitor
+        deleted = await self._deletions.take(since=self._last_alive)
+        if deleted.apps or deleted.tenants:
+            monitor.requests.disown(deleted.apps, deleted.tenants)
+            # Otherwise, the requests of the previous process would return after a crash.
+            self._batch.requests = evidence.encode_requests(())
+            monitor.history.forget_apps(deleted.apps)
+        for tenant in deleted.tenants:
+            self._batch.deleted_tenants.setdefault(tenant, self._last_alive)
+
+    def _add_problems(self, *, is_last: bool) -> None:
+        history = self._context.monitor.history
+        if is_last or history.version != self._problems_version:
+            self._problems_version = history.version
+            self._batch.problems = evidence.encode_problems(history.dump())
 
     async def _check(self, *, is_last: bool = False) -> None:
         tracker = self._tracker
@@ -267,6 +320,8 @@ class OutageRecording:
         if self._deleted_at and now > max(self._deleted_at.values()) + _LATE_SECONDS:
             self._deleted_at = {}
         self._add_events()
+        await self._forget_deleted()
+        self._add_problems(is_last=is_last)
 
     def _add_events(self) -> None:
         for event in self._context.changes.events.after(self._last_event):

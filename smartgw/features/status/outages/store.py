@@ -1,4 +1,4 @@
-"""The SQLite file with a gateway's outages, events and last failed requests.
+"""The SQLite file with a gateway's outages, problems, events and last failed requests.
 
 Every method blocks, may raise `sqlite3.Error` or OSError, and must run on the same thread.
 """
@@ -53,14 +53,17 @@ class Batch:
     Attributes:
         apps: The tenant of each app that is past its setup and since when, or None to remove it.
         events: JSON by event number.
+        deleted_tenants: The time up to which the outages of each are deleted.
         requests: The recent failed requests, as JSON.
+        problems: The active and the recently resolved problems, as JSON.
     """
 
     outages: dict[OutageKey, Outage] = field(default_factory=dict)
     apps: dict[str, tuple[str, float] | None] = field(default_factory=dict)
     events: dict[int, bytes] = field(default_factory=dict)
-    deleted_tenants: set[str] = field(default_factory=set)
+    deleted_tenants: dict[str, float] = field(default_factory=dict)
     requests: bytes | None = None
+    problems: bytes | None = None
     ending: Ending | None = None
 
     def followed_by(self, later: "Batch") -> "Batch":
@@ -70,6 +73,8 @@ class Batch:
             apps=self.apps | later.apps,
             events=dict([*(self.events | later.events).items()][-MAX_EVENTS:]),
             deleted_tenants=self.deleted_tenants | later.deleted_tenants,
+            requests=later.requests or self.requests,
+            problems=later.problems or self.problems,
         )
 
 
@@ -88,6 +93,7 @@ class Previous:
     apps: dict[str, str]
     events: Sequence[bytes]
     requests: bytes
+    problems: bytes
 
 
 class OutageStore:
@@ -139,6 +145,7 @@ class OutageStore:
             apps=dict(database.execute("SELECT app_id, tenant FROM apps")),
             events=[event for (event,) in events],
             requests=notes.get("requests", b"[]"),
+            problems=notes.get("problems", b""),
         )
 
     def discard(self) -> None:
@@ -164,8 +171,9 @@ class OutageStore:
                 query = f"SELECT count(*) FROM outages WHERE {_SUBJECT}"
                 if database.execute(query, subject).fetchone()[0] > MAX_PER_SUBJECT:
                     self._trim(_SUBJECT, subject, MAX_PER_SUBJECT)
-            for tenant in batch.deleted_tenants:
-                database.execute("DELETE FROM outages WHERE tenant = ?", (tenant,))
+            for tenant, deleted_at in batch.deleted_tenants.items():
+                query = "DELETE FROM outages WHERE tenant = ? AND start <= ?"
+                database.execute(query, (tenant, deleted_at))
             for app_id, known in batch.apps.items():
                 if known is None:
                     database.execute("DELETE FROM apps WHERE app_id = ?", (app_id,))
@@ -180,6 +188,8 @@ class OutageStore:
                 )
             if batch.requests is not None:
                 self._note({"requests": batch.requests})
+            if batch.problems is not None:
+                self._note({"problems": batch.problems})
             if batch.ending is not None:
                 self._note({"ending": batch.ending.value})
 

@@ -169,6 +169,12 @@ class OutageTracker:
                 self._failures.pop(app_id, None)  # so that no later outage counts them again
                 self._changed[tracked] = None
 
+    def latest(self, stored: Outage) -> Outage:
+        """Return a stored outage as it is now, because its count is stored only now and then."""
+        app_id = stored.app_id
+        tracked = self._ongoing.get(app_id, {}).get(stored.name) or self._just_ended.get(app_id)
+        return stored if tracked is None or tracked.outage.key != stored.key else tracked.outage
+
     def forget(self, app_id: str, now: float) -> None:
         """End the outages of an app that was deleted, or that now belongs to another tenant."""
         for tracked in list(self._ongoing.get(app_id, {}).values()):

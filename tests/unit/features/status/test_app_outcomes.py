@@ -223,7 +223,7 @@ def test_a_report_with_an_impossible_count_is_rejected(count: int) -> None:
 async def test_a_single_failing_url_pages_nobody(paths: str, severity: str) -> None:
     (gateway, _), _ = await simulate(ERRORS._replace(paths=paths, per_second=20), WORKS)
     failing = {"shop": gateway.status()}
-    context: Any = SimpleNamespace(apps=None)
+    context: Any = SimpleNamespace(apps=SimpleNamespace(owner=lambda _: "east"))
     (finding,) = await AppProblems(context, cast(Any, None)).findings({}, failing, {}, END)
     assert (finding.severity or finding.type.severity) == severity
 

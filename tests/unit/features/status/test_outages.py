@@ -144,6 +144,14 @@ def test_an_outage_continues_across_a_restart() -> None:
     assert story.summary == [(1005, None, "no_hosts", 0)]
 
 
+def test_an_ongoing_outage_is_read_with_the_failures_that_are_not_stored_yet() -> None:
+    story = Story().stays(LIVE, 1).stays(status("no_hosts"), 3)
+    story.stays(status("no_hosts"), 2, failed=4)
+    (stored,) = story.stored.values()
+    assert (stored.failed, story.tracker.latest(stored).failed) == (0, 8)
+    assert story.tracker.latest(earlier := outage(1, 2)) == earlier
+
+
 def test_an_idle_outage_is_written_once() -> None:
     assert Story().stays(status("app_suspended"), 600).writes == 1
 
