@@ -20,6 +20,7 @@ from smartgw.state.config_state import (
     Entry,
     KeyValueEntry,
     Skipped,
+    StateDiff,
     bundle_value,
     parse_bundle_value,
     stored_value,
@@ -67,10 +68,14 @@ _YIELD_EVERY: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """A state loaded from disk, and the Unix time at which it was known to be current."""
+    """A state loaded from disk, and the Unix time at which it was known to be current.
+
+    `diff` leads to it from an empty state.
+    """
 
     state: ConfigState
     time: float
+    diff: StateDiff
 
 
 def bundle_of(state: ConfigState, scope: BundleScope, now: float, identity: Identity) -> bytes:
@@ -143,13 +148,14 @@ def read(
             # Records of one kind are decoded faster together, because they share code and data.
             for key in yielding_gil(sorted(journal.lines)):
                 draft.set_entry(key, _record(key, journal.lines[key], bundle.values))
-        saved = SavedState(draft.build(journal.revision, journal.bucket)[0], journal.time)
+        state, diff = draft.build(journal.revision, journal.bucket)
     else:
         for name, value in yielding_gil(bundle.values.items()):
             draft.set_entry(name, parse_bundle_value(name, value or b"", 0, bundle.head.time))
-        saved = SavedState(draft.build(bundle.head.generation, "")[0], bundle.head.time)
-    check_stamp(Stamp(cluster, saved.state.generation, saved.time), cluster, seen.generation)
-    return saved
+        state, diff = draft.build(bundle.head.generation, "")
+    saved_at = (journal or bundle.head).time
+    check_stamp(Stamp(cluster, state.generation, saved_at), cluster, seen.generation)
+    return SavedState(state, saved_at, StateDiff(diff.changed))
 
 
 def read_entries(

@@ -4,6 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Protocol
 
 from smartgw.base.os import memory
@@ -61,8 +62,8 @@ class SyncedState(ABC):
         self._disk_cache = disk_cache
 
     @abstractmethod
-    async def load(self) -> ConfigState | None:
-        """Return the state cached before the restart, if any. Never raises."""
+    async def load(self) -> tuple[ConfigState, StateDiff] | None:
+        """Return the state cached before the restart and its full diff, if any. Never raises."""
 
     async def start(self) -> None:
         """Start syncing from the source in the background."""
@@ -207,7 +208,7 @@ class SharedState(SyncedState):
                 lambda: self.store.age,
             )
 
-    async def load(self) -> ConfigState | None:
+    async def load(self) -> tuple[ConfigState, StateDiff] | None:
         if self._disk_cache is None:
             return None
         with memory.loading():
@@ -215,7 +216,8 @@ class SharedState(SyncedState):
         if restored is None:
             return None
         self.store.restore(restored.state, restored.time)
-        return restored.state
+        self._disk_cache.restored = replace(restored, diff=StateDiff())  # it is needed only once
+        return restored.state, restored.diff
 
     async def start(self) -> None:
         self.store.start()

@@ -234,8 +234,8 @@ class ChangeApplier(BackgroundService):
         self._retried_at = time.monotonic()
         self._applying_since: float | None = None
 
-    def start(self, restored: ConfigState | None) -> None:
-        """Resume where the previous process left off. `restored` is its saved state."""
+    def start(self, restored: tuple[ConfigState, StateDiff] | None) -> None:
+        """Resume where the previous process left off. `restored` is from `SyncedState.load`."""
         self._task = asyncio.create_task(self._run(), name="acceptance")
         settings, refusals = self._gateway.settings, self._refusals
         # Ignore errors: the state snapshot is in the same directory and already reports them.
@@ -251,7 +251,7 @@ class ChangeApplier(BackgroundService):
                 if probation.orphaned and not probation.predates_boot:
                     refusals.record_crash(time.monotonic())
         if restored is not None:
-            self.apply(restored, restored.full_diff())
+            self.apply(*restored)
 
     def end_probation(self) -> None:
         """Blame no change that has been applied so far for a later crash."""

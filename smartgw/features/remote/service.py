@@ -321,8 +321,9 @@ class RemoteState(SyncedState):
         self._report_due = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def load(self) -> ConfigState | None:
-        return await self._follower.restore()
+    async def load(self) -> tuple[ConfigState, StateDiff] | None:
+        state = await self._follower.restore()
+        return None if state is None else (state, state.full_diff())
 
     async def start(self) -> None:
         await super().start()
