@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from urllib.parse import urlencode
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.errors import CommandError
@@ -42,16 +41,15 @@ def run(args: argparse.Namespace) -> int:
 
 def _show(api: ApiClient, filters: Mapping[str, str], last_seen: int, *, as_json: bool) -> int:
     """Print the events after the number `last_seen`, and return the number of the last event."""
-    query = urlencode({**filters, "after": last_seen})
-    events = api.get(f"/api/v3/events?{query}")["events"]
-    for event in sorted(events, key=lambda event: str(event["time"])):
+    events = api.get("/api/v3/events", query={**filters, "after": last_seen})["events"]
+    for event in sorted(events, key=lambda event: event["time"]):
         if as_json:
             print(json.dumps({**event, "gateway": api.gateway.address}))
             continue
         timestamp = f"{event['time'][:19].replace('T', ' ')}  "
         print_lines(with_label(timestamp, event["text"]))
     sys.stdout.flush()
-    return int(events[-1]["number"]) if events else last_seen
+    return events[-1]["number"] if events else last_seen
 
 
 COMMAND = Command(

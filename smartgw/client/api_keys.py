@@ -1,8 +1,13 @@
 """How commands present API keys, and find one by its name, its ID or the full key."""
 
-from typing import Final
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
 
 from smartgw.client.resource import Resource
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import KeyResource
 
 
 def key_id(text: str) -> str:
@@ -13,7 +18,7 @@ def key_id(text: str) -> str:
     return text.split("_")[1] if text.startswith("sgw_") else text
 
 
-KEYS: Final = Resource(
+KEYS: Final[Resource[KeyResource]] = Resource(
     noun="API key",
     path="/api/v3/keys",
     key="keys",

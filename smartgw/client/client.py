@@ -1,5 +1,7 @@
 """The API client that commands use to talk to running gateways."""
 
+from __future__ import annotations
+
 import argparse
 import http.client
 import json
@@ -20,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from smartgw.client import credentials, local_gateway, progress
@@ -35,6 +37,9 @@ from smartgw.client.suggest import did_you_mean
 from smartgw.client.terminal import confirm
 from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import split_url
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import Get, Post, Put
 
 DEFAULT_ENDPOINT = "127.0.0.1:9080"
 ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
@@ -76,6 +81,7 @@ token, which only the gateway's user and root can read. A demo ignores the token
 
 Body = Mapping[str, object] | bytes | None
 """A request body: JSON, or raw bytes with a Content-Type set in the request headers."""
+Query = Mapping[str, object] | None
 
 
 class Unreachable(CommandError):
@@ -457,13 +463,18 @@ class ApiClient:
     Methods that return a response body raise CommandError with the gateway's message if the request
     fails. Their `name` argument is the ID that the user typed, and is used to suggest a similar ID
     after a 404.
+
+    `get`, `post`, `put` and `pages` take a path as the API reference writes it, and a keyword for
+    each placeholder. The type of their result then follows from the path, unless that is computed:
+
+        api.get("/api/v3/apps/{app_id}/routes", app_id="shop", query={"limit": 10})
     """
 
     def __init__(self, gateway: ApiEndpoint) -> None:
         self.gateway = gateway
         self._last_warnings: list[str] = []
 
-    def with_timeout(self, seconds: float) -> "ApiClient":
+    def with_timeout(self, seconds: float) -> ApiClient:
         """Return a client for the same gateway with a different timeout."""
         return ApiClient(replace(self.gateway, timeout=seconds))
 
@@ -508,16 +519,59 @@ class ApiClient:
             raise CommandError(answer.error + hint)
         return response_body(answer, (200, 201, 204))
 
-    def get(
-        self, path: str, *, headers: Mapping[str, str] | None = None, name: str | None = None
+    @property
+    def get(self) -> Get:
+        """Read a resource."""
+        return self._get
+
+    @property
+    def post(self) -> Post:
+        return self._post
+
+    @property
+    def put(self) -> Put:
+        return self._put
+
+    def _get(self, path: str, *, query: Query = None, name: str | None = None, **ids: str) -> Any:
+        return self.result(self.request("GET", _target(path, ids, query)), name=name)
+
+    def _post(
+        self,
+        path: str,
+        body: Body = None,
+        *,
+        query: Query = None,
+        name: str | None = None,
+        **ids: str,
     ) -> Any:
-        return self.result(self.request("GET", path, headers=headers), name=name)
+        return self.result(self.request("POST", _target(path, ids, query), body), name=name)
 
-    def post(self, path: str, body: Body = None, *, name: str | None = None) -> Any:
-        return self.result(self.request("POST", path, body), name=name)
+    def _put(
+        self, path: str, body: Body, *, query: Query = None, name: str | None = None, **ids: str
+    ) -> Any:
+        return self.result(self.request("PUT", _target(path, ids, query), body), name=name)
 
-    def put(self, path: str, body: Body, *, name: str | None = None) -> Any:
-        return self.result(self.request("PUT", path, body), name=name)
+    def pages(
+        self,
+        path: str,
+        filters: Mapping[str, str] | None = None,
+        *,
+        name: str | None = None,
+        **ids: str,
+    ) -> Iterator[Any]:
+        """Yield the pages of a list."""
+        cursor: str | None = ""
+        while cursor is not None:
+            query = {"limit": LIST_PAGE_SIZE, **(filters or {}), "cursor": cursor}
+            page = self._get(path, query=query, name=name, **ids)
+            yield page
+            cursor = page["next_cursor"]
+
+    def download(self, path: str, media_type: str, *, name: str | None = None) -> bytes:
+        """Read a resource in a format other than JSON."""
+        answer = self.request("GET", path, headers={"Accept": media_type})
+        content: bytes = self.result(answer, name=name)
+        return content
 
     def delete(self, path: str, *, name: str | None = None, force: bool = False) -> Any:
         return self.result(self.send_delete(path, force=force), name=name)
@@ -582,17 +636,6 @@ class ApiClient:
         ]
         return replace(answer, changes=lines or ["nothing to change"])
 
-    def pages(
-        self, path: str, filters: Mapping[str, str] | None = None, *, name: str | None = None
-    ) -> Iterator[Any]:
-        """Yield the pages of a list."""
-        cursor: str | None = ""
-        while cursor is not None:
-            query = urlencode({"limit": LIST_PAGE_SIZE, **(filters or {}), "cursor": cursor})
-            page = self.get(f"{path}?{query}", name=name)
-            yield page
-            cursor = page["next_cursor"]
-
     def list_all(
         self, path: str, key: str, filters: Mapping[str, str] | None = None
     ) -> dict[str, Any]:
@@ -634,8 +677,7 @@ class ApiClient:
 
     def owner_of(self, app_id: str) -> str | None:
         """Return the cluster that owns an app, or None if that is unknown."""
-        owner = self.get(f"/api/v3/discovery/owner?{urlencode({'app': app_id})}")["owner"]
-        return None if owner is None else str(owner)
+        return self.get("/api/v3/discovery/owner", query={"app": app_id})["owner"]
 
 
 def connect(args: argparse.Namespace, *, exact: bool = False) -> ApiClient:
@@ -646,6 +688,13 @@ def connect(args: argparse.Namespace, *, exact: bool = False) -> ApiClient:
 def segment(text: str) -> str:
     """Return `text` escaped as one segment of a URL path."""
     return quote(text, safe="")
+
+
+def _target(path: str, ids: Mapping[str, str], query: Query) -> str:
+    """Fill in the placeholders of a path, and append its query string."""
+    if ids:
+        path = path.format_map({name: segment(value) for name, value in ids.items()})
+    return f"{path}?{urlencode(query)}" if query else path
 
 
 def suggestion(typed: str, names: Iterable[str]) -> str:

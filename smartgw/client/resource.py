@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Generic, TypeVar
 from urllib.parse import urlencode
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -15,14 +15,16 @@ from smartgw.client.output import cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
 
-Item = Mapping[str, Any]
+Fields = Mapping[str, Any]
+"""The fields of a resource, for code that handles them by name, such as the edits of `set`."""
+Item = TypeVar("Item", bound=Fields)
 """One resource, as the API returns it."""
 Columns = Mapping[str, str | Callable[[Item], object]]
 """Maps each heading to the name of a field, or to a function that returns the cell."""
 
 
 def item_table(
-    columns: Columns, items: Sequence[Item], empty: str = "", optional: Collection[str] = ()
+    columns: Columns[Item], items: Sequence[Item], empty: str = "", optional: Collection[str] = ()
 ) -> Iterator[str]:
     """Yield a table of items, or `empty`. Columns in `optional` are omitted if they are blank."""
     cells = {heading: [_cell(item, cell) for item in items] for heading, cell in columns.items()}
@@ -36,7 +38,7 @@ def _cell(item: Item, column: str | Callable[[Item], object]) -> object:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resource:
+class Resource(Generic[Item]):
     """A collection in the API, and how the command line presents it.
 
     Attributes:
@@ -53,7 +55,7 @@ class Resource:
     noun: str
     path: str
     key: str
-    columns: Columns
+    columns: Columns[Item]
     optional: Collection[str] = ()
     create_hint: str
     name_of: Callable[[Item], str | None] | None = None
@@ -69,7 +71,7 @@ class Resource:
         text = f"{'name or ID' if self.name_of else 'name'} of the {self.noun}"
         return argument("name", metavar=self.noun.split()[-1].upper(), type=self.parse, help=text)
 
-    def items(self, api: ApiClient, **filters: str) -> list[Any]:
+    def items(self, api: ApiClient, **filters: str) -> list[Item]:
         return list(api.list_all(self.path, self.key, filters)[self.key])
 
     def table(self, items: Sequence[Item]) -> Iterator[str]:
@@ -116,7 +118,7 @@ class Resource:
         return f"{self.path}/{segment(item_id)}"
 
     def write(
-        self, args: argparse.Namespace, change: Callable[[Item], Item], *, path: str = ""
+        self, args: argparse.Namespace, change: Callable[[Fields], Fields], *, path: str = ""
     ) -> ApiResponse:
         """Write the fields that `change` returns, at `path` if given. See `ApiClient.update`.
 
@@ -125,7 +127,7 @@ class Resource:
                 that it is moved to.
         """
 
-        def checked_change(before: Item) -> Item:
+        def checked_change(before: Fields) -> Fields:
             check_existence(api, args.action, self.noun, args.name, exists=bool(before))
             tenant = vars(args).get("tenant")
             if not before:

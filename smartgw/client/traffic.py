@@ -1,41 +1,57 @@
 """Shows an app's last minute of traffic by host, and its recent failures."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
-from smartgw.client.client import ApiClient, segment
+from smartgw.client.client import ApiClient
 from smartgw.client.output import print_error, table, with_label
 from smartgw.client.tables import AVOIDED, shown_state
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        AppTrafficDetail,
+        Coverage,
+        ListedHost,
+        OutageCoverage,
+        RecentRequest,
+        RecentRequestList,
+    )
+
+    class AppReport(AppTrafficDetail):
+        busiest_hosts: list[ListedHost]
+        failed_requests: list[RecentRequest]
+
 
 MAX_ROWS: Final = 20
 MAX_REQUESTS: Final = 5
 
 
-def fetch_traffic(api: ApiClient, app_id: str) -> dict[str, Any]:
+def fetch_traffic(api: ApiClient, app_id: str) -> AppReport:
     """Return an app's status, busiest hosts and recent failed requests, from all clusters."""
-    status: dict[str, Any] = api.get(f"/api/v3/traffic/apps/{segment(app_id)}")
-    query = urlencode({"app": app_id, "sort": "-rate", "limit": MAX_ROWS})
-    page = api.get(f"/api/v3/hosts?{query}")
-    warn_about_coverage("apps", page)
-    return status | {
-        "busiest_hosts": page["hosts"],
-        "failed_requests": failed_requests(api, app=app_id),
-    }
+    status = api.get("/api/v3/traffic/apps/{app_id}", app_id=app_id)
+    page = api.get("/api/v3/hosts", query={"app": app_id, "sort": "-rate", "limit": MAX_ROWS})
+    warn_about_coverage("apps", page["coverage"])
+    failures = failed_requests(api, app=app_id)
+    return {**status, "busiest_hosts": page["hosts"], "failed_requests": failures}
 
 
-def failed_requests(api: ApiClient, **filters: str) -> list[dict[str, Any]]:
+def failed_requests(api: ApiClient, **filters: str) -> list[RecentRequest]:
     """Return the most recent failed or slow requests for an `app` or `host`, newest first."""
     query = urlencode({**filters, "failed": "true", "limit": MAX_REQUESTS})
     response = api.request("GET", f"/api/v3/requests?{query}")
-    # A token that is limited to apps cannot read them.
-    return [] if response.status == 403 else list(api.result(response)["requests"])
+    if response.status == 403:  # a token that is limited to apps cannot read them
+        return []
+    listed: RecentRequestList = api.result(response)
+    return listed["requests"]
 
 
-def warn_about_coverage(command: str, response: Mapping[str, Any]) -> None:
+def warn_about_coverage(command: str, coverage: Coverage | OutageCoverage) -> None:
     """Print a warning if some gateways did not contribute to a response."""
-    if not response["coverage"]["complete"]:
-        missing = ", ".join(response["coverage"]["missing"]) or "some gateways"
+    if not coverage["complete"]:
+        missing = ", ".join(coverage["missing"]) or "some gateways"
         message = f"the output does not cover {missing}, which did not respond; see smartgw status"
         print_error(f"smartgw {command}", message)
 
@@ -45,7 +61,7 @@ def milliseconds(latency: float | None) -> str:
     return "-" if latency is None else f"{latency:.0f} ms"
 
 
-def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
+def traffic_lines(traffic: AppReport, name_width: int) -> Iterator[str]:
     """Yield the report for the result of `fetch_traffic`."""
     counts = ", ".join(f"{count} {reason}" for reason, count in traffic["errors"].items())
     errors = f"{counts or 'none from the gateway itself'} in the last minute"
@@ -70,7 +86,7 @@ def traffic_lines(traffic: Mapping[str, Any], name_width: int) -> Iterator[str]:
     yield from failed_requests_table(traffic["failed_requests"])
 
 
-def failed_requests_table(requests: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def failed_requests_table(requests: Sequence[RecentRequest]) -> Iterator[str]:
     """Yield a blank line and a table of failed or slow requests, or nothing if there are none."""
     if requests:
         yield ""

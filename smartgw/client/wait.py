@@ -1,14 +1,19 @@
 """The `--wait` option of write commands, which shows where a change was applied."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from smartgw.base.wording import pluralize
 from smartgw.client.client import TIMEOUT, ApiClient, connect
 from smartgw.client.durations import duration_option
 from smartgw.client.output import print_result, with_label
 from smartgw.client.parser import argument
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import WriteOutcome
 
 _DEFAULT_WAIT_SECONDS: Final = 15
 _MAX_WAIT_SECONDS: Final = 60
@@ -51,18 +56,15 @@ def print_write_result(
     args: argparse.Namespace, result: Mapping[str, Any], lines: Iterable[str]
 ) -> int:
     """Print the result of a write and any acknowledgments, and return the exit code."""
-    return print_result(
-        args,
-        result,
-        (*lines, *_ack_lines(result)),
-        failed=result.get("refused") or result.get("silent"),
-    )
+    outcome = cast("WriteOutcome", result)  # the response to every write has these fields
+    has_failed = outcome.get("refused") or outcome.get("silent")
+    return print_result(args, result, (*lines, *_ack_lines(outcome)), failed=has_failed)
 
 
-def _ack_lines(result: Mapping[str, Any]) -> Iterator[str]:
-    if "acked" not in result:
+def _ack_lines(outcome: WriteOutcome) -> Iterator[str]:
+    if "acked" not in outcome:
         return
-    acked, refused, silent = result["acked"], result["refused"], result["silent"]
+    acked, refused, silent = outcome["acked"], outcome["refused"], outcome["silent"]
     total = pluralize(len(acked) + len(refused) + len(silent), "gateway")
     yield f"Applied on {len(acked)}/{total}."
     for rejection in refused:

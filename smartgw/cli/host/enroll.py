@@ -1,7 +1,10 @@
 """Commands that authorize and revoke hosts."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from smartgw.cli.host.placement import InstallationClusters
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
@@ -9,10 +12,13 @@ from smartgw.client.durations import expires_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import Command, argument, argument_type, check_cluster, check_host
-from smartgw.client.resource import Columns, Item, item_table
+from smartgw.client.resource import Columns, Fields, item_table
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.protocol.identity import PublicKey
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import EnrollmentResource, RevokedHost
 
 _ENROLL_HELP = """\
 An enrollment allows the host with a given public key to serve certain apps. Most hosts enroll
@@ -35,7 +41,7 @@ An enrolled key stays revoked if its enrollment is applied again. To trust it ag
 _PATH = "/api/v3/enrollments"
 _BLOCKED = "2000-01-01T00:00:00"
 """The expiration time of a revoked enrollment. See `is_revoked` in features/hosts/records.py."""
-_COLUMNS: Columns = {
+_COLUMNS: Columns[Fields] = {
     "HOST": "host_id",
     "CLUSTER": "cluster",
     "APPS": "apps",
@@ -45,7 +51,7 @@ _COLUMNS: Columns = {
 }
 
 
-def _trusted_hosts(api: ApiClient, cluster: str | None) -> list[Item]:
+def _trusted_hosts(api: ApiClient, cluster: str | None) -> list[Fields]:
     """Return the enrollments, and a similar item with a `token_id` for each host that joined."""
     filters = {"cluster": cluster} if cluster else None
     enrolled = [] if api.is_tenant() else api.list_all(_PATH, "enrollments", filters)["enrollments"]
@@ -58,7 +64,7 @@ def _trusted_hosts(api: ApiClient, cluster: str | None) -> list[Item]:
     return [*(item for item in enrolled if item["apps"] or not _is_block(item)), *joined]
 
 
-def _is_block(item: Item) -> bool:
+def _is_block(item: Fields) -> bool:
     return str(item.get("expires")).startswith(_BLOCKED)
 
 
@@ -79,7 +85,7 @@ def _enroll(args: argparse.Namespace) -> int:
     current = api.request("GET", path)
     if current.status == 200 and _is_block(current.body):
         api.delete(path)
-    result = api.put(path, body)
+    result: EnrollmentResource = api.put(path, body)
     print_notes(placement.warnings(cluster, result["apps"]))
     text = f"host {args.host} of {cluster} may serve {', '.join(result['apps'])}"
     return print_result(args, result, [text])
@@ -99,7 +105,7 @@ def _default_cluster(placement: InstallationClusters, args: argparse.Namespace) 
     return placement.default_cluster(args.apps) or gateway_cluster(placement.api)
 
 
-def _only_cluster(host: str, items: Iterable[Item]) -> str:
+def _only_cluster(host: str, items: Iterable[Fields]) -> str:
     clusters: list[str] = sorted({item["cluster"] for item in items})
     if len(clusters) > 1:
         raise CommandError(
@@ -114,7 +120,7 @@ def _revoke(args: argparse.Namespace) -> int:
     if response.status == 404:
         # No similar name is suggested: when the command is repeated, that would be a healthy host.
         raise CommandError(f"host {args.host} not found; see: smartgw hosts enrollments")
-    result = api.result(response)
+    result: RevokedHost = api.result(response)
     return print_result(args, result, [f"host {args.host} of {result['cluster']} is revoked"])
 
 

@@ -1,10 +1,12 @@
 """`smartgw invite`: prints the command with which a gateway or a host joins."""
 
+from __future__ import annotations
+
 import argparse
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.wording import pluralize
 from smartgw.cli.host.enroll import APPS_OPTION, CLUSTER_OPTION, gateway_cluster, print_notes
@@ -30,6 +32,9 @@ from smartgw.features.hosts.tokens import (
     canonical_hostname_pattern,
 )
 from smartgw_hosts.joining.token import JoinToken
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import CreatedJoinToken
 
 EXAMPLES = """\
 Creates a join token, and prints the command to run on the new machine. The token is shown only
@@ -92,24 +97,23 @@ _WINDOWS_OPTION: Final = argument(
 )
 
 
-def _command(args: argparse.Namespace, result: Mapping[str, Any]) -> str:
+def _command(args: argparse.Namespace, result: CreatedJoinToken) -> str:
     """Return a new token's command in the requested form."""
-    command: str = result["command"]
+    command = result["command"]
     if not (args.form and result["installer"]):
         return command
     # The token in a short command lacks some addresses, which a host without DNS may need.
     arguments = command.removeprefix(result["installer"]).rpartition(" ")[0]
-    return f"{result[args.form]}{arguments} {result['join']}"
+    return f"{result.get(args.form)}{arguments} {result['join']}"
 
 
-def _dns_hint(result: Mapping[str, Any], command: str) -> str:
-    needs_dns = result["installer"] != result["checksum_installer"] and command.startswith(
-        result["installer"]
-    )
+def _dns_hint(result: CreatedJoinToken, command: str) -> str:
+    short = result["installer"]
+    needs_dns = short and short != result["checksum_installer"] and command.startswith(short)
     return " For a machine without DNS, invite it with --checksum." if needs_dns else ""
 
 
-def _ports(result: Mapping[str, Any]) -> str:
+def _ports(result: CreatedJoinToken) -> str:
     numbers = [str(port) for port in result["internal_ports"]]
     return f"TCP {'port' if len(numbers) == 1 else 'ports'} {', '.join(numbers)}"
 
@@ -153,7 +157,7 @@ _INVITE_GATEWAY: Final = action(
 )
 
 
-def _create(api: ApiClient, args: argparse.Namespace) -> Any:
+def _create(api: ApiClient, args: argparse.Namespace) -> CreatedJoinToken:
     if args.hostnames and not args.agent:
         raise CommandError(
             "--hostname applies to container labels, so it needs --docker or --kubernetes; for "
@@ -259,12 +263,15 @@ def _upgrade(args: argparse.Namespace) -> int:
         )
     role = "gateway" if args.for_gateway else "host"
     # During an upgrade, the API hostname also leads to gateways that have the old version.
-    command = f"{result[args.form or 'checksum_installer']} --role {role}"
+    installer = result.get(args.form or "checksum_installer")
+    command = f"{installer} --role {role}"
     note = f"Run this on each {role} in turn, with sudo if the {role} is a systemd service."
     return _print_line(args, result, command, [f"{note} It installs version {result['version']}."])
 
 
-def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
+def _create_host_token(
+    api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]
+) -> CreatedJoinToken:
     placement = InstallationClusters.fetch(api)
     cluster = args.cluster or _token_cluster(placement, args)
     defaults = {"ephemeral": True} if args.agent == "kubernetes" else {}
@@ -280,7 +287,9 @@ def _create_host_token(api: ApiClient, args: argparse.Namespace, body: Mapping[s
     return result
 
 
-def _create_app_token(api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]) -> Any:
+def _create_app_token(
+    api: ApiClient, args: argparse.Namespace, body: Mapping[str, Any]
+) -> CreatedJoinToken:
     """Create the only kind of token that a tenant may have, which covers a single app."""
     for name in ("hostnames", "prefix", "ephemeral", "url"):
         if getattr(args, name):
@@ -289,7 +298,9 @@ def _create_app_token(api: ApiClient, args: argparse.Namespace, body: Mapping[st
         raise CommandError("--kubernetes requires a platform token")
     if len(args.apps) > 1 or "*" in args.apps[0]:
         raise CommandError("a tenant's join token covers a single app; pass one --app, without *")
-    return api.post(f"/api/v3/apps/{segment(args.apps[0])}/join-tokens", body, name=args.apps[0])
+    return api.post(
+        "/api/v3/apps/{app_id}/join-tokens", body, app_id=args.apps[0], name=args.apps[0]
+    )
 
 
 def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> str:

@@ -1,13 +1,14 @@
 """`smartgw certs`: manages ordered, uploaded and file certificates."""
 
+from __future__ import annotations
+
 import argparse
 import errno
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.documents import load_toml
 from smartgw.base.hostnames import canonical_hostname
@@ -17,9 +18,12 @@ from smartgw.client.errors import CommandError
 from smartgw.client.files import read_file
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
-from smartgw.client.resource import Item, Resource
+from smartgw.client.resource import Fields, Resource
 from smartgw.features.certificates.advice import retry_command
 from smartgw_hosts.text import read_text
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import CertificateList, CertificateResource
 
 EXAMPLES = """\
 Gateways order and renew certificates automatically from the CAs listed in acme.directories.
@@ -35,7 +39,7 @@ examples:
   smartgw certs root shop.example.com    its root for a custom domain
   smartgw certs account    account URLs for CAA records
 """
-_PATH = "/api/v3/certificates"
+_PATH: Final = "/api/v3/certificates"
 
 
 def _renew(args: argparse.Namespace) -> int:
@@ -71,7 +75,7 @@ def _upload(args: argparse.Namespace) -> int:
             body["listener"] = args.listener or None
         condition = {"If-Match": f'"{before["etag"]}"'} if before else {"If-None-Match": "*"}
     query = "?force=true" if args.force else ""
-    result = api.result(api.request("PUT", path + query, body, condition))
+    result: CertificateResource = api.result(api.request("PUT", path + query, body, condition))
     names = ", ".join(result["hostnames"])
     effect = "All gateways will serve it within seconds."
     is_other_served = result.get("served_by") or result["renew"] == args.no_renew
@@ -83,20 +87,20 @@ def _upload(args: argparse.Namespace) -> int:
     return print_result(args, result, lines)
 
 
-def _unrenewed_upload(api: ApiClient, name: str) -> Item:
+def _unrenewed_upload(api: ApiClient, name: str) -> Fields:
     """Return the upload without renewal of this name, even if it is not served, or else {}."""
     with suppress(ValueError):
         name = canonical_hostname(name) if "." in name else name
-    rows = api.get(f"{_PATH}?renew=false&match={segment(name)}")["certificates"]
-    return next((row for row in rows if row["name"] == name and row["etag"]), {})
+    rows = api.get(_PATH, query={"renew": "false", "match": name})["certificates"]
+    return next((row for row in rows if row["name"] == name and row["etag"]), None) or {}
 
 
-def _ca_details(args: argparse.Namespace, **query: str) -> Any:
+def _ca_details(args: argparse.Namespace, **query: str) -> CertificateList:
     api = connect(args)
     if api.is_tenant():
         raise CommandError(f"certs {args.action} requires a platform token")
     # Only the JSON output includes the certificates, which can take seconds to list.
-    return api.get(f"{_PATH}?{urlencode(query if args.json else {**query, 'limit': 1})}")
+    return api.get(_PATH, query=query if args.json else {**query, "limit": 1})
 
 
 def _root(args: argparse.Namespace) -> int:
@@ -169,16 +173,16 @@ def _read_pem(path: Path) -> str:
         raise CommandError(f"cannot read {path}: {error.strerror}{hint}") from None
 
 
-def _reason(certificate: Item) -> object:
+def _reason(certificate: CertificateResource) -> object:
     has_wildcard = any(name.startswith("*.") for name in certificate["hostnames"])
     if has_wildcard and not certificate["app_id"] and certificate["reason"] == "no_challenge":
         return "optional wildcard; needs a DNS provider or a delegated zone"
     if certificate["state"] == "untrusted":
-        return certificate["warning"].partition(";")[0]
+        return (certificate["warning"] or "").partition(";")[0]
     return certificate["reason"]
 
 
-def _detail_lines(certificate: Mapping[str, Any]) -> Iterator[str]:
+def _detail_lines(certificate: CertificateResource) -> Iterator[str]:
     for label, value in (
         ("hostnames", ", ".join(certificate["hostnames"])),
         ("app", certificate["app_id"]),
@@ -201,7 +205,7 @@ def _detail_lines(certificate: Mapping[str, Any]) -> Iterator[str]:
             yield f"{label:<12}{value}"
 
 
-_CERTIFICATES = Resource(
+_CERTIFICATES: Final[Resource[CertificateResource]] = Resource(
     noun="certificate",
     path=_PATH,
     key="certificates",

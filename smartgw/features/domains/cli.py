@@ -1,10 +1,12 @@
 """`smartgw domains`: adds, checks and removes custom domains."""
 
+from __future__ import annotations
+
 import argparse
 import shlex
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 from smartgw.base.hostnames import canonical_pattern
 from smartgw.client.client import (
@@ -20,8 +22,11 @@ from smartgw.client.client import (
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_lines, print_result
 from smartgw.client.parser import Command, argument, key_value
-from smartgw.client.resource import Item, Resource
+from smartgw.client.resource import Resource
 from smartgw.telemetry.status_reasons import AppReason, CertificateReason
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import Domain, DomainRecord
 
 EXAMPLES = """\
 `create` prints the records to add at your DNS provider, and reports progress until the domain is
@@ -45,7 +50,7 @@ _CHECK_SECONDS: Final = 10.5
 _SETTLE_SECONDS: Final = 15
 """Seconds to wait for the other clusters and the certificate after a check has found a proof."""
 
-DOMAINS: Final = Resource(
+DOMAINS: Final[Resource[Domain]] = Resource(
     noun="custom domain",
     path="/api/v3/domains",
     key="domains",
@@ -66,9 +71,9 @@ _APP = argument("--app", metavar="APP", help="app ID, if several apps claim the 
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the selected action on each domain."""
+    """Show or check each domain."""
     api = connect(args)
-    domains = [_run_action(api, args, domain) for domain in args.domains]
+    domains = [_inspect(api, args, domain) for domain in args.domains]
     failed = args.action == "check" and not all(map(_is_live, domains))
     return print_result(args, {"domains": domains}, ()) or int(failed)
 
@@ -76,18 +81,18 @@ def run(args: argparse.Namespace) -> int:
 # ---- one domain ----
 
 
-def _is_live(claim: Item) -> bool:
-    return bool(claim["status"]["live"])
+def _is_live(claim: Domain) -> bool:
+    return claim["status"]["live"]
 
 
-def _awaits_dns(claim: Item) -> bool:
+def _awaits_dns(claim: Domain) -> bool:
     """Return whether a domain lacks only its DNS change."""
     status = claim["status"]
     is_pending = status["state"] == "pending" and status["reason"] != "probe_pending"
     return is_pending and bool(claim.get("ready_to_switch"))
 
 
-def _labels(claim: Item) -> list[str]:
+def _labels(claim: Domain) -> list[str]:
     return [f"{key}={value}" for key, value in claim["labels"].items()]
 
 
@@ -95,14 +100,18 @@ def _path(app: str, domain: str) -> str:
     return f"/api/v3/apps/{segment(app)}/domains/{segment(domain)}"
 
 
-def _run_action(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[str, Any]:
-    path = _path(args.app or _app_of(api, domain), domain)
-    if args.action == "delete":
-        api.delete(path)
+def _delete(args: argparse.Namespace) -> int:
+    api = connect(args)
+    for domain in args.domains:
+        api.delete(_path(args.app or _app_of(api, domain), domain))
         if not args.json:
             print_lines([f"{domain} is no longer served. Adding it again needs no DNS changes."])
-        return {"deleted": domain}
-    claim: dict[str, Any] = (
+    return print_result(args, {"domains": [{"deleted": domain} for domain in args.domains]}, ())
+
+
+def _inspect(api: ApiClient, args: argparse.Namespace, domain: str) -> Domain:
+    path = _path(args.app or _app_of(api, domain), domain)
+    claim: Domain = (
         _check_and_wait(api, path, quiet=args.json) if args.action == "check" else api.get(path)
     )
     if not args.json:
@@ -118,10 +127,10 @@ def _run_action(api: ApiClient, args: argparse.Namespace, domain: str) -> dict[s
 def _update(args: argparse.Namespace) -> int:
     """Pause, resume or redirect domains."""
     api = connect(args)
-    domains = []
+    domains: list[Domain] = []
     for domain in args.domains:
         path = _path(args.app or _app_of(api, domain), domain)
-        claim = api.get(path)
+        claim: Domain = api.get(path)
         if claim["state"] == "released":
             # A PUT would add it again.
             raise CommandError(f"{domain} has been deleted; see: smartgw domains list")
@@ -134,7 +143,7 @@ def _update(args: argparse.Namespace) -> int:
     return print_result(args, {"domains": domains}, map(_serving_line, domains))
 
 
-def _serving_line(claim: Item) -> str:
+def _serving_line(claim: Domain) -> str:
     domain = claim["domain"]
     if not claim["mapped"]:
         return f"{domain} is paused. To serve it, run: smartgw domains resume {shlex.quote(domain)}"
@@ -149,7 +158,7 @@ def _redirect(args: argparse.Namespace) -> int:
     return _update(args)
 
 
-def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]:
+def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> Domain:
     """Request a check of a domain, and return the result once it has had time to go live."""
     answer = _check(api, path)
     if answer.status == 429:
@@ -160,7 +169,7 @@ def _check_and_wait(api: ApiClient, path: str, *, quiet: bool) -> dict[str, Any]
         time.sleep(wait)
         answer = _check(api, path)
     response_body(answer, (200, 202, 429))
-    claim: dict[str, Any] = api.get(path)
+    claim: Domain = api.get(path)
     if claim["mapped"] and any(
         check["verdict"] in ("proven", "reachable") for check in claim["checks"].values()
     ):
@@ -190,7 +199,7 @@ def _app_of(api: ApiClient, domain: str) -> str:
     if len(live) > 1:
         apps = ", ".join(claim["app_id"] for claim in live)
         raise CommandError(f"several apps claim {domain}: {apps}; choose one with --app")
-    return str(live[0]["app_id"])
+    return live[0]["app_id"]
 
 
 # ---- add ----
@@ -205,7 +214,9 @@ def _add(args: argparse.Namespace) -> int:
         raise CommandError(f"there is no app {args.app}{hint}")
     body = {"from": args.source, "labels": dict(args.label) if args.label else None}
     query = "?force=true" if args.force else ""
-    domains = [api.put(_path(args.app, domain) + query, body) for domain in args.domains]
+    domains: list[Domain] = [
+        api.put(_path(args.app, domain) + query, body) for domain in args.domains
+    ]
     waiting = [claim for claim in domains if not _is_live(claim)]
     if not args.json:
         print_lines(_instructions(waiting, show_all=False))
@@ -217,9 +228,7 @@ def _add(args: argparse.Namespace) -> int:
     return print_result(args, {"domains": domains}, ())
 
 
-def _wait(
-    api: ApiClient, args: argparse.Namespace, domains: Sequence[dict[str, Any]]
-) -> list[dict[str, Any]]:
+def _wait(api: ApiClient, args: argparse.Namespace, domains: Sequence[Domain]) -> list[Domain]:
     """Wait until all domains are live, printing each new result."""
     latest = {claim["domain"]: claim for claim in domains}
     printed: dict[str, str] = {}
@@ -263,8 +272,11 @@ def _wait(
 
 def _target(args: argparse.Namespace) -> int:
     api = connect(args)
-    path = f"/api/v3/apps/{segment(args.app)}/domain-target"
-    result = api.get(path) if args.shared is None else api.put(path, {"enabled": args.shared})
+    path: Final = "/api/v3/apps/{app_id}/domain-target"
+    if args.shared is None:
+        result = api.get(path, app_id=args.app)
+    else:
+        result = api.put(path, {"enabled": args.shared}, app_id=args.app)
     if result["enabled"]:
         line = f"All domains of {args.app} can point to {result['target']}."
     else:
@@ -275,7 +287,7 @@ def _target(args: argparse.Namespace) -> int:
 # ---- output ----
 
 
-def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
+def _instructions(domains: Sequence[Domain], *, show_all: bool) -> Iterator[str]:
     """Yield the required DNS records, and with `show_all` also their alternatives."""
     for claim in domains:
         required = [record for record in claim["records"] if record["required"]]
@@ -297,7 +309,7 @@ def _instructions(domains: Sequence[Item], *, show_all: bool) -> Iterator[str]:
             yield ""
 
 
-def _advice(claim: Item, required: Sequence[Item]) -> str:
+def _advice(claim: Domain, required: Sequence[DomainRecord]) -> str:
     """Introduce the required records. A domain can be live through records other than these."""
     records = "this record" if len(required) == 1 else "all of these records"
     if not _is_live(claim):
@@ -321,7 +333,7 @@ def _advice(claim: Item, required: Sequence[Item]) -> str:
     )
 
 
-def _record_lines(records: Sequence[Item]) -> Iterator[str]:
+def _record_lines(records: Sequence[DomainRecord]) -> Iterator[str]:
     for record in records:
         kind = record["type"]
         yield f"  {record['text']}:"
@@ -332,7 +344,7 @@ def _record_lines(records: Sequence[Item]) -> Iterator[str]:
         yield ""
 
 
-def _status_lines(claim: Item) -> Iterator[str]:
+def _status_lines(claim: Domain) -> Iterator[str]:
     status = claim["status"]
     summary = f"{claim['domain']} is {status['state']}"
     yield f"{summary}: {status['message']}" if status["reason"] else summary
@@ -439,6 +451,6 @@ COMMAND = Command(
             ),
             run=_target,
         ),
-        "delete": action("delete domains and stop serving them", _APP, _DOMAINS),
+        "delete": action("delete domains and stop serving them", _APP, _DOMAINS, run=_delete),
     },
 )

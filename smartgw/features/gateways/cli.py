@@ -1,8 +1,10 @@
 """`smartgw gateways`: lists all gateways, and registers remote ones."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.client.client import ApiEndpoint, action, connect, response_body, segment
 from smartgw.client.edits import edited_list, remove_option
@@ -10,8 +12,11 @@ from smartgw.client.errors import CommandError
 from smartgw.client.names import check_tenants
 from smartgw.client.output import duration, field_lines, print_result, print_secret, with_label
 from smartgw.client.parser import Argument, Command, argument
-from smartgw.client.resource import Columns, Item, item_table
+from smartgw.client.resource import Columns, item_table
 from smartgw.features.hosts.cli.drain import GATEWAY_ACTIONS
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import Gateway, GatewayCredentials, GatewayResource
 
 EXAMPLES = """\
 Add a machine with `smartgw invite gateway`. A remote gateway has no access to the shared state, and
@@ -26,8 +31,8 @@ examples:
   smartgw gateways drain gw-2
   smartgw gateways create edge-1 --tenant acme
 """
-_PATH = "/api/v3/gateways"
-_COLUMNS: Columns = {
+_PATH: Final = "/api/v3/gateways"
+_COLUMNS: Columns[Gateway] = {
     "GATEWAY": "gateway",
     "CLUSTER": "cluster",
     "STATE": lambda row: row["state"].replace("_", " "),
@@ -50,7 +55,7 @@ def _list(args: argparse.Namespace) -> int:
     )
 
 
-def _warnings(row: Item) -> Iterator[str]:
+def _warnings(row: Gateway) -> Iterator[str]:
     name = row["gateway"]
     config = row["config"]
     if config is None:
@@ -68,15 +73,15 @@ def _warnings(row: Item) -> Iterator[str]:
 
 def _show(args: argparse.Namespace) -> int:
     cluster, _, name = args.gateway.rpartition("/")
-    query = f"?cluster={segment(cluster)}" if cluster else ""
-    row = connect(args).get(f"{_PATH}/{segment(name)}{query}")
+    query = {"cluster": cluster} if cluster else None
+    row = connect(args).get("/api/v3/gateways/{gateway}", gateway=name, query=query)
     return print_result(args, row, _details(row))
 
 
-def _details(row: Item) -> Iterator[str]:
+def _details(row: Gateway) -> Iterator[str]:
     yield f"Gateway {row['gateway']} is {row['state'].replace('_', ' ')}."
     yield from _warnings(row)
-    names = (
+    names: Final = (
         "cluster",
         "release",
         "last_seen",
@@ -85,7 +90,7 @@ def _details(row: Item) -> Iterator[str]:
         "cert_sha256",
         "rotating_until",
     )
-    fields = {name: row[name] for name in names if row[name]}
+    fields: dict[str, object] = {name: row[name] for name in names if row[name]}
     for section in ("machine", "config", "stats"):
         for name, value in (row[section] or {}).items():
             if value is not None and not isinstance(value, dict | list):
@@ -104,7 +109,7 @@ def _add(args: argparse.Namespace) -> int:
     if response.status == 412:
         hint = f"to get a new token, run: smartgw gateways rotate-token {args.gateway}"
         raise CommandError(f"{args.gateway} is already registered; {hint}")
-    result = response_body(response, (201,))
+    result: GatewayCredentials = response_body(response, (201,))
     return print_secret(args, result, result["token"], _settings(result, api.gateway))
 
 
@@ -116,14 +121,14 @@ def _set(args: argparse.Namespace) -> int:
     api = connect(args)
     check_tenants(api, *args.tenant or ())
     response = api.update(_path(args), change)
-    result = response_body(response)
+    result: GatewayResource = response_body(response)
     return print_result(
         args, result, [f"{args.gateway} serves {', '.join(result['tenants'])}", *response.changes]
     )
 
 
 def _rotate(args: argparse.Namespace) -> int:
-    result = connect(args).post(f"{_path(args)}/rotate")
+    result = connect(args).post("/api/v3/gateways/{gateway}/rotate", gateway=args.gateway)
     lines = [
         f"Save this token in state.token_file on {args.gateway}. No restart is needed.",
         (
@@ -155,7 +160,7 @@ def _fields_from_args(args: argparse.Namespace) -> dict[str, object]:
     return fields
 
 
-def _settings(registration: Mapping[str, Any], source: ApiEndpoint) -> Iterator[str]:
+def _settings(registration: GatewayCredentials, source: ApiEndpoint) -> Iterator[str]:
     url = source.address if "://" in source.address else f"http://{source.address}"
     yield "This token is shown only once. Save it in a file that only the gateway can read."
     yield "Copy host_networks and [nats] from another gateway in the same cluster."

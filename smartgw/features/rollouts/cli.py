@@ -1,11 +1,13 @@
 """`smartgw rollouts`: shows rollouts, and starts, promotes or aborts one."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.wording import pluralize
 from smartgw.client import progress
@@ -14,7 +16,17 @@ from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import duration, listing, print_lines, print_result, with_label
 from smartgw.client.parser import Command, argument, int_in_range
-from smartgw.client.resource import Columns, Item, item_table
+from smartgw.client.resource import Columns, item_table
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        AppliedChange,
+        RollbackOffer,
+        RolloutSummary,
+        RolloutTraffic,
+        RolloutView,
+        VariantTraffic,
+    )
 
 EXAMPLES = """\
 Create a rollout with `smartgw apply FILE --rollout canary`. It pauses after each wave, and rolls
@@ -61,9 +73,9 @@ ROLLOUT_OPTIONS: Final = (
 )
 """Options for the commands that can create a rollout."""
 _PATH: Final = "/api/v3/rollouts"
+_ROLLOUT_PATH: Final = "/api/v3/rollouts/{rollout_id}"
 _ENDED: Final = ("complete", "rolled_back", "stopped")
 _FAILED: Final = ("rolling_back", "rolled_back", "stopped")
-_TRAFFIC_LABELS: Final = {"new": "new rules", "old": "old rules", "baseline": "before"}
 _POLL_SECONDS: Final = 0.3
 _UNREACHABLE_TIMEOUT: Final = 30.0
 """How long to tolerate an unreachable gateway, which may restart during the rollout."""
@@ -104,9 +116,14 @@ def requested_rollout(args: argparse.Namespace, from_file: object = None) -> dic
     return {"rollout": options_json} if options_json else {}
 
 
-def begin_rollout(args: argparse.Namespace, applied: Item, change_lines: Iterable[str]) -> int:
+def begin_rollout(
+    args: argparse.Namespace,
+    applied: AppliedChange,
+    rollout: RolloutView,
+    change_lines: Iterable[str],
+) -> int:
     """Print a change, start its rollout unless it must wait, and return the exit code."""
-    api, rollout = connect(args), applied["rollout"]
+    api = connect(args)
     if not args.json:
         print_lines((*change_lines, ""))
     if not args.no_start and "start" in rollout["actions"]:
@@ -118,16 +135,16 @@ def begin_rollout(args: argparse.Namespace, applied: Item, change_lines: Iterabl
     )
 
 
-def _rollout_request(api: ApiClient, rollout_id: str, action: str | None = None) -> Any:
-    path = f"{_PATH}/{segment(rollout_id)}"
+def _rollout_request(api: ApiClient, rollout_id: str, action: str | None = None) -> RolloutView:
     if action is None:
-        return api.get(path)
-    return api.post(f"{path}/{action}")
+        return api.get(_ROLLOUT_PATH, rollout_id=rollout_id)
+    rollout: RolloutView = api.post(f"{_PATH}/{segment(rollout_id)}/{action}")
+    return rollout
 
 
 def _wait_for_rollout(
-    api: ApiClient, rollout: Item, timeout: int | None = None, *, until_finished: bool
-) -> Item:
+    api: ApiClient, rollout: RolloutView, timeout: int | None = None, *, until_finished: bool
+) -> RolloutView:
     """Poll a rollout until it settles or `timeout` seconds pass. Raises CommandError."""
     started_at = last_response_at = time.monotonic()
     explained_wave = 0
@@ -165,19 +182,19 @@ def _wait_for_rollout(
     return rollout
 
 
-def _is_busy(rollout: Item) -> bool:
+def _is_busy(rollout: RolloutView) -> bool:
     """Return whether the rollout will advance soon without operator action."""
     answers = {gateway["status"] for gateway in rollout["gateways"]}
     is_progressing = "pending" in answers or not answers & {"refused", "silent"}
     return rollout["state"] == "rolling_back" or (rollout["state"] == "running" and is_progressing)
 
 
-def _title(rollout: Item) -> str:
+def _title(rollout: RolloutView) -> str:
     wave = f", wave {rollout['wave']} of {rollout['waves']}" if rollout["wave"] else ""
     return f"Rollout {rollout['id']}: {rollout['state'].replace('_', ' ')}{wave}"
 
 
-def _lines(rollout: Item) -> Iterator[str]:
+def _lines(rollout: RolloutView) -> Iterator[str]:
     """Yield a human-readable summary of a rollout: its state, gateways and next steps."""
     yield _title(rollout)
     strategy, approvers = rollout["strategy"], rollout["approved_by"]
@@ -195,8 +212,8 @@ def _lines(rollout: Item) -> Iterator[str]:
         if pause is None
         else f"automatically, after {duration(pause)} and {required_traffic}",
         **{
-            _TRAFFIC_LABELS[name]: f"{count['errors']:,} of {count['requests']:,} requests failed"
-            for name, count in (rollout["traffic"] or {}).items()
+            label: f"{count['errors']:,} of {count['requests']:,} requests failed"
+            for label, count in _variants(rollout["traffic"]).items()
             if count and count["requests"]
         },
     }
@@ -233,7 +250,13 @@ def _lines(rollout: Item) -> Iterator[str]:
         yield from ("", _rollback_advice(rollout["generation"], offer))
 
 
-def _rollback_advice(generation: int, offer: Item) -> str:
+def _variants(traffic: RolloutTraffic | None) -> dict[str, VariantTraffic | None]:
+    if traffic is None:
+        return {}
+    return {"new rules": traffic["new"], "old rules": traffic["old"], "before": traffic["baseline"]}
+
+
+def _rollback_advice(generation: int, offer: RollbackOffer) -> str:
     if not offer["possible"]:
         return f"It cannot be rolled back: {offer['reason']}"
     options = " --force" * offer["needs_force"] + " --rollout canary" * offer["needs_rollout"]
@@ -241,7 +264,7 @@ def _rollback_advice(generation: int, offer: Item) -> str:
 
 
 def _export(args: argparse.Namespace) -> int:
-    rollout = connect(args).get(f"{_PATH}/{segment(args.id)}?diff=true")
+    rollout = connect(args).get(_ROLLOUT_PATH, rollout_id=args.id, query={"diff": "true"})
     if "edit" not in rollout:
         raise CommandError(
             f"rollout {rollout['id']} has no edit; only a rollout that failed or was aborted "
@@ -251,14 +274,14 @@ def _export(args: argparse.Namespace) -> int:
     return 0
 
 
-def _records(rollout: Item, limit: int) -> str:
+def _records(rollout: RolloutSummary, limit: int) -> str:
     more = rollout["record_count"] - limit
     return ", ".join(rollout["records"][:limit]) + (f" and {more} more" if more > 0 else "")
 
 
 def _list(args: argparse.Namespace) -> int:
     result = connect(args).get(_PATH)
-    columns: Columns = {
+    columns: Columns[RolloutSummary] = {
         "ROLLOUT": "id",
         "STATE": "state",
         "WAVE": lambda rollout: f"{rollout['wave']} of {rollout['waves']}",

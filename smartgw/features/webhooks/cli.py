@@ -1,13 +1,18 @@
 """`smartgw webhooks`: manages the endpoints that receive events."""
 
+from __future__ import annotations
+
 import argparse
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from smartgw.client.client import action, connect
 from smartgw.client.names import check_tenants
 from smartgw.client.output import print_secret
 from smartgw.client.parser import Command, argument
-from smartgw.client.resource import Item, Resource
+from smartgw.client.resource import Resource
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import WebhookResource
 
 EXAMPLES = """\
 A new webhook receives the current state of domains, budgets and problems, and then their changes.
@@ -19,7 +24,12 @@ examples:
 """
 
 
-def _status(webhook: Item) -> str:
+def _dropped(webhook: WebhookResource) -> int | None:
+    delivery = webhook.get("delivery")
+    return None if delivery is None else delivery["dropped"]
+
+
+def _status(webhook: WebhookResource) -> str:
     if (delivery := webhook.get("delivery")) is None:
         return "unknown"
     if delivery["error"]:
@@ -27,7 +37,7 @@ def _status(webhook: Item) -> str:
     return "ok" if delivery["last_success_at"] else "nothing delivered yet"
 
 
-WEBHOOKS: Final = Resource(
+WEBHOOKS: Final[Resource[WebhookResource]] = Resource(
     noun="webhook",
     path="/api/v3/webhooks",
     key="webhooks",
@@ -35,7 +45,7 @@ WEBHOOKS: Final = Resource(
         "ID": "id",
         "URL": "url",
         "TENANT": "tenant",
-        "DROPPED": lambda webhook: webhook.get("delivery", {}).get("dropped"),
+        "DROPPED": _dropped,
         "STATUS": _status,
     },
     optional=("TENANT", "DROPPED"),
@@ -47,7 +57,7 @@ def _create(args: argparse.Namespace) -> int:
     body = {"url": args.url, "events": args.event or [], "tenant": args.tenant}
     api = connect(args)
     check_tenants(api, args.tenant)
-    webhook = api.post(WEBHOOKS.path, body)
+    webhook = api.post("/api/v3/webhooks", body)
     summary = f"Created webhook {webhook['id']}. Its signing secret is shown only once."
     return print_secret(args, webhook, webhook["secret"], [summary])
 

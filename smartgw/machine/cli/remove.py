@@ -1,9 +1,11 @@
 """`smartgw gateways remove`: removes machines that are down, and takes over their apps."""
 
+from __future__ import annotations
+
 import argparse
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.wording import pluralize, summarize_names
 from smartgw.client import terminal
@@ -19,6 +21,9 @@ from smartgw.machine.cli.survivor import Survivor
 from smartgw.machine.cli.waiting import fetch_membership, wait_for_machine, wait_until
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_hosts.protocol.ids import check_id
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import TakenOverApp
 
 EXAMPLES: Final = """\
 The other machines stop trusting the machine's keys, stop waiting for it, and rotate the secrets
@@ -228,7 +233,7 @@ def _preview(effects: Mapping[str, Any], rejoining: Sequence[str]) -> Iterator[s
         )
 
 
-def _row(app: Mapping[str, Any]) -> tuple[str, str, str]:
+def _row(app: TakenOverApp) -> tuple[str, str, str]:
     change = f"{app['owner']} -> {app['next_owner']}"
     if app["owner"] == app["next_owner"]:
         change = f"stays in {app['owner']}, and its move is aborted"

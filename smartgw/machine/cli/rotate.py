@@ -1,18 +1,23 @@
 """`smartgw gateways rotate`: replaces the keys of an installation."""
 
+from __future__ import annotations
+
 import argparse
 import base64
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import RotationStatus
 
 EXAMPLES = """\
 keys:
@@ -47,7 +52,7 @@ _DEFAULT_KEYS: Final = ("machine-keys", "cluster-key", "encryption-key")
 _TIMEOUT_SECONDS: Final = 180
 _POLL_SECONDS: Final = 0.5
 
-Rotations = Sequence[Mapping[str, Any]]
+Rotations = Sequence["RotationStatus"]
 
 
 def run(args: argparse.Namespace) -> int:
@@ -56,7 +61,7 @@ def run(args: argparse.Namespace) -> int:
     api = connect(args)
     if args.key_file is not None:
         return _rotate_backup_key(args, api)
-    rotations = api.get(_PATH)["rotations"]
+    rotations: Rotations = api.get(_PATH)["rotations"]
     if args.status:
         lines = list(_lines(rotations)) or ["No key has been rotated yet."]
         return print_result(args, {"rotations": rotations}, lines)
@@ -116,7 +121,7 @@ def _unfinished(rotations: Rotations) -> Rotations:
     return [rotation for rotation in rotations if rotation["phase"] != "done"]
 
 
-def _headline(rotation: Mapping[str, Any]) -> str:
+def _headline(rotation: RotationStatus) -> str:
     activity = {
         "requested": "waiting to start",
         "add": "distributing the new key",

@@ -1,5 +1,7 @@
 """Checks and connects the apps of `smartgw init --app`, and reports when they are served."""
 
+from __future__ import annotations
+
 import os
 import secrets
 import shlex
@@ -10,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from smartgw.base.hostnames import canonical_hostname
 from smartgw.base.reserved_names import Reserved, default_label
@@ -34,6 +36,9 @@ from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import SEED_BYTES
 from smartgw_hosts.resolver import app_lookup
 from smartgw_hosts.sidecar.options import expand_port
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import AppResource
 
 _CERTIFICATES: Final = "/api/v3/certificates"
 _MAX_RETRIES: Final = 20
@@ -181,9 +186,7 @@ def connect_app(
     return _sites(api.get(path), app, host, machine)
 
 
-def _sites(
-    record: Mapping[str, Any], app: AppOption, host: LocalHost, machine: Machine
-) -> list[Site]:
+def _sites(record: AppResource, app: AppOption, host: LocalHost, machine: Machine) -> list[Site]:
     """Return a connected app's sites, and warn about requested hostnames that it does not have."""
     served = record["served"]
     access = "\n".join(access_lines(record))

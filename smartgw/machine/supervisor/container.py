@@ -281,7 +281,10 @@ def _has_controller_records(api: ApiClient, tenant: str) -> bool:
         "listeners": "/api/v3/listeners?limit=1",
         "certificates": "/api/v3/certificates?renew=false&limit=1",
     }
-    return any(api.get(path, headers={TENANT_HEADER: tenant})[key] for key, path in lists.items())
+    headers = {TENANT_HEADER: tenant}
+    return any(
+        api.result(api.request("GET", path, headers=headers))[key] for key, path in lists.items()
+    )
 
 
 class LogEchoStep:

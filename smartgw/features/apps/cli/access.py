@@ -1,13 +1,15 @@
 """What several commands share to put a password on an app, and to say who can reach it."""
 
+from __future__ import annotations
+
 import argparse
 import getpass
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -17,6 +19,9 @@ from smartgw.client.files import read_file
 from smartgw.client.output import report
 from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password, password_warning
 from smartgw.routing.rules.plugin_entry import check_policy_name
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import AppResource
 
 USER_PREFIX: Final = "user:"
 POLICY_HELP: Final = "an existing policy, or user:NAME to require that person's password"
@@ -151,7 +156,7 @@ def attach_policy(
     """Give an existing app the policy of `--policy`. Raises CommandError if it has another one."""
     path = f"/api/v3/apps/{segment(app_id)}"
     current = api.request("GET", path)
-    app = api.result(current)
+    app: AppResource = api.result(current)
     if app["policy"] not in (None, app_id if user_of(policy) else policy):
         raise CommandError(
             f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
@@ -163,12 +168,12 @@ def attach_policy(
             api.result(api.request("PATCH", path, {"policy": name}, condition))
 
 
-def access_level(app: Mapping[str, Any]) -> str:
+def access_level(app: AppResource) -> str:
     """Return the level of an app's `access` in words."""
-    return str(app["access"]["level"]).replace("_", " ")
+    return app["access"]["level"].replace("_", " ")
 
 
-def access_lines(app: Mapping[str, Any]) -> Iterator[str]:
+def access_lines(app: AppResource) -> Iterator[str]:
     """Say who can reach an app from the API, and how to restrict it if it is public."""
     yield f'App "{app["app_id"]}" is {access_level(app)}. {app["access"]["message"]}'
     if app["access"]["level"] == "public":

@@ -1,11 +1,13 @@
 """`smartgw apps`: shows and changes registered apps."""
 
+from __future__ import annotations
+
 import argparse
 import re
 import shlex
 from contextlib import ExitStack
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.wording import pluralize
 from smartgw.client import traffic
@@ -14,13 +16,16 @@ from smartgw.client.edits import changed_fields, option_arguments
 from smartgw.client.errors import CommandError
 from smartgw.client.output import cell_text, field_lines, print_result
 from smartgw.client.parser import Command, argument
-from smartgw.client.resource import Item, Resource
+from smartgw.client.resource import Fields, Resource
 from smartgw.client.tables import status_cell
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.access import access_level, prepared_policy
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
 from smartgw.features.apps.holders import LABELED_POLICY
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import AppResource
 
 EXAMPLES = """\
 After `create`, connect the app's server with `smartgw invite host`. `set` changes only the settings
@@ -50,23 +55,24 @@ _NAME_WIDTH = 16
 _STATES = {"suspend": "suspended", "resume": "active", "retire": "retired"}
 
 
-def _owner_text(app: Item) -> str | None:
-    owner: str | None = app["owner"]
+def _owner_text(app: AppResource) -> str | None:
+    owner = app["owner"]
     return f"{owner or '-'} (moving to {app['moving_to']})" if app["moving_to"] else owner
 
 
-def _callers(app: Item) -> list[str]:
+def _callers(app: AppResource) -> list[str]:
     """Return the allowed callers in the syntax of `--callers`, or none if anyone may call."""
-    callers = []
+    callers: list[str] = []
     for caller in app["callers"]:
-        if isinstance(caller, dict):
+        if isinstance(caller, str):
+            callers.append(caller)
+        else:
             claim = "role" if "role" in caller else "subject"
-            caller = f"{claim}:{caller[claim]}@{caller['issuer']}"
-        callers.append(caller)
+            callers.append(f"{claim}:{caller.get(claim)}@{caller['issuer']}")
     return [] if "anyone" in callers else callers
 
 
-APPS = Resource(
+APPS: Final[Resource[AppResource]] = Resource(
     noun="app",
     path="/api/v3/apps",
     key="apps",
@@ -93,7 +99,7 @@ def _list(args: argparse.Namespace) -> int:
 def _show(args: argparse.Namespace) -> int:
     api = connect(args)
     path = APPS.item_path(api, args.name)
-    app = api.get(path, name=args.name)
+    app: AppResource = api.get(path, name=args.name)
     live = traffic.fetch_traffic(api, args.name)
     answer = api.request("GET", f"{path}/rules")
     rules = {} if answer.status == 404 else api.result(answer)
@@ -114,7 +120,7 @@ def _show(args: argparse.Namespace) -> int:
         "rules": rules and f"{routes}: smartgw apps rules show {shlex.quote(args.name)}",
     }
     shown = {name: value for name, value in facts.items() if value} | _changed_settings(app)
-    if "max_body" in shown:
+    if "max_body" in shown and app["max_body"] is not None:
         shown["max_body"] = pluralize(app["max_body"], "byte")
     lines = (
         *field_lines(shown, _NAME_WIDTH),
@@ -123,7 +129,7 @@ def _show(args: argparse.Namespace) -> int:
     return print_result(args, {**app, "url": facts["url"], "traffic": live}, lines)
 
 
-def _changed_settings(app: Item) -> dict[str, Any]:
+def _changed_settings(app: Fields) -> dict[str, Any]:
     """Return the settings that differ from the defaults and are not part of the summary."""
     defaults = {**DEFAULTS, "label": app["app_id"]}
     return {
@@ -147,7 +153,7 @@ def _write(args: argparse.Namespace) -> int:
     def policy_name(option: str, tenant: str | None) -> str:
         return stack.enter_context(prepared_policy(api, option, args.name, tenant=tenant))
 
-    def change(before: Item) -> Item:
+    def change(before: Fields) -> Fields:
         if args.action not in _STATES:
             fields = changed_fields(OPTIONS, args, before)
             if option := fields.get("policy"):
@@ -166,7 +172,7 @@ def _write(args: argparse.Namespace) -> int:
             raise CommandError(
                 f'App ID "{args.name}" is taken by another tenant. Choose another ID.'
             )
-        app = api.result(response)
+        app: AppResource = api.result(response)
     names = ", ".join(app["served"]) or "no hostname"
     verb = "is registered and" if response.status == 201 else "is"
     preposition = "served as" if app["state"] == "active" else "and reserves"

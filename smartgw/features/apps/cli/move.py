@@ -1,18 +1,22 @@
 """`smartgw apps move`: changes the owner of an app."""
 
+from __future__ import annotations
+
 import argparse
 import shlex
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final
 
 from smartgw.client.client import TIMEOUT, ApiClient, Unreachable, action, connect, segment
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import argument
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import Move, UnconfirmedGateway
 
 _STEP_SECONDS: Final = 20
 """The longest time that the gateway may wait for other gateways during one request."""
@@ -48,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, move, _summary(args, move))
 
 
-def _with_retries(step: Callable[[], Any]) -> Any:
+def _with_retries(step: Callable[[], Move]) -> Move:
     """Repeat a step while the shared state is unavailable. No step can take effect twice."""
     deadline = time.monotonic() + _RETRY_SECONDS
     while True:
@@ -60,10 +64,9 @@ def _with_retries(step: Callable[[], Any]) -> Any:
         time.sleep(1)
 
 
-def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
+def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Move:
     """Repeat the request until the move is held or complete, and show what it is waiting for."""
     body = {"to": args.to, "hold": args.hold, "force": args.force}
-    send = partial(api.post, path, body, name=args.app)
     unfinished = (
         f"Writes may still be paused. Run the command again to continue, or cancel the move with: "
         f"smartgw apps move {shlex.quote(args.app)} --abort"
@@ -77,7 +80,9 @@ def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
     waiting.start()
     shown = None
     try:
-        while (move := _with_retries(send))["phase"] == "pausing":
+        while (move := _with_retries(lambda: api.post(path, body, name=args.app)))[
+            "phase"
+        ] == "pausing":
             waiting.cancel()
             body["owner_epoch"] = move["owner_epoch"]
             if move["unconfirmed"] != shown:
@@ -95,17 +100,17 @@ def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Any:
     return move
 
 
-def _gateway_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
+def _gateway_lines(gateways: Sequence[UnconfirmedGateway]) -> Iterator[str]:
     for row in gateways:
         yield f"  {row['gateway']} {_REASONS.get(row['reason'], row['reason'])}"
 
 
-def _needs_repair(gateway: Mapping[str, str]) -> bool:
+def _needs_repair(gateway: UnconfirmedGateway) -> bool:
     """Return whether waiting alone is unlikely to bring this gateway's confirmation."""
     return gateway["reason"] in ("silent", "stopped", "rejected")
 
 
-def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
+def _waiting_lines(gateways: Sequence[UnconfirmedGateway]) -> Iterator[str]:
     yield "Writes are paused. Waiting for these gateways to confirm:"
     yield from _gateway_lines(gateways)
     if any(map(_needs_repair, gateways)):
@@ -114,7 +119,7 @@ def _waiting_lines(gateways: Sequence[Mapping[str, str]]) -> Iterator[str]:
         yield f"If you are sure that they are stopped, run again with --force. {_FORCE_RISK}"
 
 
-def _pin_note(move: Mapping[str, Any]) -> str:
+def _pin_note(move: Move) -> str:
     """Describe the pin without a command to paste, because removing it is not a cleanup step."""
     default = move["default_owner"]
     if default in (None, move["owner"]):
@@ -123,7 +128,7 @@ def _pin_note(move: Mapping[str, Any]) -> str:
     return f"It is now pinned. Removing the pin (--unpin) would move its writes to {target}."
 
 
-def _summary(args: argparse.Namespace, move: Mapping[str, Any]) -> Iterator[str]:
+def _summary(args: argparse.Namespace, move: Move) -> Iterator[str]:
     owner = "any cluster" if move["owner"] == "any" else move["owner"] or "this cluster"
     command = f"smartgw apps move {shlex.quote(args.app)}"
     if move["unconfirmed"]:

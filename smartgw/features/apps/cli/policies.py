@@ -1,11 +1,13 @@
 """`smartgw policies`: manages the named lists of plugins that protect apps."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import shlex
 import sys
 from itertools import takewhile
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
 from smartgw.client.client import action, connect, segment
@@ -19,6 +21,9 @@ from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Resource, query_parameters
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.apps.cli.access import check_username, read_password_hash
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import NamedPolicy, PolicyDetails
 
 EXAMPLES = """\
 A policy is a named list of plugins. --user adds a person or changes their password, which it
@@ -38,7 +43,7 @@ examples:
   smartgw policies show staff
 """
 
-POLICIES: Final = Resource(
+POLICIES: Final[Resource[NamedPolicy]] = Resource(
     noun="policy",
     path="/api/v3/policies",
     key="policies",
@@ -71,7 +76,7 @@ def _path(args: argparse.Namespace, query: str = "") -> str:
 
 
 def _show(args: argparse.Namespace) -> int:
-    policy = connect(args).get(_path(args), name=args.name)
+    policy: PolicyDetails = connect(args).get(_path(args), name=args.name)
     facts = {
         "tenant": policy["tenant"],
         "changed": policy["updated_at"],

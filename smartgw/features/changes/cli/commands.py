@@ -1,9 +1,9 @@
 """`smartgw apply`, `diff`, `changes` and `rollback`."""
 
+from __future__ import annotations
+
 import argparse
-from collections.abc import Mapping
-from typing import Any
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING
 
 from smartgw.client.client import GATEWAY_OPTIONS, connect, response_body
 from smartgw.client.errors import CommandError
@@ -19,6 +19,9 @@ from smartgw.features.changes.cli.files import (
     prune_options,
 )
 from smartgw.features.rollouts.cli import ROLLOUT_OPTIONS, begin_rollout, requested_rollout
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import AppliedChange, RollbackOffer
 
 APPLY_EXAMPLES = """\
 Up to 1,000 records are applied atomically. Each one replaces the entire existing record, except
@@ -90,8 +93,8 @@ examples:
 def _changes(args: argparse.Namespace) -> int:
     if not 1 <= args.limit <= 1000:
         args.usage_error("--limit must be between 1 and 1000")
-    query = urlencode({"match": args.match, "limit": args.limit, "rollback": "true"})
-    result = connect(args).get(f"/api/v3/changes?{query}")
+    query = {"match": args.match, "limit": args.limit, "rollback": "true"}
+    result = connect(args).get("/api/v3/changes", query=query)
     rows = [
         (
             str(change.get("generation") or "-"),
@@ -112,7 +115,7 @@ def _changes(args: argparse.Namespace) -> int:
     return print_result(args, result, lines)
 
 
-def _rollback_text(offer: Mapping[str, Any] | None) -> str:
+def _rollback_text(offer: RollbackOffer | None) -> str:
     if offer is None:
         return "unknown"
     options = ["--force"] * offer["needs_force"] + ["--rollout"] * offer["needs_rollout"]
@@ -130,10 +133,10 @@ examples:
 """
 
 
-def _report(args: argparse.Namespace, applied: Mapping[str, Any]) -> int:
+def _report(args: argparse.Namespace, applied: AppliedChange) -> int:
     """Print a stored change, and start its rollout if it has one."""
-    if "rollout" in applied:
-        return begin_rollout(args, applied, describe_change(applied))
+    if rollout := applied.get("rollout"):
+        return begin_rollout(args, applied, rollout, describe_change(applied))
     return print_write_result(args, applied, describe_change(applied))
 
 
@@ -151,7 +154,7 @@ def _rollback(args: argparse.Namespace) -> int:
         raise CommandError(f"{response.error}; preview the result with --force --dry-run")
     if response.detail("reason") == "unknown_change":
         raise CommandError(f"{response.error}; to list recent changes, run: smartgw history")
-    result = response_body(response)
+    result: AppliedChange = response_body(response)
     if result.get("effect") and not args.json:
         print_lines([f"The rollback would do this: {result['effect']}."])
     return _report(args, result)

@@ -1,5 +1,7 @@
 """`smartgw config`: shows the settings, and changes the shared ones."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import re
@@ -7,7 +9,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.client.client import action, connect, suggestion
 from smartgw.client.edits import diff_lines
@@ -18,6 +20,9 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.changes.cli.files import NOTE, read_references
 from smartgw_hosts.spelling import parse_boolean
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import ChangedSetting, ChangedSettings
 
 EXAMPLES = """\
 Shared settings apply to all gateways, without a restart. Changing them needs the admin permission.
@@ -165,13 +170,13 @@ def _change(args: argparse.Namespace, values: Mapping[str, Any], **edits: object
     # TOML has dates, which JSON lacks.
     body = json.dumps({"settings": values, "note": args.note or "", **edits}, default=str).encode()
     headers = {"Content-Type": "application/json"}
-    result = api.result(api.request("PATCH", PATH + query, body, headers))
+    result: ChangedSettings = api.result(api.request("PATCH", PATH + query, body, headers))
     lines = [line for item in result["changed"] for line in _describe(item)]
     summary = f"To undo this change, run: smartgw rollback {result['generation']}"
     return print_write_result(args, result, [*lines, summary] if lines else ["nothing to change"])
 
 
-def _describe(changed: Mapping[str, Any]) -> Iterator[str]:
+def _describe(changed: ChangedSetting) -> Iterator[str]:
     def effective(value: object) -> str:
         if value is None and changed["default"] is not None:
             return f"{_brief(changed['default'])} (default)"

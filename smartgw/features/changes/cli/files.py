@@ -1,5 +1,7 @@
 """Reads a change from files, sends it, and prints the result."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import os
@@ -7,7 +9,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.source_lines import SourceLines
 from smartgw.base.wording import pluralize
@@ -16,6 +18,9 @@ from smartgw.client.edits import diff_lines
 from smartgw.client.errors import CommandError
 from smartgw.client.files import MAX_DOCUMENT_BYTES, NOT_YAML, YAML_SUFFIXES, read_file, read_source
 from smartgw.client.parser import argument
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import AppliedChange
 
 FILES = argument(
     "files",
@@ -112,7 +117,7 @@ class ChangeFiles:
         """The `rollout` field from the files, or None."""
         return self._document.get("rollout")
 
-    def send(self, api: ApiClient, query: str = "", **options: object) -> Any:
+    def send(self, api: ApiClient, query: str = "", **options: object) -> AppliedChange:
         """Send the change, adding the non-empty fields in `options`. Raises CommandError."""
         _check_size(self._document)
         document = self._document | {name: value for name, value in options.items() if value}
@@ -135,7 +140,8 @@ class ChangeFiles:
             raise CommandError("\n".join((f"{len(lines)} errors; nothing was stored", *lines)))
         if pointer := response.detail("pointer"):
             raise CommandError(self._with_location(pointer, response.error))
-        return response_body(response)
+        applied: AppliedChange = response_body(response)
+        return applied
 
     def _check_format(self, file: str, content: Mapping[str, Any]) -> None:
         for field in ("routes", "upstreams"):
@@ -311,7 +317,7 @@ def _is_yaml_change(path: Path) -> bool:
     return bool(keys) and keys <= _SECTIONS
 
 
-def describe_change(applied: Mapping[str, Any]) -> Iterator[str]:
+def describe_change(applied: AppliedChange) -> Iterator[str]:
     """Yield the output lines for a change. Dry runs and settings list each changed field."""
     changed, dry_run = applied["changed"], applied["dry_run"]
     for item in changed if dry_run else changed[:_MAX_LISTED_RECORDS]:

@@ -1,10 +1,12 @@
 """`smartgw tokens`: manages API tokens and join tokens."""
 
+from __future__ import annotations
+
 import argparse
 import re
 import sys
 from collections.abc import Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.permissions import Permission
 from smartgw.client.client import ApiClient, action, connect, print_list
@@ -13,9 +15,12 @@ from smartgw.client.errors import CommandError
 from smartgw.client.names import check_tenants
 from smartgw.client.output import print_result, print_secret, report
 from smartgw.client.parser import Command, argument
-from smartgw.client.resource import Item, Resource
+from smartgw.client.resource import Fields, Resource
 from smartgw.client.suggest import did_you_mean
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import ApiTokenResource, JoinTokenResource
 
 EXAMPLES = """\
 An API token lets a person or a pipeline run commands from another machine. It is shown only once.
@@ -35,7 +40,7 @@ examples:
 """
 
 
-def _scope(token: Item) -> str:
+def _scope(token: ApiTokenResource) -> str:
     """Describe the apps or tenants that a token is restricted to, or return an empty string."""
     if token["apps"]:
         return f"app {', '.join(token['apps'])}"
@@ -43,7 +48,7 @@ def _scope(token: Item) -> str:
     return f"tenant {', '.join(tenants)}" if tenants else ""
 
 
-API_TOKENS: Final = Resource(
+API_TOKENS: Final[Resource[ApiTokenResource]] = Resource(
     noun="API token",
     path="/api/v3/tokens",
     key="tokens",
@@ -59,7 +64,7 @@ API_TOKENS: Final = Resource(
     optional=("SCOPE",),
     create_hint="smartgw tokens create NAME",
 )
-JOIN_TOKENS: Final = Resource(
+JOIN_TOKENS: Final[Resource[JoinTokenResource]] = Resource(
     noun="join token",
     path=JOIN_TOKENS_PATH,
     key="tokens",
@@ -75,7 +80,7 @@ JOIN_TOKENS: Final = Resource(
     optional=("JOINED",),
     create_hint="smartgw invite host --app APP",
 )
-_KINDS: Final = {"api": API_TOKENS, "join": JOIN_TOKENS}
+_KINDS: Final[Mapping[str, Resource[Any]]] = {"api": API_TOKENS, "join": JOIN_TOKENS}
 
 
 def _kinds(api: ApiClient, chosen: str | None, filters: Mapping[str, str]) -> list[str]:
@@ -99,7 +104,7 @@ def _list(args: argparse.Namespace) -> int:
     return print_list(args, page | {"tokens": tokens}, lines[1:])
 
 
-def _find(api: ApiClient, args: argparse.Namespace) -> tuple[Resource, Item]:
+def _find(api: ApiClient, args: argparse.Namespace) -> tuple[Resource[Any], Fields]:
     """Return the kind of a token and the token, which is empty if it is not listed.
 
     Raises:
@@ -136,7 +141,7 @@ def _create(args: argparse.Namespace) -> int:
         body["permissions"] = sorted(set(args.permissions))
     api = connect(args)
     check_tenants(api, *args.tenant or ())
-    token = api.post(API_TOKENS.path, body)
+    token = api.post("/api/v3/tokens", body)
     scope = f" in {_scope(token)}" if token["tenant"] else ""
     notes = [
         f"Token {token['name']} has the permissions {', '.join(token['permissions'])}{scope}, and "

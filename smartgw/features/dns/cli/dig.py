@@ -3,14 +3,19 @@
 The output follows the format of `dig` and adds the caller's remaining query budgets.
 """
 
+from __future__ import annotations
+
 import argparse
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiResponse, connect, response_body
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import DohAnswer
 
 EXAMPLES = """\
 The query is sent over HTTP and counts against the session's query quota. The gateway and token are
@@ -51,7 +56,7 @@ _TYPES = {
     255: "ANY",
     257: "CAA",
 }
-_FLAGS = ("AA", "TC", "RD", "RA", "AD", "CD")
+_FLAGS: Final = ("AA", "TC", "RD", "RA", "AD", "CD")
 _BUDGET_HEADERS = (
     ("x-ratelimit-", "for this address"),
     ("x-ratelimit-identity-", "for this session"),
@@ -67,17 +72,21 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, result, _lines(result, answer))
 
 
-def _lines(result: Mapping[str, Any], answer: ApiResponse) -> Iterator[str]:
+def _lines(result: DohAnswer, answer: ApiResponse) -> Iterator[str]:
     status = _STATUS.get(result["Status"], str(result["Status"]))
     flags = " ".join(flag.lower() for flag in _FLAGS if result[flag])
     yield f";; status: {status}, flags: {flags}"
     for question in result["Question"]:
         yield f";{question['name']} {_type(question['type'])}"
-    for section in ("Answer", "Authority", "Additional"):
-        records = result.get(section) or ()
+    sections = {
+        "ANSWER": result.get("Answer") or (),
+        "AUTHORITY": result.get("Authority") or (),
+        "ADDITIONAL": result.get("Additional") or (),
+    }
+    for section, records in sections.items():
         if records:
             yield ""
-            yield f";; {section.upper()}"
+            yield f";; {section}"
         for record in records:
             yield f"{record['name']} {record['TTL']} {_type(record['type'])} {record['data']}"
     yield ""

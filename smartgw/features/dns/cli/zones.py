@@ -1,12 +1,14 @@
 """`smartgw zones`: shows and changes DNS zones."""
 
+from __future__ import annotations
+
 import argparse
 import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, response_body, segment
@@ -21,8 +23,18 @@ from smartgw.client.output import (
     table,
 )
 from smartgw.client.parser import Command, argument
-from smartgw.client.resource import Item, Resource
+from smartgw.client.resource import Resource
 from smartgw_dns.zones.declarations import DEFAULT_TTL
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        AnswerChange,
+        AnswerSummary,
+        RRsetResource,
+        ZoneSummary,
+        ZoneWriteResult,
+        ZoneWriteResults,
+    )
 
 EXAMPLES = """\
 Every change prints the DNS answers that it affects, including those for other names. Use --dry-run
@@ -44,7 +56,7 @@ examples:
   smartgw zones set example.com @ GATEWAYS all
   smartgw zones delete example.com www A
 """
-ZONES = Resource(
+ZONES: Final[Resource[ZoneSummary]] = Resource(
     noun="zone",
     path="/api/v3/dns/zones",
     key="zones",
@@ -119,12 +131,12 @@ def run(args: argparse.Namespace) -> int:
 
 def _wildcard(args: argparse.Namespace) -> int:
     body = {"addresses": args.addresses} if args.addresses else {}
-    results = connect(args).put(f"/api/v3/dns/app-wildcards{_query(args)}", body)
+    results: ZoneWriteResults = connect(args).put(f"/api/v3/dns/app-wildcards{_query(args)}", body)
     zones = results["zones"]
     return print_result(args, results, [*_effects(zones), *_delegation_steps(zones)])
 
 
-def _delegation_steps(written: Sequence[Item]) -> Iterator[str]:
+def _delegation_steps(written: Sequence[ZoneWriteResult]) -> Iterator[str]:
     """Yield the next step for each zone that `zones wildcard` has just created."""
     for item in written:
         answers = {
@@ -187,23 +199,23 @@ def _show(args: argparse.Namespace) -> int:
         filters["name"] = _absolute(args.name, args.zone)
     if args.type is not None:
         filters["type"] = args.type
-    rrsets: list[dict[str, Any]] = []
-
-    for page in api.pages(f"{_path(args.zone)}/rrsets", filters, name=_dotted(args.zone)):
+    rrsets: list[RRsetResource] = []
+    zone = _dotted(args.zone)
+    for page in api.pages("/api/v3/dns/zones/{zone}/rrsets", filters, zone=zone, name=zone):
         rrsets += page["rrsets"]
     rows = [
         (rrset["name"], str(rrset["ttl"]), rrset["type"], rdata)
         for rrset in rrsets
         for rdata in rrset["rdata"]
     ]
-    result = {"zone": _dotted(args.zone), "serial": page["serial"], "rrsets": rrsets}
+    result = {"zone": zone, "serial": page["serial"], "rrsets": rrsets}
     return print_result(args, result, table(rows) if rows else ["no such records"])
 
 
 def _export(args: argparse.Namespace) -> int:
     api = connect(args)
     path = f"{_path(args.zone)}/file"
-    text: bytes = api.get(path, headers={"Accept": MASTER}, name=_dotted(args.zone))
+    text = api.download(path, MASTER, name=_dotted(args.zone))
     try:
         if args.output is not None:
             args.output.write_bytes(text)
@@ -223,7 +235,7 @@ def _import(args: argparse.Namespace) -> int:
     paths = list(_files(args.files))
     if args.zone is not None and len(paths) != 1:
         raise CommandError("--zone can be used only with a single file")
-    results: list[dict[str, Any]] = []
+    results: list[ZoneWriteResult] = []
     rejected = 0
     last_progress = time.monotonic()
     for number, path in enumerate(paths, 1):
@@ -279,7 +291,7 @@ def _send_file(api: ApiClient, file: ZoneFile, query: str) -> ApiResponse:
 # ---- output ----
 
 
-def _effects(written: Sequence[Item]) -> Iterator[str]:
+def _effects(written: Sequence[ZoneWriteResult]) -> Iterator[str]:
     """Yield the output lines that describe the effects of a change."""
     for item in written:
         yield from (_headline(item), *_lines(item["direct"]))
@@ -290,7 +302,7 @@ def _effects(written: Sequence[Item]) -> Iterator[str]:
         yield from (f"advice: {advice['message']}" for advice in item["advice"])
 
 
-def _headline(item: Item) -> str:
+def _headline(item: ZoneWriteResult) -> str:
     verb = "would be" if item["dry_run"] else "is"
     if item["serial"] is None:
         return f"{item['zone']} {verb} deleted"
@@ -300,7 +312,7 @@ def _headline(item: Item) -> str:
     return f"{item['zone']} {verb} at {state}"
 
 
-def _lines(changes: Iterable[Item], *, messages: bool = False) -> Iterator[str]:
+def _lines(changes: Iterable[AnswerChange], *, messages: bool = False) -> Iterator[str]:
     for change in changes:
         if messages:
             yield f"  {change['message']}"
@@ -312,8 +324,8 @@ def _lines(changes: Iterable[Item], *, messages: bool = False) -> Iterator[str]:
         yield from (f"  + {line}" for line in new)
 
 
-def _answer_lines(answer: Item) -> list[str]:
-    records: list[str] = answer["records"]
+def _answer_lines(answer: AnswerSummary) -> list[str]:
+    records = answer["records"]
     status = answer["status"]
     return records if records else ["no records" if status == "NOERROR" else status]
 

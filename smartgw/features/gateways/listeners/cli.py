@@ -1,20 +1,26 @@
 """`smartgw gateways listeners`: assigns pool ports to named listeners."""
 
+from __future__ import annotations
+
 import argparse
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from smartgw.client.client import ApiClient, action, connect, print_list, segment
 from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument, int_in_range
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import ListenerResource
 
 _LISTENERS: Final = "/api/v3/listeners"
 
 
 def _list_listeners(args: argparse.Namespace) -> int:
     result = connect(args).list_all(_LISTENERS, "listeners")
+    listeners: list[ListenerResource] = result["listeners"]
     rows = [
         (row["cluster"], str(row["port"]), row["listener"], "https" if row["tls"] else "http")
-        for row in result["listeners"]
+        for row in listeners
     ]
     empty = "no named listeners; to add one, run: smartgw gateways listeners set PORT NAME"
     return print_list(args, result, listing(("CLUSTER", "PORT", "LISTENER", "SCHEME"), rows, empty))
@@ -29,7 +35,7 @@ def _set_listener(args: argparse.Namespace) -> int:
     api = connect(args)
     fields = {"listener": args.name} | ({} if args.tls is None else {"tls": args.tls})
     response = api.update(_port_path(api, args.port), lambda _: fields, create=True)
-    result = api.result(response)
+    result: ListenerResource = api.result(response)
     text = f"Port {args.port} of cluster {result['cluster']} now serves listener {args.name}."
     return print_result(args, result, [text, *response.changes])
 

@@ -1,19 +1,24 @@
 """The `drain` and `undrain` actions of `smartgw gateways` and `smartgw hosts`."""
 
+from __future__ import annotations
+
 import argparse
 import shlex
 import sys
 import time
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from smartgw.base.wording import pluralize
 from smartgw.client import progress
-from smartgw.client.client import ApiClient, Unreachable, action, connect, segment
+from smartgw.client.client import ApiClient, Unreachable, action, connect
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import argument
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import DrainProgress, DrainResult, GatewayRequests
 
 _GATEWAY_HELP = """\
 A drained gateway fails its readiness check, waits for processes.shutdown_delay, and stops accepting
@@ -65,18 +70,18 @@ def _drain_gateway(args: argparse.Namespace) -> int:
             "--context local for the one on this machine"
         )
     answer = api.with_timeout(_TIMEOUT).post("/api/v3/drain", body)
-    status = {"serving": "back in use", "drained": "drained"}.get(answer["phase"], "draining")
+    status = {"serving": "back in use", "drained": "drained"}.get(answer["phase"] or "", "draining")
     return print_result(args, answer, [f"{subject} is {status}"])
 
 
-def _change_host(api: ApiClient, args: argparse.Namespace, *, undo: bool) -> Any:
+def _change_host(api: ApiClient, args: argparse.Namespace, *, undo: bool) -> DrainResult:
     body = {"undo": undo, "host": args.host}
     if args.cluster:
         body["cluster"] = args.cluster
     return api.post("/api/v3/drain", body, name=args.host)
 
 
-def _describe_change(answer: Mapping[str, Any]) -> str:
+def _describe_change(answer: DrainResult) -> str:
     text = f"Host {answer['host']} is {'out of' if answer['drained'] else 'back in'} rotation"
     if answer["shared"]:
         return f"{text} in cluster {answer['cluster']}."
@@ -97,13 +102,12 @@ def _drain_host(args: argparse.Namespace) -> int:
     answer = _change_host(api, args, undo=False)
     if not args.json:
         print(_describe_change(answer), flush=True)
-    path = f"/api/v3/hosts/{segment(args.host)}/drain?cluster={answer['cluster']}"
     undrain = ["smartgw", "hosts", "undrain", args.host]
     if args.cluster:
         undrain += ["--cluster", args.cluster]
     reminder = f"The host stays drained until you run: {shlex.join(undrain)}"
     try:
-        status = _wait_until_idle(api, path, deadline, quiet=args.json)
+        status = _wait_until_idle(api, args.host, answer["cluster"], deadline, quiet=args.json)
     except KeyboardInterrupt:
         progress.clear()
         report([reminder], sys.stderr)
@@ -112,16 +116,20 @@ def _drain_host(args: argparse.Namespace) -> int:
         progress.clear()
     answer.pop("pending", None)  # `gateways` is more recent
     lines = [*_outcome(status), reminder] if status["drained"] else [_UNDRAINED]
-    return print_result(args, answer | status, lines, failed=not status["idle"])
+    return print_result(args, {**answer, **status}, lines, failed=not status["idle"])
 
 
-def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool) -> Any:
+def _wait_until_idle(
+    api: ApiClient, host: str, cluster: str | None, deadline: float, *, quiet: bool
+) -> DrainProgress:
     """Show the progress of a drain, and return its last status. `deadline` is monotonic."""
     shown = ""
     has_warned = False
     while True:
         try:
-            status = api.get(path)
+            status = api.get(
+                "/api/v3/hosts/{host_id}/drain", host_id=host, query={"cluster": cluster}
+            )
         except Unreachable:
             # The gateway may be restarting, which does not end the drain.
             if time.monotonic() >= deadline:
@@ -144,21 +152,21 @@ def _wait_until_idle(api: ApiClient, path: str, deadline: float, *, quiet: bool)
         time.sleep(_POLL_SECONDS)
 
 
-def _requests(counts: Mapping[str, Any]) -> str:
+def _requests(counts: DrainProgress | GatewayRequests) -> str:
     text = f"{pluralize(counts['requests'], 'request')} in flight"
     if counts["websockets"]:
         text += f" (including {pluralize(counts['websockets'], 'WebSocket')})"
     return text
 
 
-def _remaining(status: Mapping[str, Any]) -> str:
+def _remaining(status: DrainProgress) -> str:
     parts = [_requests(status)] if status["requests"] else []
     if not status["confirmed"]:
         parts.append("confirmation from every gateway")
     return " and ".join(parts)
 
 
-def _outcome(status: Mapping[str, Any]) -> Iterator[str]:
+def _outcome(status: DrainProgress) -> Iterator[str]:
     if status["idle"]:
         yield "No requests are in flight. Only sticky sessions, if any, can still reach the host."
         return

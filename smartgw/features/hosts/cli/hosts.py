@@ -1,12 +1,14 @@
 """`smartgw hosts`: lists hosts and their states."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from smartgw.base.wording import summarize_names
-from smartgw.client.client import ApiClient, action, segment, select_gateway
+from smartgw.client.client import ApiClient, action, select_gateway
 from smartgw.client.errors import CommandError
 from smartgw.client.output import duration, print_result, with_label
 from smartgw.client.parser import Command, argument
@@ -14,6 +16,9 @@ from smartgw.client.tables import AVOIDED, hosts_table, shown_state
 from smartgw.client.traffic import failed_requests, failed_requests_table, warn_about_coverage
 from smartgw.features.hosts.cli.drain import HOST_ACTIONS
 from smartgw.features.hosts.registry.records import HostState
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import HostTunnel, ListedHost
 
 _STATES = (*map(str, HostState), AVOIDED, "stopped", "revoked", "unknown")
 EXAMPLES = """\
@@ -31,34 +36,35 @@ examples:
 def run(args: argparse.Namespace) -> int:
     api = ApiClient(select_gateway(args))
     pages = list(api.pages("/api/v3/hosts", {"sort": "host_id", "match": args.host or ""}))
-    warn_about_coverage("hosts", pages[-1])
+    warn_about_coverage("hosts", pages[-1]["coverage"])
     hosts = [host for page in pages for host in page["hosts"]]
     if args.host is None:
         hosts = [host for host in hosts if _has_state(host, args.state)]
         return print_result(args, {"hosts": hosts}, _list_lines(hosts, args.state))
-    hosts = [_with_details(api, host) for host in hosts if host["host_id"] == args.host]
-    if not hosts:
+    details = [_with_details(api, host) for host in hosts if host["host_id"] == args.host]
+    if not details:
         hint = api.name_advice("unknown_host", args.host)
         if note := pages[-1].get("note"):
             hint += f". {note}"
         raise CommandError(f"host {args.host} was not found{hint}")
-    return print_result(args, {"hosts": hosts}, _detail_lines(hosts))
+    return print_result(args, {"hosts": details}, _detail_lines(details))
 
 
-def _has_state(host: Mapping[str, Any], state: str | None) -> bool:
+def _has_state(host: ListedHost, state: str | None) -> bool:
     is_stopped = shown_state(host) == "stopped"  # it is one kind of unhealthy host
     return state in (None, shown_state(host)) or (is_stopped and state == host["state"])
 
 
-def _with_details(api: ApiClient, host: dict[str, Any]) -> dict[str, Any]:
+def _with_details(api: ApiClient, host: ListedHost) -> dict[str, Any]:
     """Add the failed requests and, except for tenants, all that the host's gateway knows."""
+    fields: dict[str, Any] = {**host}
     if host["gateway"] is not None:
         relayed = ApiClient(replace(api.gateway, relay_to=host["gateway"]))
-        host = host | relayed.get(f"/api/v3/hosts/{segment(host['host_id'])}")
-    return host | {"failed_requests": failed_requests(api, host=host["host_id"])}
+        fields |= relayed.get("/api/v3/hosts/{host_id}", host_id=host["host_id"])
+    return fields | {"failed_requests": failed_requests(api, host=host["host_id"])}
 
 
-def _list_lines(hosts: Sequence[Mapping[str, Any]], state: str | None) -> Iterator[str]:
+def _list_lines(hosts: Sequence[ListedHost], state: str | None) -> Iterator[str]:
     """Yield a table for each cluster, under its name if there are several."""
     clusters = sorted({host["cluster"] for host in hosts})
     if state is not None and not hosts:
@@ -98,7 +104,7 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                     yield from with_label(f"{'tunnel':<16} ", _format_tunnel(tunnel))
                 continue
             if name == "state":
-                value = shown_state(host)
+                value = shown_state(cast("ListedHost", host))
             if name == "avoided":
                 value = [f"{item['app_id']}: {item['message']}" for item in value]
             if name == "refused_apps":
@@ -107,7 +113,7 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             yield from with_label(f"{name:<16} ", "-" if text in (None, "") else str(text))
 
 
-def _format_tunnel(tunnel: Mapping[str, Any]) -> str:
+def _format_tunnel(tunnel: HostTunnel) -> str:
     rtt = tunnel["rtt_seconds"]
     latency = "" if rtt is None else f", {rtt * 1000:.1f} ms away"
     text = f"{tunnel['replica']} for {duration(tunnel['seconds'])}{latency}"

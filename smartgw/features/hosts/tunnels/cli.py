@@ -1,12 +1,17 @@
 """`smartgw gateways cluster-keys`: shows which tunnel hosts have stored the cluster's keys."""
 
+from __future__ import annotations
+
 import argparse
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from smartgw.client.client import GATEWAY_OPTIONS, connect
 from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import ClusterKeys
 
 EXAMPLES = """\
 Run this on a gateway of the cluster during a key rotation (see docs/features/clusters.md). The exit
@@ -30,7 +35,7 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, report, _lines(report), failed=bool(report["pending"]))
 
 
-def _lines(report: Mapping[str, Any]) -> Iterator[str]:
+def _lines(report: ClusterKeys) -> Iterator[str]:
     in_use = report["in_use"]
     listed = report["listed"]
     yield f'Keys of cluster "{report["cluster"]}":'

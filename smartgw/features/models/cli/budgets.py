@@ -1,9 +1,11 @@
 """`smartgw budgets`: shows remaining budgets, and manages budget groups."""
 
+from __future__ import annotations
+
 import argparse
 import shlex
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
 from smartgw.client.api_keys import KEYS, key_id
@@ -11,7 +13,10 @@ from smartgw.client.client import action, connect, response_body, segment
 from smartgw.client.edits import Option, changed_fields, option_arguments, or_unset
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
-from smartgw.client.resource import Item, Resource, item_table, query_parameters
+from smartgw.client.resource import Resource, item_table, query_parameters
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import BalanceList, BudgetGroupResource
 
 EXAMPLES = """\
 The API keys of a group share its budgets across all apps. To set the budgets of an app or of a
@@ -23,7 +28,7 @@ examples:
   smartgw api-keys set alice --budget-group research
 """
 
-_GROUPS: Final = Resource(
+_GROUPS: Final[Resource[BudgetGroupResource]] = Resource(
     noun="budget group",
     path="/api/v3/budget-groups",
     key="budget_groups",
@@ -48,11 +53,11 @@ def _list(args: argparse.Namespace) -> int:
     parameters = query_parameters(args, _FILTERS)
     if args.caller:
         parameters["caller"] = KEYS.resolve(api, args.caller) or args.caller
-    report = api.get(f"/api/v3/budgets?{urlencode(parameters)}")
+    report = api.get("/api/v3/budgets", query=parameters)
     return print_result(args, report, budget_lines(report))
 
 
-def budget_lines(report: Item) -> list[str]:
+def budget_lines(report: BalanceList) -> list[str]:
     """Return the table for a response of `GET /api/v3/budgets`."""
     has_tenants = len({row["tenant"] for row in report["budgets"]}) > 1
     table = item_table(

@@ -1,5 +1,7 @@
 """`smartgw models`: manages the models in catalogs and their deployments."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import math
@@ -9,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from smartgw.base.merge_patch import merge_patch
 from smartgw.client.client import OMITTED, ApiClient, action, connect, segment
@@ -25,13 +27,22 @@ from smartgw.client.errors import CommandError
 from smartgw.client.names import already_exists, existing_names
 from smartgw.client.output import field_lines, listing, print_result, table
 from smartgw.client.parser import Command, argument, argument_type
-from smartgw.client.resource import Item
+from smartgw.client.resource import Fields
 from smartgw.client.suggest import did_you_mean
 from smartgw.client.traffic import milliseconds, warn_about_coverage
 from smartgw.features.apps.cli.options import BUDGET, CALLERS
 from smartgw.features.models.cli.budgets import budget_lines
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        AppResource,
+        BalanceList,
+        CatalogSpec,
+        DeploymentSpec,
+        ModelTraffic,
+    )
 
 EXAMPLES = """\
 A catalog is an app that has models instead of hosts. A client names a model, and the call goes to
@@ -66,7 +77,7 @@ _DEPLOYMENT_FIELDS = ("secret", "header", "priority")
 _OPTION = re.compile(r",([a-z_.]+)=")
 
 
-def _check_names(api: ApiClient, args: argparse.Namespace, app: Item) -> None:
+def _check_names(api: ApiClient, args: argparse.Namespace, app: Fields) -> None:
     """Raise CommandError if the action does not fit the catalog and the model that it names."""
     models = (app.get("catalog") or {}).get("models", {})
     hint = "To add a model, use `smartgw models create`."
@@ -84,7 +95,7 @@ def _check_names(api: ApiClient, args: argparse.Namespace, app: Item) -> None:
         raise CommandError(f"{args.app} has no model {args.model}{advice} {hint}")
 
 
-def _check_protocol(args: argparse.Namespace, app: Item) -> None:
+def _check_protocol(args: argparse.Namespace, app: Fields) -> None:
     if app and app["protocol"] != "llm":
         raise CommandError(
             f"{args.app} is not an LLM app; use another name, or convert it: "
@@ -92,7 +103,7 @@ def _check_protocol(args: argparse.Namespace, app: Item) -> None:
         )
 
 
-def _edited_deployments(args: argparse.Namespace, old: Sequence[Item]) -> list[Item]:
+def _edited_deployments(args: argparse.Namespace, old: Sequence[Fields]) -> list[Fields]:
     """Return a model's deployments, merged by ID. Raises CommandError."""
     by_id = {deployment["id"]: deployment for deployment in old}
     kept = edited_list("deployments", by_id, removed=vars(args).get("remove_deployments"))
@@ -108,7 +119,7 @@ def _edited_deployments(args: argparse.Namespace, old: Sequence[Item]) -> list[I
     return [*(by_id[name] for name in kept), *added]
 
 
-def _changes(api: ApiClient, args: argparse.Namespace, app: Item) -> dict[str, Any]:
+def _changes(api: ApiClient, args: argparse.Namespace, app: Fields) -> dict[str, Any]:
     """Return the fields of the app that `create`, `set` or `delete` changes."""
     _check_names(api, args, app)
     catalog = deepcopy(app.get("catalog")) or {"models": {}, "default": None}
@@ -141,7 +152,7 @@ def _write(args: argparse.Namespace) -> int:
         response = api.update(path, partial(_app_changes, args), query=query, name=args.app)
         return print_result(args, api.result(response), response.changes)
     response = api.update(path, partial(_changes, api, args), create=True, query=query)
-    app = api.result(response)
+    app: AppResource = api.result(response)
     text = "was removed from" if args.action == "delete" else "is in"
     names = ", ".join(app["served"]) or "no hostname"
     lines = [f'Model "{args.model}" {text} catalog "{args.app}" ({names}).']
@@ -150,7 +161,7 @@ def _write(args: argparse.Namespace) -> int:
     return print_result(args, app["catalog"], lines)
 
 
-def _app_changes(args: argparse.Namespace, app: Item) -> Item:
+def _app_changes(args: argparse.Namespace, app: Fields) -> Fields:
     """Return the fields that `set` changes if it is given no model."""
     if args.price or args.default or args.remove_deployments or args.fallback_on is not None:
         args.usage_error("--price, --default, --fallback-on and --remove-deployments need a MODEL")
@@ -159,16 +170,16 @@ def _app_changes(args: argparse.Namespace, app: Item) -> Item:
 
 
 def _list(args: argparse.Namespace) -> int:
-    apps = connect(args).list_all("/api/v3/apps", "apps")["apps"]
+    apps: list[AppResource] = connect(args).list_all("/api/v3/apps", "apps")["apps"]
     found = {app["app_id"]: app["catalog"] for app in apps if app["catalog"]}
     return print_result(args, {"catalogs": found}, _table(found))
 
 
 def _show(args: argparse.Namespace) -> int:
     api = connect(args)
-    app = api.get(f"/api/v3/apps/{segment(args.app)}", name=args.app)
-    pages = list(api.pages(f"/api/v3/traffic/apps/{segment(args.app)}/models"))
-    warn_about_coverage("models", pages[-1])
+    app = api.get("/api/v3/apps/{app_id}", app_id=args.app, name=args.app)
+    pages = list(api.pages("/api/v3/traffic/apps/{app_id}/models", app_id=args.app))
+    warn_about_coverage("models", pages[-1]["coverage"])
     models = [model for page in pages for model in page["models"]]
     settings = {"hostnames": app["served"], "budget": app["budget"], **(app["llm"] or {})}
     lines = [
@@ -179,17 +190,17 @@ def _show(args: argparse.Namespace) -> int:
     ]
     # A token that is limited to apps cannot read budgets, and the usage ledger may be down.
     response = api.request("GET", f"/api/v3/budgets?app={segment(args.app)}")
-    report = None if response.status in (403, 503) else api.result(response)
+    report: BalanceList | None = None if response.status in (403, 503) else api.result(response)
     lines.append("")
     if report is None:
         lines.append("Remaining budgets are unavailable. For the reason, run: smartgw budgets list")
     else:
         lines += budget_lines(report)
     facts = {"models": models, "budgets": report and report["budgets"]}
-    return print_result(args, app | facts, lines)
+    return print_result(args, {**app, **facts}, lines)
 
 
-def _traffic_lines(models: Sequence[Item]) -> Iterator[str]:
+def _traffic_lines(models: Sequence[ModelTraffic]) -> Iterator[str]:
     rows = [
         (
             model["name"],
@@ -212,7 +223,7 @@ def _traffic_lines(models: Sequence[Item]) -> Iterator[str]:
         yield from table([headings, *rows])
 
 
-def _table(catalogs: Item) -> Iterator[str]:
+def _table(catalogs: Mapping[str, CatalogSpec]) -> Iterator[str]:
     rows = []
     for app_id, catalog in catalogs.items():
         for model, deployments in catalog["models"].items():
@@ -225,10 +236,11 @@ def _table(catalogs: Item) -> Iterator[str]:
     return listing(("CATALOG", "MODEL", "DEPLOYMENTS"), rows, empty_message)
 
 
-def _format_deployment(deployment: Item) -> str:
+def _format_deployment(deployment: DeploymentSpec) -> str:
     """Format a deployment in the syntax that `set` accepts."""
     options = {name: deployment.get(name) or None for name in _DEPLOYMENT_FIELDS}
-    for name, value in deployment.get("llm", {}).items():
+    llm: Fields = deployment.get("llm", {})
+    for name, value in llm.items():
         if name == "prices" and list(value) == [ANY_MODEL]:
             options |= {f"price.{kind}": amount for kind, amount in value[ANY_MODEL].items()}
         elif isinstance(value, Mapping):

@@ -1,9 +1,11 @@
 """`smartgw usage`: reports usage by day, tenant, app, hostname, caller and model."""
 
+from __future__ import annotations
+
 import argparse
 import sys
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from smartgw.client.api_keys import KEYS, key_id
@@ -12,6 +14,9 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import query_parameters
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import UsagePage, UsageRow
 
 EXAMPLES = """\
 Totals cover every app in all clusters. RECEIVED and SENT are the bytes from and to clients, which
@@ -45,15 +50,15 @@ def run(args: argparse.Namespace) -> int:
     parameters = query_parameters(args, _FILTERS)
     if args.caller:
         parameters["caller"] = KEYS.resolve(api, args.caller) or args.caller
-    path = f"/api/v3/usage?{urlencode(parameters)}"
     if args.csv:
-        sys.stdout.write(api.get(f"{path}&format=csv", headers={"Accept": _CSV}).decode())
+        query = urlencode({**parameters, "format": "csv"})
+        sys.stdout.write(api.download(f"/api/v3/usage?{query}", _CSV).decode())
         return 0
-    report = api.get(path)
+    report = api.get("/api/v3/usage", query=parameters)
     return print_result(args, report, _table(report, grouped=bool(args.group_by)))
 
 
-def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
+def _table(report: UsagePage, *, grouped: bool) -> Iterator[str]:
     """Format the report as a table, omitting columns that carry no information."""
     rows = [_with_caller_name(row) for row in report["usage"]]
     hidden = {name for name in _HIDDEN_IF_UNUSED if not _is_used(rows, name)}
@@ -76,9 +81,9 @@ def _table(report: Mapping[str, Any], *, grouped: bool) -> Iterator[str]:
         yield "some rows are missing; add a filter, choose fewer days or use --csv"
 
 
-def _with_caller_name(row: dict[str, Any]) -> dict[str, Any]:
+def _with_caller_name(row: UsageRow) -> dict[str, Any]:
     name = row.get("caller_name")
-    return {**row, "caller": f"{name} ({row['caller']})"} if name else row
+    return {**row, "caller": f"{name} ({row['caller']})"} if name else {**row}
 
 
 def _size(size: float) -> str:

@@ -1,8 +1,10 @@
 """`smartgw status outages`: says when and why an app was down."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
@@ -11,6 +13,9 @@ from smartgw.client.output import duration, print_error, print_result, with_labe
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.period import PERIOD_OPTIONS, TIME_FORMATS, period_parameters
 from smartgw.client.traffic import warn_about_coverage
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import ListedOutage, OutageList
 
 EXAMPLES = f"""\
 Lists the outages of the last 90 days, newest first, including the downtime of the gateways.
@@ -30,7 +35,7 @@ def run(args: argparse.Namespace) -> int:
     if args.tenant:
         params["tenant"] = args.tenant
     response = _fetch(api, args.target, params)
-    warn_about_coverage("status outages", response)
+    warn_about_coverage("status outages", response["coverage"])
     result = print_result(args, response, _lines(response, params))
     if response["truncated"]:
         message = "older outages are not shown; narrow the period with --at or --until"
@@ -38,23 +43,26 @@ def run(args: argparse.Namespace) -> int:
     return result
 
 
-def _fetch(api: ApiClient, target: str | None, params: Mapping[str, Any]) -> Any:
+def _fetch(api: ApiClient, target: str | None, params: Mapping[str, Any]) -> OutageList:
     if not target:
-        return api.get(f"/api/v3/outages?{urlencode(params)}")
+        return api.get("/api/v3/outages", query=params)
     # An app's ID may look like a hostname.
     kinds = ("hostname", "app") if "." in target or "://" in target else ("app",)
     responses = []
     for kind in kinds:
         response = api.request("GET", f"/api/v3/outages?{urlencode({kind: target, **params})}")
         if response.status == 200:
-            return api.result(response)
+            break
         responses.append(response)
-    if kinds == ("app",) and responses[0].status == 404:
-        raise not_found(api, "app", target)
-    return api.result(responses[0])
+    else:
+        response = responses[0]
+        if kinds == ("app",) and response.status == 404:
+            raise not_found(api, "app", target)
+    outages: OutageList = api.result(response)
+    return outages
 
 
-def _lines(response: Mapping[str, Any], params: Mapping[str, Any]) -> Iterator[str]:
+def _lines(response: OutageList, params: Mapping[str, Any]) -> Iterator[str]:
     for outage in response["outages"]:
         yield _heading(outage)
         yield from with_label(_INDENT, f"{outage['message']} ({outage['reason']})")
@@ -68,7 +76,7 @@ def _lines(response: Mapping[str, Any], params: Mapping[str, Any]) -> Iterator[s
         yield f"The history begins only at {_shown(recorded_since)}."
 
 
-def _heading(outage: Mapping[str, Any]) -> str:
+def _heading(outage: ListedOutage) -> str:
     subject = outage["hostname"] or outage["app_id"]
     if outage["scope"] == "gateway":
         subject = f"gateway {', '.join(outage['gateways'])}".rstrip()

@@ -1,9 +1,11 @@
 """`smartgw secrets`: manages the values that plugins reference as `secret:NAME`."""
 
+from __future__ import annotations
+
 import argparse
 import getpass
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
 from smartgw.client.client import action, connect
@@ -14,6 +16,9 @@ from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.client.resource import Resource, query_parameters
 from smartgw.features.apps.cli.access import read_password_hash
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import SecretResource
 
 EXAMPLES = """\
 `create` and `set` prompt for the value, or read it from stdin. It cannot be displayed later. The
@@ -32,7 +37,7 @@ Prompts for a password, or reads it from stdin. Put the resulting hash in the ap
   {"basic_auth": {"users": {"anna": "$scrypt$..."}}}
 """
 
-SECRETS: Final = Resource(
+SECRETS: Final[Resource[SecretResource]] = Resource(
     noun="secret",
     path="/api/v3/secrets",
     key="secrets",
@@ -66,7 +71,7 @@ def _set(args: argparse.Namespace) -> int:
     response = api.request("PUT", path, {"value": value}, condition)
     if response.status == 412:
         check_existence(api, args.action, "secret", args.name, exists=args.action == "create")
-    result = api.result(response)
+    result: SecretResource = api.result(response)
     verb = "stored" if response.status == 201 else "stored in place of the previous value"
     users = "settings or global plugins" if args.platform else f"apps of tenant {result['tenant']}"
     return print_result(args, result, [f"{verb}; {users} can use secret:{args.name}"])

@@ -1,8 +1,10 @@
 """`smartgw tenants`: shows and sets the quotas of tenants."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.client import action, connect, print_list, response_body
@@ -10,8 +12,11 @@ from smartgw.client.edits import Option, changed_fields, option_arguments, or_un
 from smartgw.client.names import implicit_tenants
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
-from smartgw.client.resource import Columns, Item, Resource, item_table
+from smartgw.client.resource import Columns, Fields, Resource, item_table
 from smartgw.control.tenants.quotas import MAX_QUOTA, QUOTAS
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import QuotaUsage, TenantResource
 
 EXAMPLES = """\
 A tenant exists once you create it, give it an app with `smartgw apps create shop --tenant acme`, or
@@ -28,11 +33,13 @@ examples:
 """
 
 
-def _limit(field: str, unset: str = "default") -> Callable[[Item], object]:
+def _limit(
+    field: Literal["apps", "routes", "hostnames", "plugins"], unset: str = "default"
+) -> Callable[[TenantResource], object]:
     return lambda tenant: unset if tenant.get(field) is None else tenant[field]
 
 
-TENANTS: Final = Resource(
+TENANTS: Final[Resource[TenantResource]] = Resource(
     noun="tenant",
     path="/api/v3/tenants",
     key="tenants",
@@ -63,10 +70,11 @@ def _list(args: argparse.Namespace) -> int:
 def _show(args: argparse.Namespace) -> int:
     api = connect(args)
     path = TENANTS.item_path(api, args.name)
-    result = api.get(f"{path}/quotas")
+    result = api.get("/api/v3/tenants/{tenant}/quotas", tenant=args.name)
     record = api.request("GET", path)
-    tenant = {"tenant": args.name} if record.status == 404 else api.result(record)
-    columns: Columns = {
+    # A tenant without a record has only its name.
+    tenant: Any = {"tenant": args.name} if record.status == 404 else api.result(record)
+    columns: Columns[QuotaUsage] = {
         "QUOTA": "name",
         "USAGE": lambda quota: f"{quota['usage']:,}",
         "LIMIT": lambda quota: f"{quota['limit']:,}",
@@ -76,14 +84,14 @@ def _show(args: argparse.Namespace) -> int:
     return print_result(args, tenant | result, lines)
 
 
-def _status(quota: Item) -> str:
+def _status(quota: QuotaUsage) -> str:
     if quota["usage"] > quota["limit"]:
         return "over limit"
     return "at limit" if quota["usage"] == quota["limit"] else "ok"
 
 
 def _set(args: argparse.Namespace) -> int:
-    def change(before: Item) -> Item:
+    def change(before: Fields) -> Fields:
         fields = changed_fields(_OPTIONS, args, before)
         if "apps" in (quotas := dict(getattr(args, "quotas", ()))):
             # This quota has a field of its own.
@@ -92,13 +100,13 @@ def _set(args: argparse.Namespace) -> int:
         return fields
 
     response = TENANTS.write(args, change)
-    tenant = response_body(response, (200, 201))
+    tenant: TenantResource = response_body(response, (200, 201))
     return print_result(args, tenant, response.changes or TENANTS.table([tenant]))
 
 
 def _suspend_or_resume(args: argparse.Namespace) -> int:
     response = TENANTS.write(args, lambda _: {"suspended": args.action == "suspend"})
-    tenant = response_body(response, (200, 201))
+    tenant: TenantResource = response_body(response, (200, 201))
     state = "suspended: its apps return 503" if tenant["suspended"] else "active"
     return print_result(args, tenant, [f'Tenant "{args.name}" is {state}.'])
 

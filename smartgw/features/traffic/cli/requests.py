@@ -1,23 +1,27 @@
 """`smartgw requests`: lists or follows recent requests."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import re
 import sys
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING, Any
 
-from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, segment, select_gateway
+from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, Query, segment, select_gateway
 from smartgw.client.errors import CommandError
 from smartgw.client.names import not_found
 from smartgw.client.output import print_error, sanitize
 from smartgw.client.parser import Command, argument
 from smartgw.client.period import PERIOD_OPTIONS, TIME_FORMATS, period_parameters
 from smartgw.client.traffic import milliseconds, warn_about_coverage
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import RecentRequest, RecentRequestList
 
 EXAMPLES = f"""\
 Lists recent requests of any status on all gateways, with the newest last. Under load, the list is
@@ -51,7 +55,6 @@ _HEADINGS = (
 _SAMPLED = "traffic is heavy, so this is a sample; the access log has every request"
 _WAS_SAMPLED = "some requests were left out under earlier load; the access log has every request"
 
-Request = Mapping[str, Any]
 _Summary = tuple[str, int, str, str]
 """The request ID, status, hostname and path, which both records of a forwarded request share."""
 
@@ -65,7 +68,7 @@ class SeenRequests:
         self._unpaired: dict[_Summary, int] = {}
         """How many more records the serving gateways have listed than the forwarding ones."""
 
-    def take_new(self, requests: Sequence[Request]) -> list[Request]:
+    def take_new(self, requests: Sequence[RecentRequest]) -> list[RecentRequest]:
         """Return the requests that no earlier list had. Both lists are oldest first."""
         listed: Counter[str] = Counter()
         new = []
@@ -80,7 +83,7 @@ class SeenRequests:
         _forget_oldest(self._unpaired)
         return new
 
-    def _completes_pair(self, request: Request) -> bool:
+    def _completes_pair(self, request: RecentRequest) -> bool:
         """Return whether a forwarded request was already taken from the other gateway's record."""
         if request["from_cluster"] is not None:
             step = 1
@@ -111,8 +114,7 @@ def run(args: argparse.Namespace) -> int:
     api = ApiClient(select_gateway(args))
     if args.follow:
         params["limit"] = max(args.limit, _FOLLOW_LIMIT)
-    path = f"/api/v3/requests?{urlencode(params)}"
-    response = api.get(path, name=args.app)
+    response = api.get("/api/v3/requests", query=params, name=args.app)
     # A deleted app may still have requests, so the name is checked only if there are none.
     is_empty = args.app and not response["requests"]
     if is_empty and api.request("GET", f"/api/v3/apps/{segment(args.app)}").status == 404:
@@ -124,23 +126,23 @@ def run(args: argparse.Namespace) -> int:
     if not args.json:
         has_rows = response["requests"] or args.follow
         print(_ROW.format(*_HEADINGS) if has_rows else "No requests found.")
-    if response.get("note"):
-        print_error("smartgw requests", response["note"])
+    if note := response.get("note"):
+        print_error("smartgw requests", note)
     _print(shown, as_json=args.json)
     if args.follow:
         with suppress(KeyboardInterrupt):
-            _follow(api, path, response, as_json=args.json)
+            _follow(api, params, response, as_json=args.json)
     return 0
 
 
-def _follow(api: ApiClient, path: str, previous: Mapping[str, Any], *, as_json: bool) -> None:
+def _follow(api: ApiClient, params: Query, previous: RecentRequestList, *, as_json: bool) -> None:
     seen = SeenRequests()
     seen.take_new(previous["requests"][::-1])
     is_failing = False
     while True:
         time.sleep(POLL_SECONDS)
         try:
-            response = api.get(path)
+            response = api.get("/api/v3/requests", query=params)
         except CommandError as error:  # the gateway may be restarting
             if not is_failing:
                 print_error("smartgw requests", f"{error}; retrying")
@@ -152,21 +154,21 @@ def _follow(api: ApiClient, path: str, previous: Mapping[str, Any], *, as_json: 
         previous = response
 
 
-def _warn(response: Mapping[str, Any], previous: Mapping[str, Any] | None) -> None:
+def _warn(response: RecentRequestList, previous: RecentRequestList | None) -> None:
     """Say why requests are missing, unless that was also true of the previous response."""
     if previous is None or response["coverage"] != previous["coverage"]:
-        warn_about_coverage("requests", response)
+        warn_about_coverage("requests", response["coverage"])
     if response["sampled"] and (previous is None or not previous["sampled"]):
         print_error("smartgw requests", _SAMPLED)
 
 
-def _print(requests: Sequence[Request], *, as_json: bool) -> None:
+def _print(requests: Sequence[RecentRequest], *, as_json: bool) -> None:
     for request in requests:
         print(json.dumps(request) if as_json else sanitize(_row(request)))
     sys.stdout.flush()
 
 
-def _row(request: Request) -> str:
+def _row(request: RecentRequest) -> str:
     return _ROW.format(
         request["time"][11:19],
         request["status"] or "-",

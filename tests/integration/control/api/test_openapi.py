@@ -1,5 +1,6 @@
 """The OpenAPI document is fit for client generators, and agrees with the rules parser."""
 
+import importlib
 import json
 import re
 import tomllib
@@ -12,8 +13,9 @@ from typing import Any
 import jsonschema_rs
 from aiohttp import ClientSession
 
-from infra.generate import rules_schema
+from infra.generate import api_types, rules_schema
 from infra.generate.api import openapi
+from smartgw.client.resource import Resource
 from smartgw.control.api.operations import Access
 from smartgw.features.apps.api.rules import AppRules
 from smartgw.features.apps.rules_toml import format_rules
@@ -78,6 +80,32 @@ def test_a_write_has_one_response_type() -> None:
 
 def test_the_rules_schema_is_up_to_date() -> None:
     assert AppRules.schema_file.read_text() == rules_schema.render(), "run infra.generate"
+
+
+def test_the_types_of_responses_are_up_to_date() -> None:
+    assert api_types.STUB.read_text() == api_types.render(), "run infra.generate"
+
+
+def test_the_columns_of_commands_name_fields_of_the_api() -> None:
+    """mypy checks only the columns that are functions. A wrong name would leave a column blank."""
+    schemas = openapi()["components"]["schemas"]
+
+    def fields(schema: Any) -> Any:
+        return schemas[schema["$ref"].rpartition("/")[2]]["properties"]
+
+    modules = (
+        importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+        for path in (ROOT / "smartgw").rglob("*.py")
+        if b"smartgw.client.resource import" in path.read_bytes()
+    )
+    values = (value for module in modules for value in vars(module).values())
+    resources = [value for value in values if isinstance(value, Resource)]
+    assert len(resources) > 10
+    for resource in resources:
+        response = openapi()["paths"][resource.path]["get"]["responses"]["200"]
+        page = fields(response["content"]["application/json"]["schema"])
+        names = {column for column in resource.columns.values() if isinstance(column, str)}
+        assert names <= fields(page[resource.key]["items"]).keys(), resource.noun
 
 
 @cache

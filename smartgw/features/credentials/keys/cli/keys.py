@@ -1,9 +1,11 @@
 """`smartgw api-keys`: creates, lists, updates, rotates and revokes API keys."""
 
+from __future__ import annotations
+
 import argparse
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.api_keys import KEYS
@@ -13,8 +15,10 @@ from smartgw.client.edits import Option, changed_fields, option_arguments, or_un
 from smartgw.client.names import check_tenants
 from smartgw.client.output import cell_text, print_result, print_secret
 from smartgw.client.parser import Command, argument, int_in_range
-from smartgw.client.resource import Item
 from smartgw.routing.access_config import MAX_PERIOD_UNITS
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import CreatedKey
 
 EXAMPLES = """\
 API keys work for apps that accept them: `smartgw apps set chat --callers keys`. If people sign in
@@ -38,7 +42,7 @@ def _create(args: argparse.Namespace) -> int:
     fields = labels | changed_fields(_OPTIONS, args, {})
     if "tenant" not in fields and (tenant := _tenant_of(api, args.apps)):
         fields["tenant"] = tenant
-    key = api.post(KEYS.path, fields)
+    key = api.post("/api/v3/keys", fields)
     return print_secret(args, key, key["key"], _notes(key))
 
 
@@ -65,12 +69,12 @@ def _set(args: argparse.Namespace) -> int:
 def _rotate(args: argparse.Namespace) -> int:
     api = connect(args)
     body = {} if args.overlap is None else {"overlap": args.overlap}
-    key = api.post(f"{KEYS.item_path(api, args.name)}/rotate", body, name=args.name)
+    key: CreatedKey = api.post(f"{KEYS.item_path(api, args.name)}/rotate", body, name=args.name)
     until = f"The previous secret is valid until {key['rotating_until']}."
     return print_secret(args, key, key["key"], [*_notes(key), until])
 
 
-def _notes(key: Item) -> Iterator[str]:
+def _notes(key: CreatedKey) -> Iterator[str]:
     scope = "" if key["tenant"] == DEFAULT_TENANT else f" in tenant {key['tenant']}"
     yield f"Key {key['id']} is for {', '.join(key['apps'])}{scope}."
     yield "It is shown only once."
