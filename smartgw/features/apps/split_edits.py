@@ -10,7 +10,6 @@ from typing import Any, Final
 from pydantic import Field
 
 from smartgw.control.api.models import Model
-from smartgw.control.api.responses import ApiError, BadBody
 from smartgw.features.apps.splits import WHOLE, RouteSplit
 
 _DEFAULT_ROUTE: Final = "all"
@@ -37,16 +36,23 @@ class SplitEdit(Model):
     version_share: float = Field(default=0, examples=[5], description="The share of `version`.")
 
 
+class BadSplit(ValueError):
+    """An edit that cannot be applied. `pointer` is the field of `SplitEdit` to correct."""
+
+    def __init__(self, message: str, pointer: str = "/shares") -> None:
+        super().__init__(message)
+        self.pointer = pointer
+
+
 def with_split(document: Mapping[str, Any], current: RouteSplit, edit: SplitEdit) -> dict[str, Any]:
-    """Return a copy of the rules with new shares for the route of `current`. Raises ApiError."""
+    """Return a copy of the rules with new shares for the route of `current`. Raises BadSplit."""
     first, *others = current.shares
     if unknown := edit.shares.keys() - {share.upstream for share in others}:
-        message = f"{min(unknown)} is not one of the route's upstreams after the first"
-        raise BadBody(("/shares", message))
+        raise BadSplit(f"{min(unknown)} is not one of the route's upstreams after the first")
     if edit.version_share and not edit.version:
-        raise ApiError(400, "bad_body", "the new share needs a version", pointer="/version")
+        raise BadSplit("the new share needs a version", pointer="/version")
     if not all(0 <= percent <= 100 for percent in (*edit.shares.values(), edit.version_share)):
-        raise ApiError(400, "bad_body", _INVALID_SHARES)
+        raise BadSplit(_INVALID_SHARES)
 
     edited = copy.deepcopy(dict(document))
     parts = Counter({first.upstream: 0})
@@ -56,7 +62,7 @@ def with_split(document: Mapping[str, Any], current: RouteSplit, edit: SplitEdit
         upstream = _add_upstream(edited.setdefault("upstreams", {}), edit.version)
         parts[upstream] += _parts(edit.version_share)
     if parts.total() > WHOLE:
-        raise ApiError(400, "bad_body", _INVALID_SHARES)
+        raise BadSplit(_INVALID_SHARES)
     parts[first.upstream] += WHOLE - parts.total()
 
     edited["routes"] = edited.get("routes") or [{"name": _DEFAULT_ROUTE}]

@@ -45,7 +45,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.apps.restricted_urls import FIELD, added_urls
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.apps.rules_toml import format_rules
-from smartgw.features.apps.split_edits import SplitEdit, with_split
+from smartgw.features.apps.split_edits import BadSplit, SplitEdit, with_split
 from smartgw.features.apps.splits import HealthyHosts, RouteSplit, route_splits, split_warnings
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
@@ -526,9 +526,11 @@ def _preview_split(document: bytes | None, edit: SplitEdit, hosts: HealthyHosts)
     if edit.route not in routes:
         raise BadBody(("/route", "is not one of the app's routes"))
     position = routes.index(edit.route)
-    edited = with_split(parse_object(document or b"{}"), splits[position], edit)
     try:
+        edited = with_split(parse_object(document or b"{}"), splits[position], edit)
         rules = app_rules.read(edited)
+    except BadSplit as error:
+        raise ApiError(400, "bad_body", str(error), pointer=error.pointer) from None
     except RulesRefused as refused:
         raise _bad_rules_error(*refused.faults) from None
     return {"rules": edited, "split": route_splits(rules, hosts)[position].model_dump()}

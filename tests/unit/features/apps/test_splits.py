@@ -2,8 +2,7 @@
 
 import pytest
 
-from smartgw.control.api.responses import ApiError
-from smartgw.features.apps.split_edits import SplitEdit, with_split
+from smartgw.features.apps.split_edits import BadSplit, SplitEdit, with_split
 from smartgw.features.apps.splits import route_splits, split_warnings
 from smartgw.features.rollouts.strategy import describe_wave
 from smartgw.proxy import app_rules
@@ -96,5 +95,5 @@ def test_an_app_without_routes_gets_one_for_its_split():
 )
 def test_impossible_shares_are_refused(edit, message):
     document = {"routes": [{"name": "all", "to": {"hosts": 1, "v2": 1}}], "upstreams": UPSTREAMS}
-    with pytest.raises(ApiError, match=message):
+    with pytest.raises(BadSplit, match=message):
         edited(document, **edit)
