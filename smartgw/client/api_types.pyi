@@ -755,6 +755,7 @@ class GatewayFigures(TypedDict):
 
 class GatewayList(TypedDict):
     answered_by: str | None
+    healthy: bool | None
     connected: bool
     generation: int
     clusters: list[InstalledCluster]
@@ -795,6 +796,9 @@ class GatewayResource(TypedDict):
 class HealthSummary(TypedDict):
     state: Literal["ok", "problems", "impaired", "unknown"]
     message: str
+    healthy: bool
+    problem_count: int
+    app_count: int
     apps: list[ImpairedApp]
     more_apps: bool
     restarted_at: str | None
@@ -1016,6 +1020,7 @@ class ListedProblem(TypedDict):
     next_step: str
     runbook: str
     requests: int
+    count: int
     gateways: list[str]
     grouped_under: ProblemReference | None
 
