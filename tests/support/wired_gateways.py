@@ -17,7 +17,6 @@ from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 from aiohttp import ClientSession, web
 
-from smartgw.app import load_kinds
 from smartgw.control.extensions import Extensions
 from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.moves.feature import MovesFeature
@@ -25,6 +24,7 @@ from smartgw.features.apps.records import register
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
+from smartgw.features.kinds import load_kinds
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.routing.clusters.view import ClusterView, Directory, Mode
