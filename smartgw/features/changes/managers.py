@@ -137,6 +137,17 @@ def _inventory(manager: Manager, keys: Mapping[str, Provenance]) -> ManagedRecor
     return ManagedRecords(manager, content)
 
 
+def _changed_inventories(before: ConfigState | None, after: ConfigState) -> list[str]:
+    """Compare the inventories or the changed records, whichever are fewer."""
+    listed = after.listed(INVENTORIES)
+    if before is None:
+        return [*listed]
+    if abs(after.revision - before.revision) < len(listed):
+        return [*filter(is_inventory, after.records.changed_keys(before.records))]
+    keys = {*listed, *before.listed(INVENTORIES)}
+    return [key for key in keys if after.records.get(key) is not before.records.get(key)]
+
+
 class Inventories:
     """An index of all inventories, which `at` updates incrementally."""
 
@@ -148,12 +159,7 @@ class Inventories:
     def at(self, desired: ConfigState) -> "Inventories":
         """Update the index to the given state and return `self`."""
         before = self._desired
-        changed = (
-            desired.listed(INVENTORIES)
-            if before is None
-            else desired.records.changed_keys(before.records)
-        )
-        inventories = [*filter(is_inventory, changed)]
+        inventories = _changed_inventories(before, desired)
         for inventory in inventories:
             old = {} if before is None else read_inventory(before.record(inventory))
             for key, assignment in old.items():

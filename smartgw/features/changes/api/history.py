@@ -28,6 +28,8 @@ from smartgw.features.rollouts.outcomes import RollbackOffer
 _LIST_CHECK_SECONDS: Final = 2.0
 _SINGLE_CHECK_SECONDS: Final = 8.0
 """How long a request spends on finding out what can be rolled back."""
+_LIST_CHECK_RECORDS: Final = 100
+"""A list does not check a larger change, because a few of those would use up all of its time."""
 _ROLLOUT_ENDS: Final = ("rollout.complete", "rollout.rolled_back")
 
 
@@ -71,7 +73,8 @@ class ChangeSummary(models.Model):
     )
     rollout: str | None = Field(examples=[None], description="The rollout that it is a step of.")
     rollback: RollbackOffer | None = Field(
-        description="Null if it was not requested, or could not be checked within two seconds."
+        description="Null if it was not requested, or could not be checked within two seconds. "
+        f"A list does not check a change of more than {_LIST_CHECK_RECORDS} records."
     )
     action: str = Field(examples=["app.replace"])
     subject: str = Field(examples=["shop"], description="The IDs of the changed resources.")
@@ -157,7 +160,8 @@ class ChangesApi(Endpoints, tag="gateway"):
             tenant=query.tenant,
         )
         page, next_cursor = page_after(changes, query.cursor, query.limit)
-        rows = await self._rows(call, page, _LIST_CHECK_SECONDS if query.rollback else 0)
+        seconds = _LIST_CHECK_SECONDS if query.rollback else 0
+        rows = await self._rows(call, page, seconds, _LIST_CHECK_RECORDS)
         return Reply(
             {
                 "changes": rows,
@@ -191,7 +195,11 @@ class ChangesApi(Endpoints, tag="gateway"):
         return Reply({"changes": full})
 
     async def _rows(
-        self, call: ApiRequest, changes: Sequence[ReportedChange], check_seconds: float
+        self,
+        call: ApiRequest,
+        changes: Sequence[ReportedChange],
+        check_seconds: float,
+        max_records: int | None = None,
     ) -> list[dict[str, Any]]:
         """Return each change as a `ChangeSummary`. Rollbacks are checked for `check_seconds`."""
         outcomes = self._history.log.outcomes()
@@ -200,7 +208,7 @@ class ChangesApi(Endpoints, tag="gateway"):
             offers = [_known_refusal(change, outcomes.undone) for change in changes]
             unchecked = [index for index, offer in enumerate(offers) if offer is None]
             generations = [changes[index].generation or 0 for index in unchecked]
-            checked = await self._offers.check(call, generations, check_seconds)
+            checked = await self._offers.check(call, generations, check_seconds, max_records)
             for index, generation in zip(unchecked, generations, strict=True):
                 offers[index] = checked.get(generation)
         return [

@@ -13,7 +13,13 @@ from smartgw.features.changes.history import MAX_CHANGES
 from smartgw.features.changes.summaries import describe_effect
 from smartgw.features.rollouts.outcomes import RollbackOffer
 from smartgw.features.rollouts.writes import written_by
-from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, StateUnavailable
+from smartgw.state.interface import (
+    AUTHORSHIP,
+    Authorship,
+    ChangeRefused,
+    StateStore,
+    StateUnavailable,
+)
 from smartgw_hosts.tasks import cancel_and_wait
 
 _CONCURRENT_CHECKS: Final = 4
@@ -23,6 +29,13 @@ _MAX_REASON: Final = 500
 def refused(reason: str) -> RollbackOffer:
     """Return the answer for a change that cannot be rolled back."""
     return RollbackOffer(possible=False, reason=reason[:_MAX_REASON])
+
+
+async def _size(store: StateStore, generation: int) -> int:
+    """Return how many records a past change wrote, or 0 if unknown. Raises StateUnavailable."""
+    revision = generation - store.state.generation_offset
+    last = await store.past_write(revision) if revision > 0 else None
+    return 0 if last is None else last.position
 
 
 class RollbackOffers:
@@ -35,15 +48,23 @@ class RollbackOffers:
         self._cached_at = 0
 
     async def check(
-        self, call: ApiRequest, generations: Iterable[int], seconds: float
+        self,
+        call: ApiRequest,
+        generations: Iterable[int],
+        seconds: float,
+        max_records: int | None = None,
     ) -> dict[int, RollbackOffer]:
-        """Return the answers that are known within `seconds`, by generation."""
+        """Return the answers that are known within `seconds`, by generation.
+
+        A change with more than `max_records` records is left out, unless its answer is cached.
+        """
         offers: dict[int, RollbackOffer] = {}
         remaining = iter(dict.fromkeys(generations))
 
         async def work() -> None:
             for generation in remaining:
-                offers[generation] = await self._offer(call, generation)
+                if offer := await self._offer(call, generation, max_records):
+                    offers[generation] = offer
 
         tasks = [asyncio.create_task(work()) for _ in range(_CONCURRENT_CHECKS)]
         try:
@@ -54,7 +75,9 @@ class RollbackOffers:
             task.result()
         return offers
 
-    async def _offer(self, call: ApiRequest, generation: int) -> RollbackOffer:
+    async def _offer(
+        self, call: ApiRequest, generation: int, max_records: int | None
+    ) -> RollbackOffer | None:
         store, permissions = self._gateway.store, call.service.permissions
         if Permission.WRITE not in permissions.granted:
             return refused("a rollback requires the write permission")
@@ -67,6 +90,8 @@ class RollbackOffers:
         cached = self._cached  # a change during the rehearsal replaces the attribute
         if (generation, permissions) not in cached:
             try:
+                if max_records is not None and await _size(store, generation) > max_records:
+                    return None
                 cached[generation, permissions] = await self._rehearse(call, generation)
             except StateUnavailable as error:
                 return refused(f"the history cannot be read: {error}")

@@ -248,3 +248,16 @@ async def test_a_kept_edit_hides_password_hashes_from_readers():
         assert "ann" in json.dumps(shown["edit"])
         assert "scrypt" not in json.dumps(shown)
         await gateway.ok("POST changes", {**rollout["edit"], "dry_run": True})
+
+
+async def test_a_list_leaves_the_check_of_a_large_change_to_its_own_page(monkeypatch):
+    monkeypatch.setattr("smartgw.features.changes.api.history._LIST_CHECK_RECORDS", 2)
+    monkeypatch.setattr("smartgw.features.changes.api.history._LIST_CHECK_SECONDS", 30.0)
+    async with in_process_gateway({}) as gateway:
+        await gateway.ok("POST changes", {"apps": {"a": {}, "b": {}, "c": {}}})
+        await gateway.ok("POST changes", {"apps": {"d": {}, "e": {}}})
+        small, large = (await gateway.ok("GET changes?rollback=true&limit=2"))["changes"]
+        assert small["rollback"]["possible"]
+        assert large["rollback"] is None
+        (detail,) = (await gateway.ok(f"GET changes/{large['request_id']}"))["changes"]
+        assert detail["rollback"]["possible"]
