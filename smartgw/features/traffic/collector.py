@@ -10,13 +10,14 @@ from typing import Any, Final, NamedTuple
 
 from smartgw.base import slices
 from smartgw.control.context import Context
-from smartgw.features.apps.records import App
+from smartgw.features.apps.records import APPS, App, app_of_key
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.traffic import messages
 from smartgw.features.traffic.inventory import AppEntry, HostIndex
 from smartgw.features.traffic.lost_hosts import LostHosts
 from smartgw.features.traffic.peers import Peers, SharedResults
-from smartgw.state.config_state import ConfigState, record_of
+from smartgw.state.config_state import ConfigState
+from smartgw.state.kinds import kind_of
 from smartgw.state.lookups import BY_TENANT
 
 _HOSTS_PER_PAGE: Final = 100
@@ -105,7 +106,7 @@ class Collector:
             state = self._context.state
             catalog = self._catalog
             if catalog is None or catalog.state is not state or catalog.hosts is not hosts:
-                catalog = await _build_catalog(state, hosts)
+                catalog = await _build_catalog(state, hosts, catalog)
                 self._catalog = catalog
             return catalog
 
@@ -194,11 +195,22 @@ async def _build_host_index(lists: Iterable[Sequence[HostRow]]) -> HostIndex:
     return index
 
 
-async def _build_catalog(state: ConfigState, hosts: HostIndex) -> TrafficCatalog:
-    by_id: dict[str, AppEntry] = {}
-    async for record in slices.sliced(map(record_of, state.records.values())):
-        if isinstance(record, App):
-            by_id[record.app_id] = _entry_of(record)
+async def _build_catalog(
+    state: ConfigState, hosts: HostIndex, previous: TrafficCatalog | None
+) -> TrafficCatalog:
+    """Return the catalog, and read only the apps that have changed since the `previous` one."""
+    before = ConfigState() if previous is None else previous.state
+    keys = state.records.changed_keys(before.records)
+    changed = await slices.select(keys, lambda key: kind_of(key) == APPS)
+    if previous is not None and previous.hosts is hosts and not changed:
+        return TrafficCatalog(state=state, hosts=hosts, ordered=previous.ordered)
+    entries = () if previous is None else previous.ordered
+    by_id = {entry.app_id: entry for entry in entries if entry.tenant is not None}
+    async for key in slices.sliced(changed):
+        if (app := state.get(key, App)) is not None:
+            by_id[app.app_id] = _entry_of(app)
+        else:
+            by_id.pop(app_of_key(key) or "", None)
     async for app_id in slices.sliced(hosts.by_app):
         if app_id not in by_id:
             by_id[app_id] = AppEntry(app_id, tenant=None, text=app_id)

@@ -122,17 +122,22 @@ class CertificateReads(Endpoints, tag="certificates"):
             names = view.names_of(app.app_id for app in apps)
         else:
             names = view.names()
-        is_platform = call.can_access(None)
+        sees_all = call.can_access(None) and self._access.covers(call, "", app_id=None)
+        has_supplied = merges and bool(self._context.state.listed(SUPPLIED_CERTIFICATES.prefix))
+
+        def is_visible(name: str, app_id: str | None) -> bool:
+            is_own = call.can_access(self._access.tenant_of(app_id))
+            return is_own and self._access.covers(call, name, app_id)
+
+        describe = partial(self._access.order_json, call, view)
         for name in names:
             app_id = view.app_of(name)
             is_listed = (
-                (is_platform or call.can_access(self._access.tenant_of(app_id)))
-                and self._access.covers(call, name, app_id)
+                (sees_all or is_visible(name, app_id))
                 and not self._is_left_over(view, name)
-                and not (merges and self._served_supplied(call, name))
+                and not (has_supplied and self._served_supplied(call, name))
             )
-            describe = partial(self._access.order_json, call, view, name)
-            yield _Entry(name, app_id, (), describe) if is_listed else None
+            yield _Entry(name, app_id, (), partial(describe, name)) if is_listed else None
 
     def _is_left_over(self, view: "CertificateStatus", name: str) -> bool:
         """Return whether an ordered certificate is only kept in case its hostname comes back."""
@@ -238,6 +243,8 @@ async def _page(entries: Iterable[_Entry | None], query: CertificatesQuery) -> d
     def matches(entry: _Entry | None) -> bool:
         if entry is None or query.app not in (None, entry.app_id):
             return False
+        if not search.text and not search.name:
+            return True
         names = (entry.position.partition(" ")[0], entry.app_id or "", *entry.hostnames)
         return search.matches(*names)
 
