@@ -70,7 +70,8 @@ CALLS = (
         """/metrics /metrics/apps status problems events keys join-tokens tokens apps domains
         tenants certificates traffic traffic/history traffic/apps hosts usage budgets enrollments
         changes domains?status=down domains?match=c7. certificates?match=c7.
-        traffic/apps?match=app7 gateways gateways/gw-1 cluster-keys""",
+        traffic/apps?match=app7 gateways gateways/gw-1 cluster-keys outages tenant-overview
+        tenant-overview?sort=-app_count""",
         covers_all=True,
     ),
     *_reads(
@@ -84,7 +85,8 @@ CALLS = (
         join-tokens?app={app_id} tenants/{tenant} tenants/{tenant}/quotas hosts/{host_id}
         hosts/{host_id}/drain hosts?app={app_id} traffic/apps/{app_id} traffic/history?app={app_id}
         traffic/apps/{app_id}/models usage?tenant={tenant} budgets?app={app_id}
-        requests?app={app_id} changes?app={app_id} explain?host={domain}"""
+        requests?app={app_id} changes?app={app_id} explain?host={domain}
+        outages?app={app_id} names?kind=app&prefix={app_id} names?kind=tenant&prefix={tenant}"""
     ),
     # A customer's life, in order. The operator creates the tenant `{owner}`, and a tenant is it.
     Call("PUT tenants/{owner}", {"apps": 5}),
@@ -107,6 +109,7 @@ CALLS = (
     Call("DELETE join-tokens/{join}"),
     Call("POST join-tokens", {"apps": ["{new}"]}),
     Call("DELETE join-tokens/{other_token}/hosts/{other_host}"),
+    Call("POST hosts/{leaving_host}/revoke", {}),
     Call(f"PUT {_ENROLLMENT}", {"key": "{host_key}", "apps": ["{new}"]}),
     Call(f"GET {_ENROLLMENT}"),
     Call(f"PATCH {_ENROLLMENT}", {"apps": ["{new}", "{new}-b"]}),
@@ -174,35 +177,43 @@ CALLS = (
 )
 
 _APP_PAGE = (
-    "traffic/apps/{app_id} apps/{app_id} apps/{app_id}/routes domains?app_id={app_id} "
-    "certificates?app={app_id} keys?app={app_id} usage?app={app_id}&group_by=model "
-    "hosts?app={app_id} requests?app={app_id}&failed=true traffic/history?app={app_id}"
+    "traffic/apps/{app_id} problems traffic/history?app={app_id} changes?app={app_id}&limit=50 "
+    "hosts?app={app_id}&limit=10 requests?app={app_id}&failed=true&limit=5 outages?app={app_id} "
+    "apps/{app_id} apps/{app_id}/routes domains?app_id={app_id}&limit=50 "
+    "certificates?app={app_id}&limit=50 keys?app={app_id}&limit=50"
+)
+_SEARCH = (
+    "requests?id={text}&limit=10 traffic/apps?match={text}&limit=10 hosts?match={text}&limit=10 "
+    "domains?match={text}&count=true&limit=10 keys?match={text}&count=true&limit=10"
 )
 PAGES = {
-    "overview": "status problems traffic traffic/history gateways traffic/apps?sort=-rate&limit=5 "
-    "hosts rollouts",
-    "apps": "traffic/apps",
+    "overview": "problems traffic traffic/history changes?limit=50 gateways rollouts "
+    "traffic/apps?sort=-rate&limit=6 hosts?limit=50",
+    "apps": "traffic/apps?limit=50",
     "app": _APP_PAGE,
-    "app's rules": "apps/{app_id}/rules/formatted apps/{app_id}/routes rollouts",
-    "app's settings": "apps/{app_id} discovery/clusters tenants/{tenant} policies",
-    "app's hosts": "apps/{app_id} join-tokens?app={app_id} policies?limit=1000",
+    "app's rules": "apps/{app_id} apps/{app_id}/rules/formatted apps/{app_id}/routes?limit=1000 "
+    "rollouts",
+    "app's settings": "apps/{app_id} discovery/owner?app={app_id} discovery/clusters",
+    "connect": "traffic/apps/{app_id} join-tokens?app={app_id}&limit=1000 apps/{app_id} "
+    "policies?tenant={tenant}&limit=1000",
     "domain": "apps/{app_id}/domains/{domain} certificates/{domain}",
-    "domains": "domains dns/zones",
+    "domains": "domains?limit=50&count=true dns/zones?limit=20",
     "certificates": "certificates?limit=50",
-    "hosts": "hosts",
-    "host": "hosts?match={host_id} hosts/{host_id}",
+    "hosts": "hosts?limit=50",
+    "host": "hosts?id={host_id} requests?host={host_id}&failed=true&limit=10 hosts/{host_id}",
     "explain": "explain?host={domain}",
-    "requests": "requests",
-    "keys": "keys",
+    "requests": "requests?limit=200",
+    "keys": "keys?limit=50&count=true budgets",
     "usage": "usage?group_by=day usage?group_by=app",
-    "quotas": "tenants traffic/apps tenants/{tenant}/quotas",
+    "quotas": "names?kind=tenant&prefix={tenant} tenants/{tenant}/quotas",
     "rollouts": "rollouts",
-    "changes": "changes",
-    "tenants": "tenants* apps*",
-    "tokens": "tokens*",
-    "search": "traffic/apps?match={app_id} domains?match={domain} hosts?match={host_id}",
+    "changes": "changes?limit=50&rollback=true",
+    "tenants": "tenant-overview?limit=50",
+    "tokens": "tokens?limit=1000&count=true",
+    "search for one app": _SEARCH.format(text="{app_id}"),
+    "search that most records match": _SEARCH.format(text="app"),
 }
-"""What each page of the dashboard reads when it opens. `*` follows a list to its last page."""
+"""What each page of the dashboard reads when it opens."""
 
 COMMANDS = (
     "status",

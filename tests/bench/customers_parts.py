@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import signal
-import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -14,7 +13,6 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
 from typing import Any
-from urllib.parse import quote
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -266,7 +264,8 @@ def webhooks(platform: Platform) -> Readings:
 def _names(platform: Platform, *, is_operator: bool) -> dict[str, Any]:
     """Return the values for the templates of one round."""
     number = next(_fresh)
-    new, other = f"n{number}", Customer(number % platform.size)
+    new = f"n{number}"
+    other, leaving = Customer(number % platform.size), Customer(platform.size - 1 - number % 10)
     return {
         "new": new,
         "owner": new if is_operator else CUSTOMER.tenant,
@@ -278,6 +277,7 @@ def _names(platform: Platform, *, is_operator: bool) -> dict[str, Any]:
         "cluster": platform.settings.cluster,
         "other_token": other.join_token_id,
         "other_host": other.host_id,
+        "leaving_host": leaving.host_id,
         "host_key": Customer(-number).identity.public_key.text,
         "limit": 10_000 + number,
         **_self_signed(f"{new}.example.net"),
@@ -330,9 +330,13 @@ class _Caller:
             self._costs.setdefault(Timed("page", self._role, page), []).append(cost)
 
     def costs(self) -> Iterator[tuple[Timed, Cost]]:
-        """Yield the median CPU time and the longest stall of each call and page."""
+        """Yield the lowest CPU time and the longest stall of each call and page.
+
+        Background work adds to some rounds, whereas a call's own work is in all of them. The
+        writes of each round outdate what the previous round has cached.
+        """
         for timed, costs in self._costs.items():
-            cpu = statistics.median(cost.cpu for cost in costs)
+            cpu = min(cost.cpu for cost in costs)
             stall = max(cost.stall for cost in costs)
             yield timed, Cost(cpu, stall)
 
@@ -369,15 +373,7 @@ class _Caller:
 
     def _open(self, paths: str) -> None:
         for path in paths.split():
-            if not path.endswith("*"):
-                self._platform.request("GET", path, None, self._token)
-                continue
-            query = "limit=1000"
-            while True:
-                _, data = self._platform.request("GET", f"{path[:-1]}?{query}", None, self._token)
-                if not (cursor := json.loads(data).get("next_cursor")):
-                    break
-                query = f"limit=1000&cursor={quote(str(cursor))}"
+            self._platform.request("GET", path, None, self._token)
 
 
 def calls(platform: Platform) -> Costs:
@@ -390,9 +386,13 @@ def calls(platform: Platform) -> Costs:
     with platform.stalls.running(pid):
         for role, token in tokens.items():
             caller = _Caller(platform, role, token)
+            before = process_cpu(pid)
             for _ in range(_ROUNDS):
                 caller.run_round()
+                platform.settle()  # deferred work counts in the total, and not in the next round
+            total = 1_000 * (process_cpu(pid) - before) / _ROUNDS
             costs.update(caller.costs())
+            costs[Timed("round", role, "a whole round")] = Cost(total, 0.0)
         platform.call("PUT", "plugins", {"plugins": []})
         platform.settle()
         names = _names(platform, is_operator=True)

@@ -5,18 +5,26 @@ A function that visits every customer runs at least one more line for each custo
 """
 
 import re
+import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from itertools import count
 from typing import Any
 
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.api.operations import Operation, OperationScope
 from smartgw.features.apps.records import Policy
 from smartgw.features.credentials.tokens.records import ApiToken
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.kinds import encode, key_of
+from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.tunnel.handshake import TunnelHandshake
 from tests.support.customers import Customer, add_customers, certificate_entries, store_entries
+from tests.support.features import find_feature
 from tests.support.gateway import seed_file
 from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 from tests.support.line_counts import LineCounter
@@ -29,6 +37,8 @@ ATTEMPTS = 6
 OLD = Customer(1)
 GUARD = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
 DOMAIN = "apps/NEW/domains/NEW.example.org"
+Counts = dict[str, Counter[str]]
+"""The lines that each function ran, by step."""
 
 READS = f"""
     apps/{OLD.app} apps/{OLD.app}/rules apps/{OLD.app}/rules/formatted apps/{OLD.app}/routes
@@ -46,7 +56,7 @@ OPERATOR_READS = [f"explain?host={OLD.domain}", f"apps/{OLD.app}/host-presence"]
 TENANT_READS = """
     apps domains certificates keys join-tokens tenants policies secrets budget-groups budgets usage
     webhooks hosts traffic traffic/apps traffic/history requests problems rollouts gateways changes
-    outages
+    outages tenant-overview
 """
 """For an operator, these lists are about all customers."""
 
@@ -112,7 +122,6 @@ OPERATOR_LIFE: list[tuple[str, Any]] = [
 NOT_WALKED = {
     "needs a second cluster or gateway": "move_app abort_move start_rollout get_rollout "
     "retry_rollout abort_rollout promote_rollout approve_rollout",
-    "needs a host that has joined": "revoke_host revoke_host_by_id",
     "starts an order, or needs a chain": "renew_certificate replace_certificate",
     "reads no records": "create_password_hash",
 }
@@ -133,12 +142,26 @@ def other_records(gateway: InProcessGateway, numbers: Iterable[int]) -> Iterator
             yield key_of(record), encode(record)
 
 
+def connect_hosts(gateway: InProcessGateway, numbers: Iterable[int]) -> None:
+    """Tell the control plane that each customer's host has opened a tunnel."""
+    hosts = find_feature(gateway.core.features, HostsFeature)
+    for customer in map(Customer, numbers):
+        key, apps = customer.identity.public_key, (customer.app,)
+        description = Description("https://gw.example", apps, key, 100, "", "")
+        claims = Message(MessageKind.ANNOUNCE, customer.host_id, 1, 1, 0, description)
+        handshake = TunnelHandshake(claims, description, "east", "", None, 0, b"", b"")
+        grant = Enrollment(customer.host_id, key, "east", apps)
+        hosts.dialed.add_tunnel(("absent", customer.number), handshake, grant, time.monotonic())
+    hosts.known.apply_tunneled(*hosts.dialed.changes())
+
+
 async def grow(gateway: InProcessGateway, numbers: range) -> None:
     settings = gateway.core.settings
     certificates = certificate_entries(numbers, load_encryptor(settings))
     await store_entries(settings, f"{settings.state.bucket}-certs", certificates)
     await store_entries(settings, settings.state.bucket, other_records(gateway, numbers))
     await add_customers(gateway, numbers)
+    connect_hosts(gateway, numbers)
 
 
 def fill(template: Any, names: dict[str, Any]) -> Any:
@@ -153,9 +176,7 @@ def fill(template: Any, names: dict[str, Any]) -> Any:
     )
 
 
-async def walk(
-    gateway: InProcessGateway, counter: LineCounter, name: str
-) -> dict[str, Counter[str]]:
+async def walk(gateway: InProcessGateway, counter: LineCounter, name: str) -> Counts:
     """Make every call as the operator and as a tenant, and return the lines that each one ran."""
     token = await gateway.ok(
         "POST tokens",
@@ -178,6 +199,45 @@ async def walk(
                 names |= {key.upper(): value for key, value in response.body.items() if value}
                 names["REQUEST_ID"] = response.headers["X-Request-Id"]
     return counts
+
+
+async def revoke_hosts(
+    customers: Iterator[Customer], gateway: InProcessGateway, counter: LineCounter, _name: str
+) -> Counts:
+    """Revoke the hosts of the next two customers, and return the lines that each call ran.
+
+    This is not part of `walk`, because the first list of hosts after any host has changed updates
+    an index of all hosts, which its callers share.
+    """
+    first, second = next(customers), next(customers)
+    counts = {}
+    for line, body in (
+        ("POST hosts/FIRST/revoke", {}),
+        ("DELETE join-tokens/TOKEN/hosts/SECOND", None),
+    ):
+        names = {"FIRST": first.host_id, "SECOND": second.host_id, "TOKEN": second.join_token_id}
+        with counter.counting() as counts[f"operator: {line}"]:
+            await gateway.ok(fill(line, names), body)
+    return counts
+
+
+async def find_scans(
+    make_calls: Callable[[str], Awaitable[Counts]], few: Counts
+) -> set[tuple[str, str]]:
+    """Return the steps and functions that run a line for each added customer in every attempt."""
+    scans = None
+    for attempt in range(ATTEMPTS):
+        many = await make_calls(f"many-{attempt}")
+        found = {
+            (step, function)
+            for step, counts in many.items()
+            for function, lines in (counts - few[step]).items()
+            if lines >= ADDED
+        }
+        scans = found if scans is None else scans & found
+        if not scans:
+            break
+    return scans
 
 
 def is_about_customers(operation: Operation) -> bool:
@@ -213,21 +273,12 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
             served = gateway.core.data_plane.local.listeners.certificates
             await until(lambda: served.has_valid(f"any.{BASE_DOMAIN}"))
             await grow(gateway, range(FEW))
+            revoke = partial(revoke_hosts, map(Customer, count(OLD.number + 1)), gateway, counter)
             await walk(gateway, LineCounter(), "warm-up")
-            few = await walk(gateway, counter, "few")
+            few = await walk(gateway, counter, "few") | await revoke("few")
             await grow(gateway, range(FEW, FEW + ADDED))
-            scans = None
-            for attempt in range(ATTEMPTS):
-                many = await walk(gateway, counter, f"many-{attempt}")
-                found = {
-                    (step, function)
-                    for step, counts in many.items()
-                    for function, lines in (counts - few[step]).items()
-                    if lines >= ADDED
-                }
-                scans = found if scans is None else scans & found
-                if not scans:
-                    break
+            scans = await find_scans(partial(walk, gateway, counter), few)
+            scans |= await find_scans(revoke, few)
             operations = [operation for operation, _ in gateway.core.api.routes]
 
     missing = {op.name for op in operations if is_about_customers(op) and not is_walked(op, few)}
