@@ -23,7 +23,7 @@ from smartgw.transport.downstream.listener import (
     Listener,
     slows_connection,
 )
-from smartgw.transport.downstream.overload import LARGE_READ_BYTES
+from smartgw.transport.downstream.socket_buffers import LARGE_READ_BYTES
 from smartgw.transport.downstream.tls_server import TlsTransport
 from smartgw.transport.exchange import (
     PENDING_LIMIT,
@@ -197,7 +197,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Treat `data` as a new request, the current request's body, or pipelined requests."""
         is_large = len(data) > LARGE_READ_BYTES
-        if is_large and not self._listener.overload.before_large_read(
+        if is_large and not self._listener.overload.sockets.before_large_read(
             self.client_address, self.transport
         ):
             return
@@ -280,7 +280,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         """Stop reading the upstream's response, because the client is not keeping up."""
         self._write_paused = True
         self._count_unread()
-        self._listener.overload.check_overdue_memory()
+        self._listener.overload.sockets.check_overdue_memory()
         exchange = self.exchange
         if exchange is None or exchange.upstream is None:
             return
@@ -299,7 +299,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
 
     def _relay_backlog_changed(self) -> None:
         if self._relay is not None and self._relay.up.blocked:  # so the client is paused
-            self._listener.overload.limit_receive_buffer(self.client_address, self.transport)
+            self._listener.overload.sockets.limit_receive_buffer(
+                self.client_address, self.transport
+            )
         self._count_unread()
 
     def resume_writing(self) -> None:

@@ -24,7 +24,7 @@ from smartgw.transport.downstream.listener import (
     Listener,
     slows_connection,
 )
-from smartgw.transport.downstream.overload import LARGE_READ_BYTES
+from smartgw.transport.downstream.socket_buffers import LARGE_READ_BYTES
 from smartgw.transport.exchange import (
     Exchange,
     UpstreamStream,
@@ -155,7 +155,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def data_received(self, data: bytes) -> None:
         is_large = len(data) > LARGE_READ_BYTES
-        if is_large and not self.listener.overload.before_large_read(
+        if is_large and not self.listener.overload.sockets.before_large_read(
             self.client_address, self.transport
         ):
             return
@@ -345,7 +345,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self.listener.overload.check_overdue_memory()
+        self.listener.overload.sockets.check_overdue_memory()
 
     def own_transport(self) -> BufferedWriter | None:
         return self.transport

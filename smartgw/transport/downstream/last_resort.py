@@ -13,7 +13,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST, REFUSE_CONNECTIONS
 from smartgw.transport.memory_holder import Holder
@@ -113,6 +113,20 @@ def choose_victims_for_sockets(holders: list[Holder], size: int) -> list[Holder]
     return choose_victims(full if closable >= size else holders, size, only_full_sockets=True)
 
 
+class Round(NamedTuple):
+    """A round of closing connections.
+
+    Attributes:
+        size: the bytes to free.
+        is_full: it responds to everything above the target, and not only to the latest growth.
+        is_for_sockets: only socket buffers cause it, so closing anything else would not help.
+    """
+
+    size: int
+    is_full: bool
+    is_for_sockets: bool
+
+
 class LastResort:
     """Closes connections in rounds, for as long as memory has to be freed.
 
@@ -133,28 +147,31 @@ class LastResort:
         self._urgent_since = math.inf
         self._last_full_round = -math.inf
         self._last_closed = -math.inf
-        self._next_round = 0.0
+        self._paused_until = 0.0
         self._next_log = 0.0
 
-    def excess(self, used: int, limit: int, now: float, in_sockets: int = 0) -> int:
-        """Return how much to free now.
+    def next_round(self, used: int, limit: int, now: float, in_sockets: int = 0) -> Round | None:
+        """Return the round that is due, if any.
 
-        That is everything above the target, but only once. A process often stays large after it
+        It frees everything above the target, but only once. A process often stays large after it
         has freed memory, and then reuses that memory. So later rounds respond only to growth,
         unless the usage remains urgent, or `in_sockets`, its part in socket buffers, is large. The
         kernel frees those at once, so the last round must have closed the wrong connections.
         """
-        is_overflowing = used > limit and is_much_in_sockets(in_sockets, limit)
-        is_paused = now < self._next_round and not is_overflowing
+        is_in_sockets = is_much_in_sockets(in_sockets, limit)
+        is_overflowing = used > limit and is_in_sockets
+        is_paused = now < self._paused_until and not is_overflowing
         if not is_excessive(used, limit) or is_paused:
-            return 0
-        handled = 0 if self._needs_full_round(used, limit, now, in_sockets) else self._handled
-        return max(0, used - max(int(limit * CLOSE_LARGEST.end), handled))
-
-    def _needs_full_round(self, used: int, limit: int, now: float, in_sockets: int) -> bool:
+            return None
         has_settled = now >= self._last_full_round + _SETTLE_SECONDS
-        must_shrink = is_urgent(used, limit) or is_much_in_sockets(in_sockets, limit)
-        return not self._handled or (must_shrink and has_settled)
+        is_first = not self._handled
+        is_repeated = not is_first and has_settled and (is_urgent(used, limit) or is_in_sockets)
+        is_full = is_first or is_repeated
+        target = int(limit * CLOSE_LARGEST.end)
+        size = used - (target if is_full else max(target, self._handled))
+        if size <= 0:
+            return None
+        return Round(size, is_full, is_for_sockets=is_repeated and not is_urgent(used, limit))
 
     def is_freeing(self, now: float) -> bool:
         """Return whether closing connections may still be enough, so nobody else is refused."""
@@ -167,17 +184,14 @@ class LastResort:
         self._urgent_since = min(self._urgent_since, now) if is_urgent(used, limit) else math.inf
         if not is_excessive(used, limit):
             self._handled = 0
-        excess = self.excess(used, limit, now, in_sockets)
-        if not excess:
+        due = self.next_round(used, limit, now, in_sockets)
+        if due is None:
             return
         started = time.perf_counter()
-        is_full_round = self._needs_full_round(used, limit, now, in_sockets)
-        # If only socket buffers cause the round to be repeated, closing anything else won't help.
-        is_for_sockets = is_full_round and self._handled > 0 and not is_urgent(used, limit)
-        choose = choose_victims_for_sockets if is_for_sockets else choose_victims
-        victims = choose(self._holders(), excess)
-        self._next_round = now + _PAUSE_FACTOR * (time.perf_counter() - started)
-        if is_full_round:
+        choose = choose_victims_for_sockets if due.is_for_sockets else choose_victims
+        victims = choose(self._holders(), due.size)
+        self._paused_until = now + _PAUSE_FACTOR * (time.perf_counter() - started)
+        if due.is_full:
             self._last_full_round = now
         self._handled = used
         if victims:

@@ -29,7 +29,8 @@ from smartgw.transport.client_address import (
     serves_many_clients,
 )
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
-from smartgw.transport.downstream.overload import ClosableConnection, OverloadManager
+from smartgw.transport.downstream.clients import ClosableConnection
+from smartgw.transport.downstream.overload import OverloadManager
 from smartgw.transport.exchange import Exchange, UpstreamStream
 from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.headers import bounds_for_peers
@@ -369,7 +370,7 @@ class Listener(BaseListener):
         # A peer's connection already stopped counting for its address when it was verified.
         if not connection.client_address.verified_peer:
             self.release_address(connection.client_address.peer)
-            self.overload.keep_socket(connection)
+            self.overload.sockets.keep_socket(connection)
 
     def release_address(self, address: str) -> None:
         """Stop counting a connection toward its address's limit.

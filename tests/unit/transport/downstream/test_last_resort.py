@@ -78,9 +78,11 @@ def test_rounds_continue_while_socket_buffers_keep_usage_high() -> None:
     rule = LastResort(lambda: holders("a", 900), lambda _: None)
     used = 850 * CONNECTION_BYTES
     rule.step(used, LIMIT, now=0.0, in_sockets=LIMIT // 2)
-    assert rule.excess(used, LIMIT, now=0.1, in_sockets=LIMIT // 2) == 0
-    assert rule.excess(used, LIMIT, now=0.3, in_sockets=LIMIT // 2) == 100 * CONNECTION_BYTES
-    assert rule.excess(used, LIMIT, now=0.3, in_sockets=LIMIT // 8) == 0
+    assert rule.next_round(used, LIMIT, now=0.1, in_sockets=LIMIT // 2) is None
+    due = rule.next_round(used, LIMIT, now=0.3, in_sockets=LIMIT // 2)
+    assert due is not None
+    assert due.size == 100 * CONNECTION_BYTES
+    assert rule.next_round(used, LIMIT, now=0.3, in_sockets=LIMIT // 8) is None
 
 
 def test_repeated_rounds_close_only_connections_with_full_sockets() -> None:
@@ -152,16 +154,18 @@ def test_the_pause_after_a_round_ends_when_sockets_exceed_the_limit(
     monkeypatch.setattr("smartgw.transport.downstream.last_resort._PAUSE_FACTOR", 1e12)
     rule = LastResort(lambda: holders("a", 900), lambda _: None)
     rule.step(850 * CONNECTION_BYTES, LIMIT, now=0.0, in_sockets=LIMIT // 2)
-    assert not rule.excess(LIMIT, LIMIT, now=0.1, in_sockets=LIMIT // 2)
-    assert not rule.excess(LIMIT + 1, LIMIT, now=0.1, in_sockets=0)
-    assert rule.excess(LIMIT + 1, LIMIT, now=0.1, in_sockets=LIMIT // 2)
+    assert not rule.next_round(LIMIT, LIMIT, now=0.1, in_sockets=LIMIT // 2)
+    assert not rule.next_round(LIMIT + 1, LIMIT, now=0.1, in_sockets=0)
+    assert rule.next_round(LIMIT + 1, LIMIT, now=0.1, in_sockets=LIMIT // 2)
 
 
 def test_continued_growth_does_not_postpone_a_full_round() -> None:
     rule = LastResort(lambda: holders("a", 900), lambda _: None)
     for number in range(3):
         rule.step((950 + number) * CONNECTION_BYTES, LIMIT, now=0.1 * number)
-    assert rule.excess(953 * CONNECTION_BYTES, LIMIT, now=0.3) == 203 * CONNECTION_BYTES
+    due = rule.next_round(953 * CONNECTION_BYTES, LIMIT, now=0.3)
+    assert due is not None
+    assert due.size == 203 * CONNECTION_BYTES
 
 
 def test_others_are_refused_if_closing_does_not_help() -> None:
