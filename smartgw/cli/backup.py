@@ -24,7 +24,8 @@ from smartgw.features.changes.backup.archive import (
     write_backup,
 )
 from smartgw.features.changes.backup.client import BucketClient, connect
-from smartgw.features.changes.backup.sources import from_gateway, from_nats, split_recipient
+from smartgw.features.changes.backup.create import from_nats, split_recipient
+from smartgw.features.changes.backup.sources import from_gateway
 from smartgw.features.gateways.records import INSTALLATIONS
 from smartgw.features.kinds import load_kinds
 from smartgw.machine.cli.options import DIR

@@ -5,8 +5,7 @@ import asyncio
 import shlex
 import sys
 import time
-from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
@@ -16,43 +15,29 @@ from smartgw.cli.backup import (
     CONFIG_OPTIONS,
     config_path,
     load_settings,
-    local_keys,
     open_backup,
     prepare_for_records,
     with_nats,
 )
+from smartgw.cli.restore_sources import RestoreRequest, choose_sources
 from smartgw.client.client import ApiEndpoint, send_api_request
 from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import connectable
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
-from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
-from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
+from smartgw.features.changes.backup.archive import Backup, BackupError
+from smartgw.features.changes.backup.client import BucketClient
 from smartgw.features.changes.backup.history import record_restore
-from smartgw.features.changes.backup.kept import with_reopened
-from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, Target, make_plan
+from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, make_plan
 from smartgw.features.changes.backup.restore import (
-    has_lost_all_apps,
-    is_confirmed,
     restore_bucket,
-    with_lasting_changes,
-    with_membership_of,
-    without_ended_invitations,
 )
 from smartgw.features.changes.backup.revived import describe_revived
-from smartgw.features.changes.backup.sources import (
-    data_of,
-    from_gateway,
-    is_incomplete,
-    needs_restore,
-    read_checked,
-)
 from smartgw.features.gateways.local.directory import MachineDirectory
-from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.settings.gateway import Settings
 from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
-from smartgw.state.config_state import Kept, KeyValueEntry
-from smartgw.state.kinds import encode, key_of, path_of
+from smartgw.state.config_state import Kept
+from smartgw.state.kinds import path_of
 from smartgw_hosts.files import remove_file
 
 _SWITCH_TIMEOUT: Final = 15.0
@@ -129,7 +114,15 @@ async def _restore(
     client: BucketClient, settings: Settings, backup: Backup | None, args: argparse.Namespace
 ) -> dict[str, object]:
     """Choose the sources, plan and write, and return the report for --json."""
-    sources = await _choose_sources(client, settings, backup, args)
+    request = RestoreRequest(
+        backup=backup,
+        from_gateway=args.from_gateway,
+        only=args.only or (),
+        reopen=args.reopen or (),
+        ignore_missing_keys=args.ignore_missing_keys,
+        config=config_path(args),
+    )
+    sources = await choose_sources(client, settings, request)
     plan = make_plan(sources, time.time())
     result = _show_plan(client, sources, plan, args)
     if args.dry_run:
@@ -146,193 +139,6 @@ async def _restore(
 def _print_progress(args: argparse.Namespace, line: str) -> None:
     if not args.json:
         print(line, flush=True)
-
-
-# ---- choosing the sources ----
-
-
-async def _choose_sources(
-    client: BucketClient, settings: Settings, backup: Backup | None, args: argparse.Namespace
-) -> Sources:
-    """Read the buckets and this gateway's copies, and choose what each bucket is restored from."""
-    # Restore the state last, so that restored apps find their certificates instead of ordering new
-    # ones.
-    kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not args.only or kind.label in args.only]
-    targets = {kind: await _read_target(client, kind, settings) for kind in kinds}
-    for kind, target in targets.items():
-        if backup is not None and args.reopen:
-            targets[kind] = _with_reopened_records(target, backup, args.reopen)
-        elif backup is not None:
-            targets[kind] = _with_backup(kind, target, backup, settings, config_path(args))
-        elif args.from_gateway:
-            targets[kind] = _with_gateway_copy(kind, target, settings)
-        elif needs_restore(kind, target.live):
-            targets[kind] = replace(target, source=BucketSnapshot({}))
-    chosen = {kind: target.source for kind, target in targets.items() if target.source is not None}
-    if not args.ignore_missing_keys:
-        _check_keys(Backup(time.time(), chosen), settings)
-
-    served = BucketSnapshot({})
-    remnants: Records | BackupError = {}
-    if BucketKind.STATE in chosen:
-        state = targets[BucketKind.STATE]
-        served = _served_state(state.live, settings)
-        may_discard = args.empty or (backup is not None and is_confirmed(state.live))
-        if not may_discard:
-            remnants = await _read_remnants(client, state)
-    return Sources(
-        targets,
-        backup,
-        from_gateway=args.from_gateway,
-        served=served,
-        remnants=remnants,
-        may_reopen=bool(args.reopen) or _is_rebuild(config_path(args)),
-    )
-
-
-def _is_rebuild(config: Path | None) -> bool:
-    return config is not None and MachineDirectory(config.parent).restore_pending.exists()
-
-
-def _with_reopened_records(target: Target, backup: Backup, paths: list[str]) -> Target:
-    """Choose the state's source for --reopen."""
-    kind = BucketKind.STATE
-    if needs_restore(kind, target.live) or target.damage is not None:
-        raise CommandError("the shared state is incomplete; restore it without --reopen first")
-    earlier = backup.buckets.get(kind, BucketSnapshot({}))
-    return replace(target, source=with_reopened(data_of(kind, target.live), earlier, paths))
-
-
-async def _read_target(client: BucketClient, kind: BucketKind, settings: Settings) -> Target:
-    """Return a bucket's contents and its damage. A damaged bucket counts as having no data."""
-    try:
-        return Target(await read_checked(client, kind, settings))
-    except DamagedBucket as damage:
-        readable = without_deletions(damage.entries)
-        markers = {key: entry for key, entry in readable.items() if not kind.is_data(key)}
-        bucket = await client.info(kind)
-        live = BucketSnapshot(markers, replicas=bucket.replicas if bucket else 0)
-        return Target(live, damage, is_repair=True)
-
-
-async def _read_remnants(client: BucketClient, state: Target) -> Records | BackupError:
-    """Return what a damaged or incomplete state still holds, or an error for the plan to report."""
-    if state.damage is not None:
-        return state.damage.entries
-    if not is_incomplete(state.live):
-        return {}
-    try:
-        # A deletion that this gateway has missed may be a revocation.
-        return await client.readable_entries(BucketKind.STATE)
-    except BackupError as error:
-        return error
-
-
-def _with_gateway_copy(kind: BucketKind, target: Target, settings: Settings) -> Target:
-    """Choose a bucket's source for --from-gateway."""
-    live = target.live
-    is_state = kind is BucketKind.STATE
-    if needs_restore(kind, live):
-        copy = from_gateway(kind, settings)
-        if is_state and not copy.records:
-            # Restoring an empty state would make the other gateways discard their copies.
-            raise CommandError(
-                "this gateway's copy of the shared state is empty. Run the command on another "
-                "gateway's machine, choose other buckets with --only, or start over with --empty"
-            )
-        # An interrupted repair may not have reached the record that a replica has lost.
-        is_repair = target.is_repair or (is_state and is_incomplete(live))
-        return replace(target, source=copy, is_repair=is_repair)
-    # Without a copy to compare it with, the read may itself have come from a damaged replica.
-    if is_state and live is not None and live.replicas > 1 and _state_copy(settings).records:
-        # The read came from one replica, and says nothing about the others.
-        return replace(target, source=data_of(kind, live), is_repair=True)
-    return target
-
-
-def _with_backup(
-    kind: BucketKind, target: Target, backup: Backup, settings: Settings, config: Path | None
-) -> Target:
-    """Choose a bucket's source for the restore of a file."""
-    source = backup.buckets.get(kind)
-    if source is None:
-        return target
-    if kind is BucketKind.STATE:
-        source = _keep_current(source, target.live, settings, config)
-    elif kind is BucketKind.CERTS and target.damage is not None:
-        # A repair deletes the unreadable certificates that its source lacks.
-        with suppress(BackupError):
-            copies = from_gateway(kind, settings).records
-            source = replace(source, records={**source.records, **copies})
-    return replace(target, source=source)
-
-
-def _served_state(live: BucketSnapshot | None, settings: Settings) -> BucketSnapshot:
-    """Return the state that this gateway serves, which is its own copy if the bucket is lost."""
-    if needs_restore(BucketKind.STATE, live):
-        return _state_copy(settings)
-    return data_of(BucketKind.STATE, live)
-
-
-def _state_copy(settings: Settings) -> BucketSnapshot:
-    """Return this gateway's copy of the state, which is empty if it cannot be read."""
-    try:
-        return from_gateway(BucketKind.STATE, settings)
-    except BackupError:
-        return BucketSnapshot({})
-
-
-def _keep_current(
-    backup: BucketSnapshot,
-    live: BucketSnapshot | None,
-    settings: Settings,
-    config: Path | None,
-) -> BucketSnapshot:
-    """Keep what a restore must not undo, using the gateway's copy if the bucket is lost."""
-    served = _served_state(live, settings).records
-    membership = served or _saved_membership(config)
-    is_rebuild = _is_rebuild(config)
-    if not is_rebuild:  # in a rebuild, the missing clusters return with the keys in the backup
-        backup = without_ended_invitations(backup, membership)
-    backup = with_membership_of(backup, {})
-    if needs_restore(BucketKind.STATE, live):
-        backup = with_lasting_changes(backup, served)
-        backup = with_membership_of(backup, membership)
-    if is_rebuild or has_lost_all_apps(backup, served):
-        # The sign-outs were lost with the state, but the key that encrypts the cookies was not.
-        backup = _with_sessions_ended(backup, time.time())
-    return with_lasting_changes(backup, data_of(BucketKind.STATE, live).records)
-
-
-def _with_sessions_ended(backup: BucketSnapshot, now: float) -> BucketSnapshot:
-    """Return a backup of the state that ends every visitor's session begun up to a Unix time."""
-    ended = SignOut(until=int(now * 1000))
-    entry = KeyValueEntry(ended.key, encode(ended), 0, now)
-    return replace(backup, records={**backup.records, ended.key: entry})
-
-
-def _saved_membership(config: Path | None) -> Records:
-    """Return the records that the supervisor has saved next to a configuration file, if any."""
-    saved = None if config is None else MachineDirectory(config.parent).load()
-    if saved is None:
-        return {}
-    _, membership = saved
-    records = (membership.installation, *membership.clusters, *membership.machines)
-    return {
-        key_of(record): KeyValueEntry(key_of(record), encode(record), 0, time.time())
-        for record in records
-    }
-
-
-def _check_keys(backup: Backup, settings: Settings) -> None:
-    missing = sorted(backup.required_keys().keys() - local_keys(settings).keys())
-    if missing:
-        raise CommandError(
-            f"nothing was written, because this gateway lacks the encryption key "
-            f"{', '.join(map(ascii, missing))}. Set encryption.key_file or "
-            "encryption.secondary_key_file to "
-            "that key on all gateways, or pass --ignore-missing-keys to do without its secrets"
-        )
 
 
 # ---- showing the plan ----

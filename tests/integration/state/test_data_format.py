@@ -16,7 +16,8 @@ from smartgw.features.apps.records import App, app_key
 from smartgw.features.changes.backup import envelope
 from smartgw.features.changes.backup.archive import BackupError, read_backup
 from smartgw.features.changes.backup.client import connect
-from smartgw.features.changes.backup.sources import from_gateway, from_nats
+from smartgw.features.changes.backup.create import from_nats
+from smartgw.features.changes.backup.sources import from_gateway
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream

@@ -11,7 +11,7 @@ import pytest
 from smartgw.base.encryption import Encryptor
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
-from smartgw.features.changes.backup import archive, sources
+from smartgw.features.changes.backup import archive, create, sources
 from smartgw.features.changes.backup.archive import (
     Backup,
     BackupError,
@@ -21,6 +21,7 @@ from smartgw.features.changes.backup.archive import (
     write_backup,
 )
 from smartgw.features.changes.backup.client import BucketClient, connect
+from smartgw.features.changes.backup.create import from_nats
 from smartgw.features.changes.backup.restore import (
     check_keeps_newer_records,
     needs_force,
@@ -28,7 +29,6 @@ from smartgw.features.changes.backup.restore import (
     plan_restore,
     restore_bucket,
 )
-from smartgw.features.changes.backup.sources import from_nats
 from smartgw.features.domains.records import DomainProber
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
@@ -89,7 +89,7 @@ async def test_a_first_record_during_a_backup_is_not_mistaken_for_a_lost_bucket(
     async def read(kind: BucketKind, _: object) -> BucketSnapshot | None:
         return bucket if kind is STATE else None
 
-    monkeypatch.setattr(sources, "from_gateway", read_copy)
+    monkeypatch.setattr(create, "from_gateway", read_copy)
     backup = await from_nats(Mock(read=read), settings_for("nats://127.0.0.1:1"))
     assert backup.state.keys() == {app_key("first-0")}
 

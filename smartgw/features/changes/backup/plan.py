@@ -8,7 +8,7 @@ from smartgw.features.changes.backup.archive import Backup, BackupError, BucketS
 from smartgw.features.changes.backup.client import DamagedBucket, without_deletions
 from smartgw.features.changes.backup.kept import with_access_kept_closed
 from smartgw.features.changes.backup.restore import (
-    RestorePlan,
+    RecordChanges,
     check_keeps_newer_records,
     is_confirmed,
     needs_force,
@@ -19,7 +19,7 @@ from smartgw.features.changes.backup.restore import (
     with_membership_of,
 )
 from smartgw.features.changes.backup.revived import Revived, revived_credentials
-from smartgw.features.changes.backup.sources import data_of, is_incomplete, needs_restore
+from smartgw.features.changes.backup.sources import data_of, is_incomplete
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import Kept
 from smartgw.state.review import Review
@@ -35,10 +35,27 @@ class Target:
         is_repair: Whether to write every key again, because a replica may have lost any of them.
     """
 
+    kind: BucketKind
     live: BucketSnapshot | None
     damage: DamagedBucket | None = None
     source: BucketSnapshot | None = None
     is_repair: bool = False
+
+    @property
+    def data(self) -> BucketSnapshot:
+        """The live contents without the markers."""
+        return data_of(self.kind, self.live)
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the bucket is marked as lost or as being restored."""
+        return is_incomplete(self.live)
+
+    @property
+    def needs_restore(self) -> bool:
+        """Whether the bucket is missing, has no data, or is marked as incomplete."""
+        has_data = self.live is not None and any(map(self.kind.is_data, self.live.records))
+        return self.is_incomplete or not has_data
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +98,7 @@ class BucketWrite:
     """
 
     source: BucketSnapshot
-    changes: RestorePlan
+    changes: RecordChanges
     keep_later: bool
     changes_live_data: bool
 
@@ -133,7 +150,7 @@ def make_plan(sources: Sources, now: float) -> Plan:
     writes = {
         kind: write
         for kind, target in sources.targets.items()
-        if (write := _plan_bucket(kind, target, from_gateway=sources.from_gateway))
+        if (write := _plan_bucket(target, from_gateway=sources.from_gateway))
     }
     if BucketKind.STATE not in writes:
         return Plan(writes, kept=kept)
@@ -160,16 +177,16 @@ def _newest_state(sources: Sources) -> BucketSnapshot:
     return replace(served, records=without_deletions({**served.records, **later}))
 
 
-def _plan_bucket(kind: BucketKind, target: Target, *, from_gateway: bool) -> BucketWrite | None:
+def _plan_bucket(target: Target, *, from_gateway: bool) -> BucketWrite | None:
     """Return how to restore a bucket, or None if it has no source or is up to date."""
     if target.source is None:
         return None
-    current = data_of(kind, target.live).records
+    kind, current = target.kind, target.data.records
     if target.is_repair:
-        changes = RestorePlan(add=[*target.source.records.values()], overwrite=[], delete=[])
+        changes = RecordChanges(add=[*target.source.records.values()], overwrite=[], delete=[])
     else:
         changes = plan_restore(kind, target.source.records, current)
-    if changes.is_empty and current and not is_incomplete(target.live):
+    if changes.is_empty and current and not target.is_incomplete:
         return None
     return BucketWrite(
         source=target.source,
@@ -185,13 +202,13 @@ def _can_keep_later(target: Target) -> bool:
     Other gateways may have stored such changes before they noticed the damage.
     """
     is_forked = target.damage is not None and target.damage.is_forked
-    return not is_forked and not is_incomplete(target.live)
+    return not is_forked and not target.is_incomplete
 
 
 def _changes_only_on_gateway(sources: Sources) -> int:
     """Count the changes made since a backup that exist only in this gateway's state copy."""
-    live = sources.targets[BucketKind.STATE].live
-    if sources.backup is None or is_confirmed(live) or not needs_restore(BucketKind.STATE, live):
+    state = sources.targets[BucketKind.STATE]
+    if sources.backup is None or is_confirmed(state.live) or not state.needs_restore:
         return 0
     return newer_changes(sources.backup.buckets[BucketKind.STATE], sources.served)
 
@@ -201,7 +218,7 @@ def _with_state_reviewed(plan: Plan, sources: Sources, now: float) -> Plan:
     write = plan.writes[BucketKind.STATE]
     source = write.source
     served = sources.served.records
-    live = data_of(BucketKind.STATE, sources.targets[BucketKind.STATE].live)
+    live = sources.targets[BucketKind.STATE].data
     check_keeps_newer_records(source.records, live.records)
     if isinstance(sources.remnants, BackupError):
         raise sources.remnants

@@ -129,7 +129,7 @@ def _owner_effects(before: ConfigState, app: App) -> Iterator[Effect]:
 
 
 @dataclass(frozen=True, slots=True)
-class RestorePlan:
+class RecordChanges:
     """The records to add and to overwrite, and the live records to delete."""
 
     add: list[KeyValueEntry]
@@ -142,13 +142,13 @@ class RestorePlan:
         return not (self.add or self.overwrite or self.delete)
 
 
-def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> RestorePlan:
+def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> RecordChanges:
     """Compare a backup with the live data of a bucket.
 
     The shared state is made identical to the backup, except for its membership. Certificates and
     usage are merged, so that a restore never brings back an older certificate or a lower count.
     """
-    plan = RestorePlan(add=[], overwrite=[], delete=[])
+    plan = RecordChanges(add=[], overwrite=[], delete=[])
     for key, entry in backed_up.items():
         current = live.get(key)
         if current is None:
@@ -342,7 +342,7 @@ def is_confirmed(live: BucketSnapshot | None) -> bool:
     return marker is not None and marker.value != _FROM_GATEWAY
 
 
-def needs_force(kind: BucketKind, plan: RestorePlan, live: BucketSnapshot | None) -> bool:
+def needs_force(kind: BucketKind, plan: RecordChanges, live: BucketSnapshot | None) -> bool:
     """Return whether a plan changes live data, other than to finish an interrupted restore."""
     if live is None or RESTORE_KEY in live.records:
         return False
@@ -445,13 +445,13 @@ async def _rewrite(
             records[key] = entry
     unwanted = set(await client.keys(kind)).difference(records, [RESTORE_KEY])
     deletions = [KeyValueEntry(key, None, 0, 0.0) for key in unwanted]
-    plan = RestorePlan(add=[], overwrite=[*records.values()], delete=deletions)
+    plan = RecordChanges(add=[], overwrite=[*records.values()], delete=deletions)
     await _apply(client, kind, plan, None)
     return snapshot
 
 
 async def _apply(
-    client: BucketClient, kind: BucketKind, plan: RestorePlan, live: Records | None
+    client: BucketClient, kind: BucketKind, plan: RecordChanges, live: Records | None
 ) -> None:
     """Write a plan. Without the `live` records, the writes cannot be rolled back."""
 

@@ -241,7 +241,7 @@ def lack_plugin(older, newest):
 def restore(older, newest):
     file, live = snapshot(older), snapshot(newest, start=100)
     kind = BucketKind.STATE
-    targets = {kind: Target(live, source=file)}
+    targets = {kind: Target(kind, live, source=file)}
     plan = make_plan(Sources(targets, Backup(0.0, {kind: file}), False, live, {}), now=200.0)
     return state_of((plan.writes[kind].source if plan.writes else live).records), plan.kept
 

@@ -40,13 +40,13 @@ TWO = apps("shop", "wiki")
 
 def from_file(file: BucketSnapshot, live: BucketSnapshot | None, served: BucketSnapshot) -> Sources:
     backup = Backup(0.0, {STATE: file})
-    targets = {STATE: Target(live, source=file)}
+    targets = {STATE: Target(STATE, live, source=file)}
     return Sources(targets, backup, from_gateway=False, served=served, remnants={})
 
 
 def repair(copy: BucketSnapshot, readable: BucketSnapshot, *, is_forked: bool) -> Sources:
     damage = DamagedBucket("state", readable.records, is_forked=is_forked)
-    targets = {STATE: Target(BucketSnapshot({}), damage, copy, is_repair=True)}
+    targets = {STATE: Target(STATE, BucketSnapshot({}), damage, copy, is_repair=True)}
     return Sources(targets, None, from_gateway=True, served=copy, remnants=readable.records)
 
 
