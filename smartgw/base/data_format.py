@@ -4,6 +4,8 @@ from typing import Final
 
 DATA_FORMAT: Final = 1
 """Data without this marker is neither read nor modified. Records also have their own versions."""
+MIN_NATS_VERSION: Final = (2, 15)
+"""The oldest supported NATS server."""
 
 
 def incompatible(subject: str, *, fix: str) -> str:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
-from smartgw.base.data_format import DATA_FORMAT, incompatible
+from smartgw.base.data_format import DATA_FORMAT, MIN_NATS_VERSION, incompatible
 from smartgw.base.permissions import Permissions
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import KeyValueEntry
@@ -169,14 +169,13 @@ def bucket_info_subject(bucket: str) -> str:
 
 
 def check_server_version(version: str) -> None:
-    """Raise IncompatibleBucket if a server would create a bucket without its format marker.
-
-    NATS ignores stream metadata before 2.10, and such a bucket would be refused even after NATS has
-    been upgraded.
-    """
+    """Raise IncompatibleBucket if a server is too old to create a bucket with all its settings."""
     match = re.match(r"([0-9]+)\.([0-9]+)\.[0-9]+", version)
-    if match and (int(match[1]), int(match[2])) < (2, 10):
-        raise IncompatibleBucket(f"nats-server {match[0]} is too old; upgrade it to 2.15 or later")
+    if match and (int(match[1]), int(match[2])) < MIN_NATS_VERSION:
+        minimum = ".".join(map(str, MIN_NATS_VERSION))
+        raise IncompatibleBucket(
+            f"nats-server {match[0]} is too old; upgrade it to {minimum} or later"
+        )
 
 
 def create_bucket_request(

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.data_format import MIN_NATS_VERSION
+
 NATS_VARIABLE: Final = "SMARTGW_NATS_SERVER"
 VALKEY_VARIABLE: Final = "SMARTGW_VALKEY_SERVER"
 VARIABLES: Final = (NATS_VARIABLE, VALKEY_VARIABLE)
@@ -31,7 +33,7 @@ def find_valkey(env: Mapping[str, str] = os.environ) -> str:
 def check_versions() -> None:
     """Raise OSError unless both servers can run and are recent enough."""
     for program, variable, minimum in (
-        (find_nats_server(), NATS_VARIABLE, (2, 15)),
+        (find_nats_server(), NATS_VARIABLE, MIN_NATS_VERSION),
         (find_valkey(), VALKEY_VARIABLE, (9, 0)),  # older ones cannot load the saved counters
     ):
         version = version_of(program)

@@ -65,9 +65,9 @@ async def test_an_unmarked_bucket_is_neither_read_nor_written(gateways: StoreGro
 
 async def test_an_old_server_is_named_and_works_once_it_is_upgraded(gateways: StoreGroup) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NatsClient, "server_version", "2.9.10")
+        patch.setattr(NatsClient, "server_version", "2.14.3")
         store = (await gateways.add(wait=False)).store
-        await until(lambda: "nats-server 2.9.10 is too old" in store.fault)
+        await until(lambda: "nats-server 2.14.3 is too old" in store.fault)
         info = await gateways.jetstream_request(jetstream.bucket_info_subject(BUCKET))
         assert info["error"]["err_code"] == jetstream.NOT_FOUND
     await until(lambda: store.live)
