@@ -235,12 +235,7 @@ class Records:
         for attempt in range(_ATTEMPTS):
             store = self._writable_store()
             current = store.state.records.get(key)
-            try:
-                record = self._build_record(call, make, current, subject)
-                needs_resync = isinstance(current, Stored) and current.record == record
-            except ApiError:
-                needs_resync = True
-            if needs_resync and not resynced:
+            if not resynced and not self._would_write(call, make, current, subject):
                 # Resync before rejecting or skipping the write, in case another gateway just
                 # changed the record.
                 await store.sync()
@@ -322,6 +317,20 @@ class Records:
             ):
                 raise unknown(self._name, name)
             call.require_permission()
+
+    def _would_write(
+        self,
+        call: ApiRequest,
+        make: RecordBuilder,
+        found: Stored | Skipped | None,
+        subject: dict[str, str],
+    ) -> bool:
+        """Return whether a change is valid and alters the record, given this gateway's copy."""
+        try:
+            record = self._build_record(call, make, found, subject)
+        except ApiError:
+            return False
+        return not (isinstance(found, Stored) and found.record == record)
 
     def _build_record(
         self,

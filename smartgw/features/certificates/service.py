@@ -80,22 +80,10 @@ class CertificateService:
         self._persist_error = ""
         self._records = self._open(config.state.dir)
         self._nats = make_nats(lambda connected: self._bucket.on_bus(connected))
-        self._bucket = RecordBucket(
-            self._nats,
-            inbox=f"_INBOX.smartgw.{config.cluster}.{config.gateway}",
-            name=BucketKind.CERTS.bucket(config.state.bucket),
-            replicas=config.state.replicas,
-            reconcile=_RESYNC_FACTOR * RESYNC_SECONDS,
-            records=self._records,
-            on_change=self._changed,
-        )
+        self._bucket = self._record_bucket(config)
         self._cache = CertificateCache(self._records.path, encryptor)
         self._settings = settings
         self._encryptor = encryptor
-
-        def check_address(address: str) -> str | None:
-            networks = settings().section(DomainsConfig).private_networks
-            return addresses.check_public_ip(address, networks=networks)
 
         self.remote = CertificateSource(
             self._bucket,
@@ -106,15 +94,10 @@ class CertificateService:
         self._serve = partial(serve, self._records.path)
         self._workers_barrier = sync_barrier
         resolvers = [*map(split_host_port, config.section(DomainsConfig).resolvers)]
-        resolver = NameServerClient(lambda: nameserver().catalog, resolvers, check_address)
-        self._resolver = resolver
-        preflight = PreflightChecks(
-            resolver,
-            check_address,
-            lambda: settings().section(AcmeConfig).http_port,
-            settings().section(DnsConfig).public_addresses,
-            [split_host_port(address)[1] for address in config.listen.http],
+        self._resolver = NameServerClient(
+            lambda: nameserver().catalog, resolvers, self._check_address
         )
+        preflight = self._preflight_checks()
         self._propagation = PropagationTracker(
             self._bucket,
             GatewayReport(config.cluster, config.gateway),
@@ -124,7 +107,7 @@ class CertificateService:
         )
         self._providers = DnsProviders(self._bucket, encryptor)
         proofs = self._proofs = DnsChallengePublisher(
-            nameserver, resolver, lambda: _external_zones(settings()), self._providers
+            nameserver, self._resolver, lambda: _external_zones(settings()), self._providers
         )
         accounts = self._accounts = CaAccounts(settings, self._bucket, encryptor, time.time)
         inventory = self.inventory = CertificateInventory(self._bucket, state)
@@ -157,6 +140,31 @@ class CertificateService:
             serve=self._serve_orders,
         )
         self.view = CertificateStatus(inventory, self.runner, self._cache)
+
+    def _record_bucket(self, config: Settings) -> RecordBucket:
+        return RecordBucket(
+            self._nats,
+            inbox=f"_INBOX.smartgw.{config.cluster}.{config.gateway}",
+            name=BucketKind.CERTS.bucket(config.state.bucket),
+            replicas=config.state.replicas,
+            reconcile=_RESYNC_FACTOR * RESYNC_SECONDS,
+            records=self._records,
+            on_change=self._changed,
+        )
+
+    def _preflight_checks(self) -> PreflightChecks:
+        settings = self._settings
+        return PreflightChecks(
+            self._resolver,
+            self._check_address,
+            lambda: settings().section(AcmeConfig).http_port,
+            settings().section(DnsConfig).public_addresses,
+            [split_host_port(address)[1] for address in settings().listen.http],
+        )
+
+    def _check_address(self, address: str) -> str | None:
+        networks = self._settings().section(DomainsConfig).private_networks
+        return addresses.check_public_ip(address, networks=networks)
 
     async def start(self) -> None:
         """Start ordering certificates in the background."""

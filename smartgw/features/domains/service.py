@@ -515,26 +515,17 @@ class DomainWatcher:
             verdict = combine_verdicts(self._verdicts(record).values(), self._quorum())
             activates = verdict is ProofVerdict.PROVEN and before.mapped and not before.served
             had_holder = name_holder(self._store.state, claim.domain) is not None
-            holder = suspended_holder(self._store.state, before)
-            if activates and holder not in (None, claim.app_id):
-                held = True  # otherwise, an older claim could bypass the suspension
-            held = held or (activates and _has_suspended_tenant(claim, self._store.state))
+            held = held or (activates and _is_held_by_suspension(before, self._store.state))
             try:
                 held = held or (activates and await self.is_held_by_other(before, result.proof))
             except Conflict:
                 await self._store.sync()
                 continue
             existing = self._watched.get(key)
+            failed_checks = 0 if existing is None else existing.life.failed_checks
+            life = replace(before.life, failed_checks=failed_checks)
             after = lifecycle.apply_check(
-                replace(
-                    before.life,
-                    failed_checks=0 if existing is None else existing.life.failed_checks,
-                ),
-                now,
-                verdict,
-                proof=result.proof,
-                requested=requested,
-                held=held,
+                life, now, verdict, proof=result.proof, requested=requested, held=held
             )
             deactivates = before.served and after is not None and not after.served
             if deactivates and suspended_holder(self._store.state, before) == claim.app_id:
@@ -545,15 +536,9 @@ class DomainWatcher:
                 if after is None:
                     await self._store.delete(key, stored.revision)
                     return None
-                record = replace(
-                    record,
-                    state=after.state,
-                    since=after.since,
-                    proof=after.proof,
-                    requested_at=now
-                    if requested and after.state is ClaimState.PENDING
-                    else before.requested_at,
-                )
+                record = replace(record, state=after.state, since=after.since, proof=after.proof)
+                if requested and after.state is ClaimState.PENDING:
+                    record = replace(record, requested_at=now)
                 if existing is not None:
                     existing.life = after
                     self._update_record(key, existing, record)
@@ -571,15 +556,16 @@ class DomainWatcher:
             except NameTaken:
                 held = True
             finally:
-                # If the write failed, the retry must not treat the claim as if it had succeeded.
-                current = self._store.state.get(key, DomainClaim)
-                if (
-                    existing is not None
-                    and current is before
-                    and self._watched.get(key) is existing
-                ):
-                    self._update_record(key, existing, before)
+                self._revert_if_unstored(key, existing, before)
         return self._clock() + RETRY_SECONDS
+
+    def _revert_if_unstored(
+        self, key: str, watched: _ClaimSchedule | None, before: DomainClaim
+    ) -> None:
+        """Keep a retry from treating a claim as if a failed write had succeeded."""
+        is_unchanged = self._store.state.get(key, DomainClaim) is before
+        if watched is not None and is_unchanged and self._watched.get(key) is watched:
+            self._update_record(key, watched, before)
 
     async def _check_claim(self, claim: DomainClaim) -> CheckResult:
         """Check a claim's proofs, allowing for a CDN that hides the CNAME of a served domain."""
@@ -670,6 +656,12 @@ def _rank(key: str, gateway: str) -> float:
 def _is_app_deleted(app_id: str, state: ConfigState) -> bool:
     """Return whether an app is not registered. An unreadable record counts as registered."""
     return app_key(app_id) not in state.records
+
+
+def _is_held_by_suspension(claim: DomainClaim, state: ConfigState) -> bool:
+    # An older claim must not bypass the suspension of the app that has the domain.
+    has_other_holder = suspended_holder(state, claim) not in (None, claim.app_id)
+    return has_other_holder or _has_suspended_tenant(claim, state)
 
 
 def _has_suspended_tenant(claim: DomainClaim, state: ConfigState) -> bool:

@@ -319,6 +319,20 @@ def _check(
     invitation: Invitation,
 ) -> tuple[Membership, str]:
     """Run the checks that involve both sides. Return the membership and the gateway's cluster."""
+    candidate = _candidate(directory, plan, args.cluster or "")
+    # A machine that has not learned of its removal still has its own servers on these ports.
+    ports = () if read_status(directory) else machine_ports(candidate, candidate.cluster)
+    with answering_probes(candidate.address, ports) as probe:
+        body = _request(args, invitation, MACHINE_CODEC.dump(candidate))
+        answer = gateway.post("/api/v3/join/check", {**body, "probe": probe if ports else None})
+    membership = Membership.from_json(answer["membership"])
+    issuing_cluster = answer["cluster"]
+    _check_other_machines(membership, plan.id, own_cluster=args.cluster or issuing_cluster)
+    return membership, issuing_cluster
+
+
+def _candidate(directory: MachineDirectory, plan: MachinePlan, cluster: str) -> Machine:
+    """Return the record to check. Without a cluster, the gateway assumes its own."""
     # A failed check must leave nothing on disk, so a first attempt presents throwaway keys.
     # So does a removed machine, which is about to replace its keys.
     keys = (
@@ -326,9 +340,9 @@ def _check(
         if directory.machine_key.exists() and directory.load() is None
         else PrivateKeys(Identity.from_seed(os.urandom(SEED_BYTES)))
     )
-    candidate = Machine(
+    return Machine(
         id=plan.id,
-        cluster=args.cluster or "",
+        cluster=cluster,
         address=plan.address,
         load_balancer=plan.load_balancer,
         public_address=plan.public_address,
@@ -339,18 +353,13 @@ def _check(
         joined_at=time.time(),
         version=version("smart-gateway"),
     )
-    # A machine that has not learned of its removal still has its own servers on these ports.
-    ports = () if read_status(directory) else machine_ports(candidate, candidate.cluster)
-    with answering_probes(candidate.address, ports) as probe:
-        body = _request(args, invitation, MACHINE_CODEC.dump(candidate))
-        answer = gateway.post("/api/v3/join/check", {**body, "probe": probe if ports else None})
-    membership = Membership.from_json(answer["membership"])
-    cluster = args.cluster or answer["cluster"]
+
+
+def _check_other_machines(membership: Membership, own_id: str, *, own_cluster: str) -> None:
     for other in membership.active:
-        if other.id != plan.id:
-            _check_reachable(other, cluster)
-            _check_packet_size(other, PinnedGateway.of(membership, other, cluster))
-    return membership, answer["cluster"]
+        if other.id != own_id:
+            _check_reachable(other, own_cluster)
+            _check_packet_size(other, PinnedGateway.of(membership, other, own_cluster))
 
 
 def _request(

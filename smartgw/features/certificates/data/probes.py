@@ -32,7 +32,10 @@ def install(plane: LocalDataPlane) -> None:
     def answer(gateway: ProbedGateway, exchange: Exchange, admitted: bool) -> bytes | None:
         nonlocal paused_until
         prefix, _, nonce = exchange.request.target.decode("latin-1").partition(PATH)
-        if prefix or not (admitted or nonce in gateway.nonces or time.monotonic() >= paused_until):
+        if prefix:
+            return None
+        needs_signature_check = nonce not in gateway.nonces
+        if needs_signature_check and not admitted and time.monotonic() < paused_until:
             return None
         if gateway.accepts(nonce, time.time()):
             return _response_body(plane, gateway, exchange, nonce)

@@ -81,6 +81,11 @@ class ZoneSummary(StoredObject):
     records: int = Field(ge=0, examples=[42])
 
 
+SOA_TTL: Final = 3_600
+SOA_TIMES: Final = {"refresh": 7_200, "retry": 900, "expire": 1_209_600, "minimum": 300}
+"""The times of an SOA record in their order, with their defaults."""
+
+
 class ZoneWrite(Model):
     """The name servers and the SOA values of a zone. The serial increases automatically."""
 
@@ -100,18 +105,21 @@ class ZoneWrite(Model):
         ),
     )
     ttl: Seconds = Field(
-        default=3_600, description="The TTL of the SOA and NS records, in seconds."
+        default=SOA_TTL, description="The TTL of the SOA and NS records, in seconds."
     )
     refresh: Seconds = Field(
-        default=7_200, description="The SOA record's REFRESH field, in seconds."
+        default=SOA_TIMES["refresh"], description="The SOA record's REFRESH field, in seconds."
     )
-    retry: Seconds = Field(default=900, description="The SOA record's RETRY field, in seconds.")
+    retry: Seconds = Field(
+        default=SOA_TIMES["retry"], description="The SOA record's RETRY field, in seconds."
+    )
     expire: Seconds = Field(
-        default=1_209_600,
+        default=SOA_TIMES["expire"],
         description="The SOA record's EXPIRE field, in seconds.",
     )
     minimum: Seconds = Field(
-        default=300, description="How long resolvers may cache negative answers, in seconds."
+        default=SOA_TIMES["minimum"],
+        description="How long resolvers may cache negative answers, in seconds.",
     )
 
 
@@ -294,7 +302,6 @@ T = TypeVar("T")
 MAX_ADVICE: Final = 100
 MAX_PAGE_BYTES: Final = 256 << 10
 """Maximum size of a page in bytes of rdata."""
-SOA_TIMES: Final = ("refresh", "retry", "expire", "minimum")
 RRsetPosition = tuple[tuple[bytes, ...], int]
 """The position of a record set in canonical order: name, then type."""
 

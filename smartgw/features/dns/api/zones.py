@@ -9,7 +9,6 @@ from typing import Any
 
 from aiohttp import web
 
-from smartgw.base.reserved_names import PROOF_LABEL
 from smartgw.control.api import models
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.models import page_of
@@ -48,6 +47,7 @@ from smartgw.features.dns.api.models import (
     zone_json,
     zone_summary,
 )
+from smartgw.features.dns.api.wildcards import Wildcards
 from smartgw.features.dns.api.writes import (
     LARGE_ZONE_RECORDS,
     Plan,
@@ -59,11 +59,11 @@ from smartgw.features.dns.catalog import Version
 from smartgw.features.dns.failover import DnsFailover
 from smartgw.features.dns.records import HEADS, head_key
 from smartgw.features.dns.service import Nameserver
-from smartgw_dns.zones.declarations import DEFAULT_TTL, Addresses
+from smartgw_dns.zones.declarations import Addresses
 from smartgw_dns.zones.edits import Change, build
 from smartgw_dns.zones.master import MAX_ZONE_FILE_BYTES
-from smartgw_dns.zones.records import ALL_GATEWAYS, absolute, read_name, read_type
-from smartgw_dns.zones.zone import GATEWAYS, SOA, RRset, text_of, type_text
+from smartgw_dns.zones.records import absolute, read_name, read_type
+from smartgw_dns.zones.zone import SOA, RRset, text_of, type_text
 from smartgw_hosts.text import read_text
 
 MASTER = "text/dns"
@@ -80,8 +80,6 @@ _CHANGED = ResponseSpec(
 _CREATED = ResponseSpec(201, "Created.", zone_forms.ZoneWriteResult)
 _ZONE = "/api/v3/dns/zones/{zone}"
 _RRSET = "/api/v3/dns/zones/{zone}/rrsets/{name}/{type}"
-_PROOF_WIRE_LABEL = bytes((len(PROOF_LABEL),)) + PROOF_LABEL.encode()
-_FIXED_WILDCARD_TTL = 300
 _MAX_INLINE_RDATA_BYTES = 20_000
 """Above this many bytes, rdata is converted to text in a thread."""
 _MAX_INLINE_FILE_BYTES = 5_000
@@ -481,47 +479,13 @@ class ZonesApi(Endpoints, tag="zones"):
         """Set the wildcard records for one base domain, and return the effects."""
         parent = (await self._writes.newest(dry_run=call.query.dry_run)).find(base, SOA)
         origin = base if parent is None else parent.origin
-        default_ttl = DEFAULT_TTL if addresses is None else _FIXED_WILDCARD_TTL
-        ttl = default_ttl if call.body.ttl is None else call.body.ttl
-        servers = [b"\x02ns" + base] if nameservers is None else nameservers
-
-        def fixed(owner: bytes, by_type: Addresses, seconds: int) -> list[Change]:
-            return [
-                Change(owner, rdtype, RRset(rdtype, seconds, items) if items else None)
-                for rdtype, items in by_type.items()
-            ]
-
-        def records(owner: bytes, before: Version | None) -> list[Change]:
-            if addresses is None:
-                return [Change(owner, GATEWAYS, RRset(GATEWAYS, ttl, (ALL_GATEWAYS,)))]
-            changes = fixed(owner, addresses, ttl)
-            if before is not None and owner in before.zone.declared:
-                changes.append(Change(owner, GATEWAYS, rrset=None))
-            return changes
+        wildcards = Wildcards(base, addresses, nameservers, call.body.ttl)
 
         def make(before: Version | None) -> Plan:
-            # Any record under the verification label would hide the base domain's wildcard there
-            # (RFC 4592 4.4), so that label needs its own wildcard.
-            wildcard = records(b"\x01*" + base, before)
-            wildcard += records(b"\x01*" + _PROOF_WIRE_LABEL + base, before)
-            if before is not None:
-                return plan_edit(before, wildcard)
-            soa = zone_forms.ZoneWrite(nameservers=["."])
-            zone_records = apex_records(
-                origin=base,
-                servers=servers,
-                contact=parse_contact(soa.contact, base),
-                ttl=soa.ttl,
-                times=[getattr(soa, name) for name in SOA_TIMES],
-                serial=self._first_serial(),
-            )
-            if nameservers is None and addresses is not None:
-                zone_records += fixed(servers[0], addresses, ttl)
-            elif nameservers is None:
-                # A name server's addresses must match the fixed glue records at the registrar.
-                known = self._failover.known_addresses()
-                zone_records += fixed(servers[0], known, _FIXED_WILDCARD_TTL)
-            return Plan(build(base, zone_records + wildcard), None)
+            if before is None:
+                gateways = self._failover.known_addresses()
+                return wildcards.plan_new_zone(self._first_serial(), gateways)
+            return wildcards.plan_edit(before)
 
         change = ZoneChange(
             origin,
