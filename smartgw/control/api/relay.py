@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from pydantic import Field, ValidationError, create_model
+from pydantic import BaseModel, Field, ValidationError, create_model
 
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
@@ -42,17 +42,20 @@ class ReadCall:
 Read = Callable[[ReadCall], Awaitable[Reply]]
 
 
-def gateway_query(name: str, parameter: str) -> Operation:
-    """Return an operation with one path parameter that only other gateways can call."""
+def gateway_query(
+    name: str, parameter: str = "", *, query: type[BaseModel] | None = None
+) -> Operation:
+    """Return an operation that only other gateways can call, with at most one path parameter."""
     return Operation(
         name=name,
         method="GET",
-        path=f"/{{{parameter}}}",
+        path=f"/{{{parameter}}}" if parameter else "",
         summary="",
         text="",
         tag="",
         access=Access.SERVICE,
         outcomes=(),
+        query=query,
     )
 
 

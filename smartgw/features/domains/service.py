@@ -10,11 +10,10 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from hashlib import blake2b
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from smartgw.base import pacing
+from smartgw.base import pacing, rendezvous
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import (
@@ -330,7 +329,7 @@ class DomainWatcher:
 
     def _staggered(self, key: str, due: float) -> float:
         """Offset a due time per gateway, so that only the first gateway stores a new result."""
-        return due + STAGGER_SECONDS * _rank(key, self._gateway)
+        return due + STAGGER_SECONDS * rendezvous.rank(key, self._gateway)
 
     def _schedule(self, key: str, due: float) -> None:
         self._watched[key].due = due
@@ -426,7 +425,9 @@ class DomainWatcher:
             for gateway, at in self._probers.items()
             if at >= since and self._is_member(self._cluster, gateway)
         }
-        return self._gateway == max(live_gateways | {self._gateway}, key=partial(_rank, key))
+        return self._gateway == max(
+            live_gateways | {self._gateway}, key=partial(rendezvous.rank, key)
+        )
 
     async def _run_scheduled(self, holder: str, key: str) -> None:
         due = None
@@ -645,12 +646,6 @@ class DomainWatcher:
             checks = dict(claim.checked_by_members(self._is_member).checks)
             checks[self._cluster] = ClusterCheck(now, result.proof, finding)
         return replace(claim, checks=tuple(sorted(checks.items())), zone=result.zone or claim.zone)
-
-
-def _rank(key: str, gateway: str) -> float:
-    """Return a hash in [0, 1). The gateway with the highest value checks the claim."""
-    digest = blake2b(f"{gateway}\0{key}".encode(), digest_size=4).digest()
-    return int.from_bytes(digest, "big") / 2**32
 
 
 def _is_app_deleted(app_id: str, state: ConfigState) -> bool:

@@ -12,7 +12,8 @@ from typing import Annotated, Final, Generic, TypeVar
 from pydantic import ConfigDict, Field
 
 from smartgw.control.api.models import Model
-from smartgw.control.api.operations import Access, Operation
+from smartgw.control.api.operations import Operation
+from smartgw.control.api.relay import gateway_query
 from smartgw.control.health.heartbeat import ReportModel
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.traffic.history import TIERS, SeriesKey
@@ -152,17 +153,7 @@ class QueryType(Generic[Q, A]):
     @cached_property
     def operation(self) -> Operation:
         """The operation under which the relay knows the query. No listener serves it."""
-        return Operation(
-            name=self.name,
-            method="GET",
-            path="",
-            summary="",
-            text="",
-            tag="",
-            access=Access.SERVICE,
-            outcomes=(),
-            query=self.query,
-        )
+        return gateway_query(self.name, query=self.query)
 
 
 HOSTS: Final = QueryType("traffic_hosts", HostsQuery, HostPage)

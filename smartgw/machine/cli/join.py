@@ -340,19 +340,7 @@ def _candidate(directory: MachineDirectory, plan: MachinePlan, cluster: str) -> 
         if directory.machine_key.exists() and directory.load() is None
         else PrivateKeys(Identity.from_seed(os.urandom(SEED_BYTES)))
     )
-    return Machine(
-        id=plan.id,
-        cluster=cluster,
-        address=plan.address,
-        load_balancer=plan.load_balancer,
-        public_address=plan.public_address,
-        public_ipv6=plan.public_ipv6,
-        ports=plan.ports,
-        keys=keys.public,
-        state="joining",
-        joined_at=time.time(),
-        version=version("smart-gateway"),
-    )
+    return setup.planned_machine(plan, cluster, keys.public, "joining")
 
 
 def _check_other_machines(membership: Membership, own_id: str, *, own_cluster: str) -> None:

@@ -16,7 +16,13 @@ from smartgw.features.gateways.addresses import is_name
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import generate_keys
 from smartgw.features.gateways.membership import Membership
-from smartgw.features.gateways.records import CHANGEABLE_PORTS, Machine, MachineState, Ports
+from smartgw.features.gateways.records import (
+    CHANGEABLE_PORTS,
+    Machine,
+    MachineKeys,
+    MachineState,
+    Ports,
+)
 from smartgw.machine.supervisor import nat
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.workers import configured_workers
@@ -98,6 +104,13 @@ def prepare_machine(
     `write_config` and, last of all, `directory.save`. Until then, everything can be repeated.
     """
     directory.create()
+    return planned_machine(plan, cluster, generate_keys(directory), state)
+
+
+def planned_machine(
+    plan: MachinePlan, cluster: str, keys: MachineKeys, state: MachineState
+) -> Machine:
+    """Return the record of a machine that joins now."""
     return Machine(
         id=plan.id,
         cluster=cluster,
@@ -106,7 +119,7 @@ def prepare_machine(
         public_address=plan.public_address,
         public_ipv6=plan.public_ipv6,
         ports=plan.ports,
-        keys=generate_keys(directory),
+        keys=keys,
         state=state,
         joined_at=time.time(),
         version=version("smart-gateway"),

@@ -16,15 +16,13 @@ from pydantic import Field
 
 from smartgw.control.api.models import Id, Model
 from smartgw.control.api.operations import (
-    Access,
     ApiRequest,
     Endpoints,
-    Operation,
     Reply,
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.relay import ReadCall
+from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.api.resources import Records, store_of
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
@@ -53,16 +51,8 @@ _POLL_SECONDS: Final = 0.02
 _LISTEN_SECONDS: Final = HEARTBEAT_SECONDS + 2.0
 """How long a gateway must have been running to have received a report from every other gateway."""
 _PATH: Final = "/api/v3/apps/{app_id}/move"
-_COUNT_HOSTS: Final = Operation(
-    name="count_app_hosts",
-    method="GET",
-    path="/apps/{app}/hosts",
-    summary="Count the healthy hosts of an app",
-    text="Only other gateways run this operation, so it has no route.",
-    tag="apps",
-    access=Access.SERVICE,
-    outcomes=(),
-)
+_COUNT_HOSTS: Final = gateway_query("count_app_hosts", "app")
+"""Counts the healthy hosts of an app."""
 
 Obstacles = Mapping[str, Obstacle]
 """The gateways that have not confirmed a step, by name."""

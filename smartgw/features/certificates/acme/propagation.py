@@ -10,9 +10,9 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass, field, replace
-from hashlib import blake2b
 from typing import Final
 
+from smartgw.base import rendezvous
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
@@ -126,11 +126,11 @@ class PropagationTracker:
 
     def hash_fraction(self, key: str) -> float:
         """Return a stable hash of the key and this gateway's name, in the range [0, 1)."""
-        return _hash_fraction(self._report.gateway, key)
+        return rendezvous.rank(key, self._report.gateway)
 
     def is_assigned(self, key: str) -> bool:
         """Return whether rendezvous hashing assigns the task with this key to this gateway."""
-        peer_hashes = [_hash_fraction(peer.gateway, key) for _, peer in self._live_reports()]
+        peer_hashes = [rendezvous.rank(key, peer.gateway) for _, peer in self._live_reports()]
         return self.hash_fraction(key) >= max(peer_hashes, default=0.0)
 
     async def wait_for_revision(self, revision: int) -> None:
@@ -217,8 +217,3 @@ class PropagationTracker:
 
 def _key(gateway: str) -> str:
     return f"{GATEWAYS}.{gateway.encode().hex()}"
-
-
-def _hash_fraction(gateway: str, key: str) -> float:
-    digest = blake2b(f"{gateway}\0{key}".encode(), digest_size=4).digest()
-    return int.from_bytes(digest, "big") / 2**32

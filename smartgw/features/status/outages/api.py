@@ -14,17 +14,15 @@ from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern, wildcard_of
 from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time
 from smartgw.control.api.operations import (
-    Access,
     ApiRequest,
     Endpoints,
-    Operation,
     OperationScope,
     Reply,
     ResponseSpec,
     endpoint,
 )
 from smartgw.control.api.period import Period
-from smartgw.control.api.relay import ReadCall
+from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.api.responses import (
     ApiError,
     bad_parameter,
@@ -49,17 +47,7 @@ from smartgw.telemetry.status_reasons import StatusReason
 
 _MAX_CONCURRENT: Final = 8
 """Keeps one gateway from using up the others' `queries.MAX_RUNNING`."""
-_PEER_QUERY: Final = Operation(
-    name="gateway_outages",
-    method="GET",
-    path="",
-    summary="",
-    text="",
-    tag="",
-    access=Access.SERVICE,
-    outcomes=(),
-    query=Selection,
-)
+_PEER_QUERY: Final = gateway_query("gateway_outages", query=Selection)
 
 
 class OutageQuery(Period):
