@@ -59,6 +59,7 @@ MODULES = (
     "smartgw.transport.downstream.listener",
     "smartgw.transport.downstream.memory_levels",
     "smartgw.transport.downstream.overload",
+    "smartgw.transport.downstream.socket_buffers",
     "smartgw.transport.http2_fields",
     "smartgw.transport.http2_frames",
     "smartgw_hosts.http.buffer_budget",
