@@ -85,6 +85,8 @@ MODULES = (
     "smartgw.proxy.auth.token_cache",
     "smartgw.proxy.auth.verified_tokens",
     "smartgw.proxy.auth.filter",
+    "smartgw.features.models.data.buffering",
+    "smartgw.features.models.data.call_edits",
     "smartgw.features.models.data.filter",
     "smartgw.proxy.filters",
     "smartgw.proxy.forwarded_charges",

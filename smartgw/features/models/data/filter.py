@@ -1,10 +1,9 @@
-"""Buffers request bodies, and reserves and settles the cost of calls.
+"""Reserves and settles the cost of calls.
 
 A call is charged before its first attempt at a local host and settled once, regardless of how many
 hosts were tried.
 """
 
-import asyncio
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -14,14 +13,27 @@ from urllib.parse import unquote_to_bytes
 from smartgw.base.client_ip import identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.errors import Reason
-from smartgw.base.fair_share import connection_key
-from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.wording import pluralize, summarize_names
+from smartgw.base.wording import summarize_names
 from smartgw.features.models.data import ollama
 from smartgw.features.models.data.balances import BalanceReader
 from smartgw.features.models.data.body_reader import BadCall
+from smartgw.features.models.data.buffering import BodyBuffers
 from smartgw.features.models.data.call import MeteredCall, call_of
+from smartgw.features.models.data.call_edits import (
+    decompress_refusal,
+    head_for_body,
+    isolate_caches,
+    may_hide_key,
+    request_for_host,
+    with_content_length,
+)
+from smartgw.features.models.data.call_errors import (
+    describe_amount,
+    forbidden_model,
+    invalid_body,
+    over_budget_detail,
+)
 from smartgw.features.models.data.call_reports import ClientModelNames, model_in_body, report_call
 from smartgw.features.models.data.caller_budgets import CallerBudgets
 from smartgw.features.models.data.cap_refusal import (
@@ -33,14 +45,10 @@ from smartgw.features.models.data.cap_refusal import (
     HeldRefusal,
     corrected_plan,
     fit_limits,
-    plan_for_provider,
     reported_limits,
 )
-from smartgw.features.models.data.decompression import CODINGS, MAX_RATIO, max_content_bytes
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
-from smartgw.features.models.data.held_body import PARSE_STEP_BYTES, HeldBody
 from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
-from smartgw.features.models.data.layouts import FIXED_COST, RESPONSES
 from smartgw.features.models.data.model_list import ModelListFilter, list_filter, retrieved_model
 from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs, content_type
@@ -57,25 +65,19 @@ from smartgw.features.models.data.operations import (
 from smartgw.features.models.data.plan import CallPlan, fit_remaining, plan
 from smartgw.features.models.data.providers import (
     mask_key,
-    provider_hostname,
-    provider_request,
     remove_caller_account,
     remove_provider_account,
     request_uncompressed,
 )
-from smartgw.features.models.data.requested_model import is_form, requested_model, with_model
+from smartgw.features.models.data.requested_model import is_form, requested_model
 from smartgw.features.models.data.salts import (
-    remove_client_salts,
-    salted_media_id,
     takes_salt,
-    with_salt,
 )
 from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
     deployment_of,
-    owner_of,
     stored_call_of,
 )
 from smartgw.features.models.data.usage import UsageReader, is_event_stream
@@ -90,25 +92,21 @@ from smartgw.routing.access_config import (
     AppProtocol,
     BudgetGroup,
     LlmConfig,
-    TokenWeights,
 )
 from smartgw.routing.clusters.retries import AttemptFailure
 from smartgw.routing.consumer import Consumer, may_use_model
 from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.gateway import Settings
-from smartgw.transport.body_memory import BodyMemory
 from smartgw.transport.exchange import CallHandler, Exchange, ResponseState, Sent
 from smartgw.transport.exchange_handler import FilterAction
-from smartgw.transport.headers import first_value, make_chunked, remove_lines, with_lines
-from smartgw.transport.memory_limit import memory_limit
+from smartgw.transport.headers import first_value, make_chunked
 from smartgw_hosts.cache import MIB, Cache
-from smartgw_hosts.http.heads import CHUNKED, RequestHead, ResponseHead
+from smartgw_hosts.http.heads import RequestHead, ResponseHead
 
 _HTTP: Final[AppProtocol] = AppProtocol.HTTP
 _REFUND_WAIT_SECONDS: Final = 10
 _REDIRECT: Final = 300
-_BODY_HEADERS: Final = frozenset((b"content-type", b"content-encoding"))
 _MAX_QUERY_PARAMETERS: Final = 1_000
 """Maximum number of query parameters. A longer query is assumed to name a model."""
 _MAX_REFITS: Final = 3
@@ -138,8 +136,7 @@ class CallMeter(CallHandler):
         self._catalogs = catalogs
         self._responses = responses
         self._models = models
-        size, self._body_limit = memory_limit(settings).buffered_body_bytes(settings.limits)
-        self._body_memory = BodyMemory(size)
+        self._buffers = BodyBuffers(settings, proxy, catalogs, self._finish)
         self._budget_cache: Cache[tuple[str, str, str, str, str | bytes], CallerBudgets] = Cache(
             8 * MIB
         )
@@ -148,8 +145,7 @@ class CallMeter(CallHandler):
 
     def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
-        size, self._body_limit = memory_limit(settings).buffered_body_bytes(settings.limits)
-        self._body_memory.limit = size
+        self._buffers.configure(settings)
 
     # ---- request ----
 
@@ -183,7 +179,7 @@ class CallMeter(CallHandler):
             if (reason := _restrict_model_list(exchange, call)) is not None:
                 return reason
         if _query_has_model(request.target) or _query_has_model(_rewritten_target(exchange) or b""):
-            return _invalid_body(exchange, BadCall("`model` must be in the body, not in the query"))
+            return invalid_body(exchange, BadCall("`model` must be in the body, not in the query"))
         stored = stored_call_of(call, request.method, request.target)
         if stored is None and (target := _rewritten_target(exchange)) is not None:
             stored = stored_call_of(call, request.method, target)
@@ -200,7 +196,7 @@ class CallMeter(CallHandler):
         if call.format is None and not needs_body and not _needs_model_rename(request, terms.llm):
             _allow_fallback(exchange, call, "")
             return None
-        return self._start_buffering(exchange, call)
+        return self._buffers.start(exchange, call)
 
     def classify(self, exchange: Exchange) -> MeteredCall | Reason | None:
         """Classify a request without reading its body. Return None if it is not metered."""
@@ -225,7 +221,7 @@ class CallMeter(CallHandler):
             operation = find_rewritten(terms, request.method, target, operation)
             model = model_in(terms, target) or model
         if model is not None and not may_use_model(consumer, model):
-            return _forbidden_model(exchange, model)
+            return forbidden_model(exchange, model)
         return MeteredCall(self, terms, operation, consumer, group)
 
     def _group_of(self, exchange: Exchange) -> BudgetGroup | None:
@@ -234,147 +230,11 @@ class CallMeter(CallHandler):
             return None
         return self.groups.get(consumer.budget_group)
 
-    def _start_buffering(
-        self, exchange: Exchange, call: MeteredCall
-    ) -> Reason | FilterAction | None:
-        """Start buffering the body of a call."""
-        encoding = _content_encoding(exchange.request)
-        if encoding and encoding not in CODINGS:
-            exchange.detail = "use one of gzip, deflate, br and zstd"
-            return Reason.UNSUPPORTED_ENCODING
-        media_type = content_type(exchange.request)
-        is_json = call.format is not None or not is_form(media_type)
-        layout = FIXED_COST if call.format is None else call.format.layout
-        if call.stored is not None:
-            is_json = True
-            layout = RESPONSES
-        length = max(0, exchange.request.length)
-        if not self._body_memory.announce(connection_key(exchange.client), length, exchange.tenant):
-            exchange.exceeded_limit = self._body_limit
-            return Reason.OVERLOADED
-        call.announced_bytes = length
-        assert call.terms.llm is not None
-        # Counting letters doubles the cost of a long body, but looking for the need costs too.
-        is_short = 0 < length <= PARSE_STEP_BYTES and not encoding
-        call.body = HeldBody(
-            is_json=is_json,
-            layout=layout,
-            content_type=media_type,
-            coding=CODINGS.get(encoding),
-            counts_letters=is_short
-            or self._catalogs.may_estimate(call.terms.catalog, call.terms.llm),
-        )
-        call.holding = True
-        early_chunks, exchange.pending = exchange.pending or (), None
-        for part in early_chunks:
-            if (reason := self._buffer_chunk(exchange, call, part)) is not None:
-                return reason
-        if exchange.request_done:
-            self._start_decompressing(exchange, call, call.body)
-            return self._finish(exchange, call) if call.body.is_parsed else FilterAction.WAIT
-        if exchange.request.expect:
-            exchange.request.expect = False
-            exchange.downstream.send_interim(_continue_response())
-        exchange.downstream.resume_reading()
-        return FilterAction.WAIT
-
     def request_body(self, exchange: Exchange, payload: bytes) -> bool:
-        call = call_of(exchange)
-        limit = _body_limit(exchange, call)
-        if limit is not None and exchange.received > limit:
-            self._proxy.fail(exchange, Reason.BODY_TOO_LARGE, body_limit_detail(limit))
-            return True
-        if call.holding:
-            reason = self._buffer_chunk(exchange, call, payload)
-            if reason is not None:
-                self._proxy.fail(exchange, reason, exchange.detail)
-        return call.holding
+        return self._buffers.feed(exchange, call_of(exchange), payload)
 
     def request_end(self, exchange: Exchange) -> None:
-        call = call_of(exchange)
-        if call.body is None:
-            return
-        self._start_decompressing(exchange, call, call.body)
-        if not call.body.is_parsed:
-            return
-        reason = self._finish(exchange, call)
-        if not exchange.stopped:
-            self._proxy.run(exchange, self._proxy.resume, reason)
-
-    def _buffer_chunk(self, exchange: Exchange, call: MeteredCall, payload: bytes) -> Reason | None:
-        """Buffer a chunk. Large bodies are parsed in steps, so that other requests can run."""
-        body = call.body
-        assert body is not None
-        was_read = body.is_parsed
-        body.feed(payload)
-        # An ordinary body is parsed as fast as it arrives, and reading never has to pause.
-        reason = self._parse_step(exchange, call, body) if was_read and body.is_sparse else None
-        if reason is not None:
-            return reason
-        if not body.is_parsed:
-            if was_read:
-                self._schedule_parse(exchange, call)
-            # Keep reading after the last chunk, or a client disconnect would go unnoticed.
-            if exchange.received < exchange.request.length:
-                exchange.downstream.pause_reading()
-        return self._reserve_memory(exchange, call, body)
-
-    def _start_decompressing(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> None:
-        """Schedule the decompression of a complete body, if it is compressed."""
-        if body.coding is not None:
-            call.body_replaced = True
-            body.start_decompressing()
-            if not body.is_parsed:
-                self._schedule_parse(exchange, call)
-
-    def _schedule_parse(self, exchange: Exchange, call: MeteredCall) -> None:
-        asyncio.get_running_loop().call_soon(
-            self._proxy.run, exchange, self._continue_parsing, call
-        )
-
-    def _continue_parsing(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Parse the next step of a large body."""
-        body = call.body
-        if body is None or exchange.stopped:
-            return
-        reason = self._parse_step(exchange, call, body)
-        if reason is not None:
-            self._proxy.fail(exchange, reason, exchange.detail)
-        elif not body.is_parsed:
-            self._schedule_parse(exchange, call)
-        elif exchange.request_done:
-            self.request_end(exchange)
-        else:
-            exchange.downstream.resume_reading()
-
-    def _parse_step(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
-        try:
-            body.parse_step()
-        except BadCall as error:
-            return _invalid_body(exchange, error)
-        limit = _body_limit(exchange, call)
-        if limit is not None and body.size > limit:
-            exchange.detail = body_limit_detail(limit)
-            return Reason.BODY_TOO_LARGE
-        if body.is_overinflated:
-            exchange.detail = f"the body expands more than {MAX_RATIO} times; send it uncompressed"
-            return Reason.BODY_TOO_LARGE
-        return self._reserve_memory(exchange, call, body)
-
-    def _reserve_memory(
-        self, exchange: Exchange, call: MeteredCall, body: HeldBody
-    ) -> Reason | None:
-        extra_bytes = body.memory - call.buffered_bytes
-        if not extra_bytes:
-            return None
-        client = connection_key(exchange.client)
-        if extra_bytes < 0:
-            self._body_memory.release(client, -extra_bytes, exchange.tenant)
-        elif not self._body_memory.reserve(client, extra_bytes, exchange.tenant):
-            exchange.exceeded_limit = self._body_limit
-            return Reason.OVERLOADED
-        call.buffered_bytes += extra_bytes
-        return None
+        self._buffers.end(exchange, call_of(exchange))
 
     def _finish(self, exchange: Exchange, call: MeteredCall) -> Reason | None:
         """Validate the complete body and compute the call's reservation."""
@@ -394,7 +254,7 @@ class CallMeter(CallHandler):
             exchange.pending = body.parts
             exchange.pending_size = body.size
             if call.body_replaced:
-                exchange.request = _head_for_body(exchange.request, body)
+                exchange.request = head_for_body(exchange.request, body)
             if call.stored is not None and not call.stored.in_path:
                 reason = self._responses.resolve(exchange, call.stored, body)
                 if reason is not None:
@@ -410,17 +270,17 @@ class CallMeter(CallHandler):
                 if is_show or (call.format is not None and call.format.style is EventStyle.OLLAMA):
                     model_name = ollama.resolve_tag(model_name, partial(_offers, catalog, consumer))
                 if not may_use_model(consumer, model_name):
-                    return _forbidden_model(exchange, model_name)
+                    return forbidden_model(exchange, model_name)
             if catalog is not None:
                 reason = self._choose(exchange, catalog, model_name)
                 if reason is not None:
                     return reason
                 llm = self._catalogs.policy_for(exchange, catalog, llm)
-                _isolate_caches(exchange, call, body)
+                isolate_caches(exchange, call, body)
             _allow_fallback(exchange, call, model_name)
             self._plan(exchange, call, llm)
         except BadCall as error:
-            return _invalid_body(exchange, error)
+            return invalid_body(exchange, error)
         return None
 
     def _choose(self, exchange: Exchange, catalog: ModelCatalog, model: str) -> Reason | None:
@@ -500,14 +360,14 @@ class CallMeter(CallHandler):
             try:
                 self._replan(exchange, call)
             except BadCall as error:
-                self._proxy.fail(exchange, _invalid_body(exchange, error), str(error))
+                self._proxy.fail(exchange, invalid_body(exchange, error), str(error))
                 return False
         if call.charge_started or call.paid:
             return True
         call.charge_started = True
         limit = call.max_units
         if limit is not None and call.units > limit:
-            self._proxy.fail(exchange, Reason.OVER_BUDGET, _over_budget_detail(call, limit))
+            self._proxy.fail(exchange, Reason.OVER_BUDGET, over_budget_detail(call, limit))
             return False
         known = self.budgets(exchange, call)
         if not known.budgets:
@@ -596,7 +456,7 @@ class CallMeter(CallHandler):
             if reserves and call.charged.fits_recorded_spending(call.denied, time.time()):
                 exchange.retry_after = min(exchange.retry_after, _REFUND_WAIT_SECONDS)
                 shortfall += ", unless running calls use less than they reserved"
-        needed = _amount(call, call.denied or call.units)
+        needed = describe_amount(call, call.denied or call.units)
         exchange.detail = (
             f"the request needs {needed}, but {shortfall}; retry in {exchange.retry_after} s"
         )
@@ -608,42 +468,13 @@ class CallMeter(CallHandler):
     ) -> tuple[RequestHead, list[bytes] | None]:
         call = call_of(exchange)
         call.attempts += 1
-        stored = call.stored
-        to_provider = exchange.deployed is not None and exchange.deployed.provider is not None
-        if call.body is None and stored is None and not to_provider:
-            return request, pending
-        lines = list(request.lines)
-        if call.plan is not None or stored is not None or to_provider:
-            # The gateway has to find the usage, the ids and the provider's key in the response.
-            lines = [line for line in lines if _header_name(line) != b"accept-encoding"]
-            lines.append(b"Accept-Encoding: identity")
-        target = request.target if stored is None else stored.upstream_target(request.target)
-        head = request.copy(request.method, target, request.authority, lines)
-        if call.body is not None and call.body.size:
-            # If the host parsed the body as a URL-encoded form or as UTF-7, a JSON string could
-            # smuggle in any field.
-            lines = [line for line in lines if LINE_NAMES[line] not in _BODY_HEADERS]
-            lines.append(b"Content-Type: " + call.body.effective_content_type)
-            planned = call.plan
-            if planned is not None and to_provider:
-                planned = plan_for_provider(planned, provider_hostname(exchange))
-            pending = _body_for_host(call, planned, call.body, request.target)
-            if call.cache_salt and not to_provider:  # providers reject unknown fields
-                pending, salt_line = with_salt(pending, call.cache_salt)
-                lines.append(salt_line)
-            size = sum(map(len, pending))
-            head.lines = [_with_content_length(line, size) for line in lines]
-            if head.length != CHUNKED:
-                head.length = size
-        if to_provider:
-            head = provider_request(exchange, head, sum(map(len, pending or ())))
-        return head, pending
+        return request_for_host(exchange, call, request, pending)
 
     # ---- response ----
 
     def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         call = call_of(exchange)
-        if _may_refuse_cap(exchange, call, head) or _may_hide_key(exchange, head):
+        if _may_refuse_cap(exchange, call, head) or may_hide_key(exchange, head):
             call.refusal = HeldRefusal(head)
             self._hold_refusal(exchange, call.refusal, payload, done=done)
         elif self._models.is_answer(exchange, head, payload, done):
@@ -659,7 +490,7 @@ class CallMeter(CallHandler):
             return
         call = call_of(exchange)
         call.refusal = None
-        if _may_hide_key(exchange, refusal.head) and not (done and _decompress(refusal)):
+        if may_hide_key(exchange, refusal.head) and not (done and decompress_refusal(refusal)):
             call.attempts -= 1
             detail = f"the provider's {refusal.head.status} response cannot be decompressed"
             self._proxy.fail(exchange, Reason.UPSTREAM_MALFORMED, detail)
@@ -723,7 +554,7 @@ class CallMeter(CallHandler):
                 head.lines.append(b"X-Smartgw-Output-Cap: %d" % (call_plan.cap or 0))
             if hides and streamed and not done and head.length >= 0:
                 make_chunked(head)
-        self._release(exchange, call)
+        self._buffers.release(exchange, call)
         if exchange.to_peer is None and call.stored is not None:
             self._responses.sign(exchange, call.stored, head, done=done)
         if call.model_list is not None:
@@ -739,7 +570,7 @@ class CallMeter(CallHandler):
             payload += call.finish_response()
             if len(payload) != size and head.length >= 0:
                 head.length = len(payload)
-                head.lines = [_with_content_length(line, head.length) for line in head.lines]
+                head.lines = with_content_length(head.lines, head.length)
         return payload
 
     def response_body(self, exchange: Exchange, payload: bytes) -> bytes:
@@ -764,7 +595,7 @@ class CallMeter(CallHandler):
 
     def settle(self, exchange: Exchange) -> None:
         call = call_of(exchange)
-        self._release(exchange, call)
+        self._buffers.release(exchange, call)
         reached_peer = exchange.reason is None or exchange.sent is not Sent.NONE
         if exchange.to_peer is not None and reached_peer:
             call.attempts = 0  # the peer cluster charges the call
@@ -781,14 +612,6 @@ class CallMeter(CallHandler):
                 exchange, call, self._model_names, now=time.monotonic(), wall=time.time()
             )
 
-    def _release(self, exchange: Exchange, call: MeteredCall) -> None:
-        """Release the buffered body of a call."""
-        body, call.body = call.body, None
-        if body is not None:
-            client = connection_key(exchange.client)
-            self._body_memory.release(client, call.buffered_bytes, exchange.tenant)
-            self._body_memory.withdraw(client, call.announced_bytes)
-
 
 def _estimator(call: MeteredCall) -> StreamEstimator | None:
     llm = call.llm
@@ -803,65 +626,6 @@ def _may_refuse_cap(exchange: Exchange, call: MeteredCall, head: ResponseHead) -
         return False
     waiting = exchange.response_state is ResponseState.WAITING
     return waiting and exchange.to_peer is None and call.body is not None
-
-
-def _may_hide_key(exchange: Exchange, head: ResponseHead) -> bool:
-    """Return whether a provider has compressed an error, where its key cannot be masked."""
-    deployed = exchange.deployed
-    if deployed is None or deployed.provider is None or not deployed.lines:
-        return False
-    is_relayed_error = head.status >= 400 and head.status not in (401, 403)
-    return is_relayed_error and _content_encoding(head) != b""
-
-
-def _decompress(refusal: HeldRefusal) -> bool:
-    """Decompress a complete error response in place. Return False if it is invalid or too large."""
-    head = refusal.head
-    coding = CODINGS.get(_content_encoding(head))
-    if coding is None:
-        return False
-    body = b""
-    try:
-        for part in coding.decode([refusal.body]) if refusal.body else ():
-            body += part
-            if len(body) > max_content_bytes(0):
-                return False
-    except BadCall:
-        return False
-    refusal.body = body
-    outdated = (b"content-encoding", b"content-length")
-    remove_lines(head, [n for n, line in enumerate(head.lines) if LINE_NAMES[line] in outdated])
-    head.length = len(body)
-    head.lines.append(b"Content-Length: %d" % len(body))
-    return True
-
-
-def _isolate_caches(exchange: Exchange, call: MeteredCall, body: HeldBody) -> None:
-    """Stop a call to a catalog from naming another caller's cache entries. Raises BadCall."""
-    deployed = exchange.deployed
-    assert deployed is not None
-    if call.format is not None:
-        remove_client_salts(body)
-    # Fixed-price calls need this too, because tokenizing a message also caches its media.
-    body.replace_media_ids(partial(salted_media_id, deployed.media_salt, owner_of(exchange)))
-
-
-def _body_for_host(
-    call: MeteredCall, planned: CallPlan | None, body: HeldBody, target: bytes
-) -> list[bytes]:
-    changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
-    without = ""
-    if planned is not None:
-        changes.update(planned.changes)
-        without = planned.moved_from
-        if call.format is not None and call.format.name == "api/chat":
-            # Some versions of llama.cpp serve this path as an OpenAI call, and ignore `options`.
-            changes["max_tokens"] = planned.cap
-    elif call.renamed is not None:
-        if not changes:
-            return with_model(body, call.renamed, add=takes_model(target))
-        changes["model"] = call.renamed
-    return body.with_fields(changes, without=without)
 
 
 def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> CapKey:
@@ -946,84 +710,6 @@ def _offers(catalog: ModelCatalog | None, consumer: Consumer | None, model: str)
     return may_use_model(consumer, model) if catalog is None else model in catalog.models
 
 
-def _body_limit(exchange: Exchange, call: MeteredCall) -> int | None:
-    """Return the app's body limit, or the route's if it is lower and the body is buffered."""
-    limit, routed = call.terms.max_body, exchange.routed
-    if call.holding and routed is not None and routed.max_body_bytes is not None:
-        return routed.max_body_bytes if limit is None else min(limit, routed.max_body_bytes)
-    return limit
-
-
-def _content_encoding(head: RequestHead | ResponseHead) -> bytes:
-    """Return the Content-Encoding in lowercase, which is empty for an uncompressed body."""
-    lines = [line for line in head.lines if LINE_NAMES[line] == b"content-encoding"]
-    values = [line.partition(b":")[2].strip().lower() for line in lines]
-    return b",".join([value for value in values if value != b"identity"])
-
-
-def _head_for_body(request: RequestHead, body: HeldBody) -> RequestHead:
-    """Return a head that describes the buffered body instead of the one that the client sent."""
-    lines = [line for line in request.lines if LINE_NAMES[line] != b"content-encoding"]
-    head = with_lines(request, [_with_content_length(line, body.size) for line in lines])
-    if head.length != CHUNKED:
-        head.length = body.size
-    return head
-
-
-def _header_name(line: bytes) -> bytes:
-    return line.partition(b":")[0].lower()
-
-
-def _with_content_length(line: bytes, size: int) -> bytes:
-    """Return a header line, with its value replaced by `size` if it is Content-Length."""
-    return b"Content-Length: %d" % size if _header_name(line) == b"content-length" else line
-
-
-def _invalid_body(exchange: Exchange, error: BadCall) -> Reason:
-    """Record the details of an invalid body for the error response."""
-    call_of(exchange).pointer = error.pointer
-    exchange.detail = str(error)
-    return Reason.INVALID_REQUEST_BODY
-
-
-def _amount(call: MeteredCall, units: int) -> str:
-    """Format a call's reservation, as tokens if each token costs one unit."""
-    llm = call.llm
-    in_tokens = call.format is not None and llm is not None and llm.weights == TokenWeights()
-    return pluralize(units, "token" if in_tokens else "unit")
-
-
-def _over_budget_detail(call: MeteredCall, limit: int) -> str:
-    """Describe a call that needs more than `limit` units, which is the size of a full budget.
-
-    Clients shorten a conversation only if they find their API's wording for a context overflow.
-    Some also parse its numbers, which must be tokens and have no separators.
-    """
-    text = f"the request needs up to {_amount(call, call.units)}, but the limit is {limit:,}"
-    planned = call.plan
-    if planned is None or call.format is None:
-        return text
-    tokens = planned.prompt + (planned.cap or 0) * planned.answers
-    max_tokens = tokens * limit // call.units
-    if call.format.style is EventStyle.MESSAGES:
-        text += f", so the prompt is too long: {tokens} tokens > {max_tokens} maximum"
-    else:
-        text += f", so this model's maximum context length is {max_tokens} tokens"
-    if planned.cap is not None:
-        text += (
-            f"; shorten the prompt (estimated at {planned.prompt:,} tokens)"
-            f" or lower the output limit ({planned.cap:,} tokens)"
-        )
-    return text
-
-
-def _forbidden_model(exchange: Exchange, model: str) -> Reason:
-    assert exchange.consumer is not None
-    allowed = summarize_names(map(repr, exchange.consumer.models))
-    exchange.detail = f"the API key may use {allowed}, but not '{model[:MAX_TEXT]}'"
-    return Reason.NOT_ALLOWED
-
-
 def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None:
     """Filter the host's model list if the API key is restricted to certain models."""
     consumer = exchange.consumer
@@ -1060,12 +746,3 @@ def _needs_model_check(exchange: Exchange) -> bool:
     """Return whether a fixed-price call's body must be parsed to find its model."""
     consumer = exchange.consumer
     return consumer is not None and consumer.is_limited and exchange.request.length != 0
-
-
-def _continue_response() -> ResponseHead:
-    """Build a 100 Continue response."""
-    head = ResponseHead()
-    head.status = 100
-    head.phrase = b" Continue"
-    head.lines = []
-    return head
