@@ -107,7 +107,7 @@ PURE = _patterns("""
     smartgw.features.certificates.data: probe_nonce records validity
     smartgw.features.hosts.api: models
     smartgw.features.models.data: body_reader call call_reports caller_budgets cap_refusal
-        decompression interruption key_mask ollama
+        decompression interruption json_strings key_mask ollama
         event_stream fallback field_reader held_body layouts model_list operations output_counter
         plan requested_model response_ids salts spending usage
     smartgw.features.rollouts.data: traffic

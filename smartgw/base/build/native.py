@@ -44,6 +44,7 @@ MODULES = (
     "smartgw.features.models.data.event_stream",
     "smartgw.features.models.data.held_body",
     "smartgw.features.models.data.interruption",
+    "smartgw.features.models.data.json_strings",
     "smartgw.features.models.data.layouts",
     "smartgw.features.models.data.field_reader",
     "smartgw.features.models.data.model_router",

@@ -1,17 +1,17 @@
 """Parses a call's JSON body incrementally and estimates its prompt size.
 
 Only field names and media IDs are retained, so CPU and memory use do not depend on how the body is
-split into chunks. Strings, which are nearly all of a long call, go through the C scanner of `json`.
-A parser for whole documents would be no help with the rest: it gives no offsets, cannot pause, and
-builds a tree that can take 30 times the body's size.
+split into chunks. A parser for whole documents gives no offsets, cannot pause, and builds a tree
+that can take 30 times the body's size. This one creates almost no objects for a message: it
+measures strings in place, reuses its containers, and looks up what each field name means.
 """
 
 import codecs
 import re
-from json.decoder import JSONDecodeError, scanstring  # type: ignore[attr-defined]
 from typing import Final, NamedTuple
 
 from smartgw.features.models.data.field_reader import (
+    BACKSLASH,
     CLOSE_LIST,
     CLOSE_OBJECT,
     COLON,
@@ -19,14 +19,16 @@ from smartgw.features.models.data.field_reader import (
     OPEN_LIST,
     OPEN_OBJECT,
     QUOTE,
+    WHITESPACE,
 )
+from smartgw.features.models.data.json_strings import LONGEST_ESCAPE, measure, unescape
 from smartgw.features.models.data.layouts import (
     BARE_FILE,
+    FILE_TYPES,
     PLAIN,
     ROUTING,
-    TOP_LEVEL_ONLY,
+    BodyField,
     BodyLayout,
-    fold,
 )
 from smartgw.routing.access_config import LlmConfig
 
@@ -35,16 +37,12 @@ MAX_NAMES: Final = 100_000
 """Maximum total number of fields in all currently open objects."""
 _NAME_BYTES: Final = 256
 """Upper bound on the memory overhead of one stored field name."""
-_WIDEST_CHARACTER: Final = 4
-"""The bytes that each character takes in a `str` that has even one emoji."""
 MAX_TEXT: Final = 4_096
 """Maximum length of a field name or a media ID in bytes."""
 MAX_MEDIA_IDS: Final = 1_000
 """Maximum number of media IDs that the gateway replaces in one call."""
 _MEDIA_ID_BYTES: Final = 512
 """Upper bound on the memory overhead of one stored media ID and its replacement."""
-_PART_LISTS: Final = ("content", "output")
-"""Fields that list the content parts of a message, a document or a tool's result."""
 MAX_SCALAR: Final = 1_000
 """Maximum number of digits in a number."""
 TEMPLATE_TOKENS: Final = 64
@@ -52,41 +50,20 @@ FILE_TOKENS: Final = 1_600
 """Estimated tokens for one image, audio clip, video or document."""
 _MIN_BASE64_LENGTH: Final = 256
 """Minimum length at which a bare base64 string is treated as file data."""
-_FILES: Final = frozenset(
-    (
-        "image",
-        "image_url",
-        "input_image",
-        "input_audio",
-        "audio_url",
-        "input_video",
-        "video_url",
-        "file",
-        "input_file",
-        "document",
-        "computer_screenshot",
-        "image_generation_call",
-    )
-)
-"""Values of `type` for objects that contain a file."""
 _ITEMS_WITH_CONTENT: Final = frozenset(("", "message", "reasoning", "compaction"))
 """Values of `type` for input items that refer to a stored item when they have no content."""
 _LONGEST_NUMBER: Final = 24
 """Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
 _SPACE: Final = 0x20
-_WHITESPACE: Final = re.compile(r"[ \t\n\r]++")
-_WORD: Final = re.compile(r"[-+.0-9A-Za-z]++")
-_NUMBER = r"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
-_SCALAR: Final = re.compile(_NUMBER + r"|true|false|null")
-_NUMBERS: Final = re.compile(r"(?>(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
-_OPEN_ESCAPE: Final = re.compile(r"(?:\\u[dD][89abAB]\w\w)?(?:\\(?:u\w{0,3})?)?\Z")
-"""An escape that the next chunk completes, which includes the first half of a surrogate pair."""
-_LONGEST_OPEN_ESCAPE: Final = 11
-_MAX_FOLDED: Final = 64
-"""The number of field names whose `fold` is remembered. A conversation repeats a few."""
+_LAST_DIGIT: Final = 0x39
+_WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
+_NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
+_SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
+_NUMBERS: Final = re.compile(rb"(?>(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
+_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _MAX_WORD: Final = 64
-"""Longer than any name or `type` that the gateway looks for."""
+"""Longer than any `type` that the gateway looks for."""
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
 _PROSE: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz "
 _DATA_URL_CHARS: Final = b"!#$%&'()*,-.:;?@_~\r\n"
@@ -100,6 +77,8 @@ _NAME: Final = 3
 _AFTER_NAME: Final = 4
 _AFTER_VALUE: Final = 5
 _DONE: Final = 6
+_REST_OF_NAME: Final = 7
+_REST_OF_STRING: Final = 8
 
 
 class BadCall(ValueError):
@@ -125,13 +104,16 @@ class MediaId(NamedTuple):
     text: bytes
 
 
+_NO_FIELD: Final = BodyField("", PLAIN)
+
+
 class _Container:
-    """An object or array that is still being parsed.
+    """An object or array that is still being parsed. The next one at the same depth reuses it.
 
     Attributes:
-        names: the object's field names so far, or None for an array.
+        names: the object's field names so far.
         layout: the expected layout at this position.
-        name: the name of the current field, or empty in an array.
+        field: the current field, or `_NO_FIELD` in an array.
         child: the layout of the current value.
         kind: the value of the object's `type` field.
         is_file: whether the object is or refers to a file.
@@ -139,6 +121,7 @@ class _Container:
         data: bytes of file data by field, or None if there is no file data.
         name_memory: the bytes that the characters of `names` take, beyond their size in the body.
         lists_parts: whether this is an array of content parts.
+        is_part: whether this is an item of such an array.
         at_media_id: whether the current field is the `uuid` of a content part.
     """
 
@@ -146,21 +129,28 @@ class _Container:
         "at_media_id",
         "child",
         "data",
+        "field",
         "has_content",
         "has_id",
         "is_file",
+        "is_object",
+        "is_part",
         "kind",
         "layout",
         "lists_parts",
-        "name",
         "name_memory",
         "names",
     )
 
-    def __init__(self, names: set[str] | None, layout: BodyLayout) -> None:
-        self.names = names
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+        self.open(PLAIN, is_object=False, is_part=False)
+
+    def open(self, layout: BodyLayout, *, is_object: bool, is_part: bool) -> None:
         self.layout = layout
-        self.name = ""
+        self.is_object = is_object
+        self.is_part = is_part
+        self.field = _NO_FIELD
         self.name_memory = 0
         self.child = layout.item or PLAIN
         self.kind = ""
@@ -181,14 +171,14 @@ class _Container:
         """Record file data in the value that is being read."""
         if self.data is None:
             self.data = {}
-        self.data[self.name] = self.data.get(self.name, 0) + size
+        self.data[self.field.name] = self.data.get(self.field.name, 0) + size
 
     def file_bytes(self) -> int:
         """Return the size of the data that a host treats as files. `type` must be final."""
         if self.data is None:
             return 0
         carriers = self.layout.carriers
-        if carriers is None or self.names is None:
+        if carriers is None or not self.is_object:
             return sum(self.data.values())
         carrier = carriers.get(self.kind)
         return 0 if carrier is None else self.data.get(carrier, 0)
@@ -216,30 +206,24 @@ class BodyReader:
     """
 
     __slots__ = (
-        "_base_offset",
-        "_chunk",
-        "_counted",
+        "_chunk_start",
+        "_containers",
         "_counts_letters",
+        "_depth",
+        "_entries",
         "_expects",
         "_field",
-        "_folded",
-        "_in_string",
-        "_is_ascii",
+        "_inner",
         "_is_base64",
         "_is_data_url",
-        "_is_name",
-        "_layout",
         "_length",
         "_letters",
         "_media_id_memory",
         "_name_memory",
         "_names",
         "_objects",
-        "_offset",
-        "_open",
         "_prefix",
         "_rest",
-        "_size",
         "_start",
         "_string_digits",
         "_string_start",
@@ -258,7 +242,6 @@ class BodyReader:
     )
 
     def __init__(self, layout: BodyLayout = PLAIN, *, counts_letters: bool = True) -> None:
-        self._layout = layout
         self._counts_letters = counts_letters
         self.values = 0
         self.entries: dict[str, int] = {}
@@ -273,25 +256,22 @@ class BodyReader:
         self.media_ids: list[MediaId] = []
         self.media_id_error = ""
         self._media_id_memory = 0
-        self._folded: dict[str, str] = {}
-        self._rest = b""
-        self._chunk = ""  # the current chunk, followed by a quote at which every scan stops
-        self._size = 0  # its characters, without that quote
-        self._is_ascii = True
-        self._offset = 0  # read position within the current chunk
-        self._counted = 0  # a position in the chunk, at or before `_offset`
-        self._base_offset = 0  # the body offset of that position, in bytes
+        self._rest = b""  # the start of a character, an escape or a scalar that the next chunk ends
+        self._chunk_start = 0  # the offset of the current chunk in the body
         self._expects = _VALUE
-        self._open: list[_Container] = []
-        self._objects = 0  # the number of objects in `_open`
+        self._inner = _Container()  # the innermost open container
+        self._inner.child = layout
+        self._containers = [self._inner]  # by depth. The first one stands for the body itself.
+        self._depth = 0
+        self._objects = 0  # the number of open objects
         self._names = 0
         self._name_memory = 0
         self._field = ""  # the current top-level field name
         self._start = 0  # offset of that field's value
-        self._in_string = False  # True inside a string. The attributes below describe that string.
-        self._is_name = False
+        self._entries = 0  # the entries of that value
+        # The remaining attributes describe the current string.
         self._string_start = 0
-        self._prefix = ""
+        self._prefix = b""
         self._letters = 0
         self._string_digits = 0
         self._length = 0
@@ -322,32 +302,16 @@ class BodyReader:
         """Parse the next chunk of the body. Raises BadCall."""
         if self._rest:
             data = self._rest + data
-        try:
-            text, decoded = codecs.utf_8_decode(data, "strict", False)
-        except UnicodeDecodeError:
-            raise BadCall("the body is not valid UTF-8") from None
-        size = self._size = _without_open_escape(text)
-        chunk = self._chunk = text[:size] + '"'
-        self._is_ascii = decoded == len(text)
-        while self._offset < size:
-            before = self._offset
-            if self._in_string:
-                self._parse_string()
-            else:
-                self._parse_token(ord(chunk[before]))
-            if self._offset == before:
-                break  # a number or a word continues in the next chunk
-        self._rest = text[self._offset :].encode() + data[decoded:]
-        self._position()
-        self._chunk = ""
-        self._offset = self._counted = 0
-
-    def _position(self) -> int:
-        """Return the body offset of the read position, in bytes."""
-        start, end = self._counted, self._offset
-        self._base_offset += end - start if self._is_ascii else len(self._chunk[start:end].encode())
-        self._counted = end
-        return self._base_offset
+        size = len(data) if data.isascii() else _size_of_complete_characters(data)
+        chunk = data[:size]
+        offset = 0
+        while offset < size:
+            end = self._parse_token(chunk, offset)
+            if end == offset:
+                break  # an escape or a scalar continues in the next chunk
+            offset = end
+        self._rest = data[offset:]
+        self._chunk_start += offset
 
     def finish(self) -> None:
         """Check that the body is complete. Raises BadCall."""
@@ -355,180 +319,195 @@ class BodyReader:
             raise BadCall("the body is not a complete JSON object")
 
     # ---- tokens ----
+    # Offsets are relative to the chunk. Each `_parse` method returns the offset that it reached.
 
-    def _parse_token(self, octet: int) -> None:
-        offset = self._offset
+    def _parse_token(self, chunk: bytes, offset: int) -> int:
         expects = self._expects
-        if octet <= _SPACE:
-            self._skip_whitespace(octet)
-            return
+        if expects in (_REST_OF_NAME, _REST_OF_STRING):
+            return self._parse_string(chunk, offset)
+        octet = chunk[offset]
         if octet == QUOTE:
-            self._begin_string()
-        elif octet == COMMA and expects == _AFTER_VALUE:
-            self._expects = _VALUE if self._open[-1].names is None else _NAME
-        elif octet == COLON and expects == _AFTER_NAME:
+            self._begin_string(offset)
+            return self._parse_string(chunk, offset + 1)
+        if octet == COLON and expects == _AFTER_NAME:
             self._expects = _VALUE
+        elif octet == COMMA and expects == _AFTER_VALUE:
+            self._expects = _NAME if self._inner.is_object else _VALUE
         elif octet in (OPEN_OBJECT, OPEN_LIST):
-            self._begin_entry()
+            self._begin_entry(offset)
             self._begin_container(octet == OPEN_OBJECT)
         elif octet in (CLOSE_OBJECT, CLOSE_LIST):
-            self._close(octet == CLOSE_OBJECT)
+            self._close(offset, octet == CLOSE_OBJECT)
+            self._end_value(offset + 1)
+        elif octet <= _SPACE:
+            return self._parse_whitespace(chunk, offset)
         else:
-            self._parse_scalar()
-            return
-        self._offset = offset + 1
-        if octet in (CLOSE_OBJECT, CLOSE_LIST):
-            self._end_value()
+            return self._parse_scalar(chunk, offset)
+        # Most encoders write one space after a comma or a colon.
+        has_space = offset + 1 < len(chunk) and chunk[offset + 1] == _SPACE
+        return offset + 2 if has_space else offset + 1
 
-    def _skip_whitespace(self, first: int) -> None:
-        offset = self._offset
-        if first == _SPACE and ord(self._chunk[offset + 1]) > _SPACE:
-            self._offset = offset + 1  # Most encoders write one space after a comma or colon.
-        elif (whitespace := _WHITESPACE.match(self._chunk, offset)) is not None:
-            self._offset = whitespace.end()
-        else:
-            raise self._syntax_error()
+    def _parse_whitespace(self, chunk: bytes, offset: int) -> int:
+        whitespace = WHITESPACE.match(chunk, offset)
+        if whitespace is None:
+            raise self._syntax_error(offset)
+        return whitespace.end()
 
-    def _begin_entry(self) -> None:
+    def _begin_entry(self, offset: int) -> None:
         """Begin a string, a list or an object. In a list of prompts, each is a separate prompt."""
-        self._begin_value()
-        if len(self._open) == 2 and self._open[1].names is None:
-            self.entries[self._field] = self.entries.get(self._field, 0) + 1
-        elif len(self._open) == 3 and self._open[2].layout.is_item:
-            item = self._open[2]
-            if item.name == "id":
-                item.has_id = True
-            elif item.name in ("content", "encrypted_content"):
-                item.has_content = True
+        self._begin_value(offset)
+        inner = self._inner
+        if self._depth == 2 and not inner.is_object:
+            self._entries += 1
+        elif self._depth == 3 and inner.layout.is_item:
+            if inner.field.name == "id":
+                inner.has_id = True
+            elif inner.field.name in ("content", "encrypted_content"):
+                inner.has_content = True
 
-    def _begin_value(self) -> None:
+    def _begin_value(self, offset: int) -> None:
         self.values += 1
         if self._expects != _VALUE and self._expects != _ITEM_OR_END:
-            raise self._syntax_error()
-        if len(self._open) == 1:
-            self._start = self._position()
+            raise self._syntax_error(offset)
+        if self._depth == 1:
+            self._start = self._chunk_start + offset
+            self._entries = 0
 
-    def _end_value(self) -> None:
-        """Handle the end of a value, just before the current position."""
-        depth = len(self._open)
-        self._expects = _AFTER_VALUE if depth else _DONE
-        if depth == 1:
-            self.spans[self._field] = self._start, self._position()
+    def _end_value(self, end: int) -> None:
+        self._expects = _AFTER_VALUE if self._depth else _DONE
+        if self._depth == 1:
+            self.spans[self._field] = self._start, self._chunk_start + end
+            if self._entries:
+                self.entries[self._field] = self._entries
 
     def _begin_container(self, is_object: bool) -> None:
         """Begin an object or a list."""
-        if len(self._open) == MAX_DEPTH:
+        outer = self._inner
+        if self._depth == MAX_DEPTH:
             raise BadCall(f"the body is nested more than {MAX_DEPTH} levels deep")
-        if not is_object and not self._open:
+        if not is_object and not self._depth:
             raise BadCall("the body must be a JSON object")
-        if self._open and self._open[-1].at_media_id:
+        if outer.at_media_id:
             self._add_media_id(None)
-        layout = self._open[-1].child if self._open else self._layout
-        container = _Container(set() if is_object else None, layout)
+        self._depth += 1
+        if self._depth == len(self._containers):
+            self._containers.append(_Container())
+        inner = self._inner = self._containers[self._depth]
+        inner.open(outer.child, is_object=is_object, is_part=outer.lists_parts)
         if is_object:
             self._objects += 1
         elif self._objects == 2:
             # Messages and documents are in a top-level field, alone, in a list or in a batch of
             # lists. The layout is ignored, because a catalog's rules and `llm.paths` can send any
             # body to any operation. Deeper objects, such as a tool's arguments, are not messages.
-            container.lists_parts = self._fold(self._open[-1].name) in _PART_LISTS
-        self._open.append(container)
+            inner.lists_parts = outer.field.may_list_parts
         self._expects = _NAME_OR_END if is_object else _ITEM_OR_END
 
-    def _close(self, is_object: bool) -> None:
+    def _close(self, offset: int, is_object: bool) -> None:
         """End the innermost object or list."""
+        closed = self._inner
         empty = _NAME_OR_END if is_object else _ITEM_OR_END
-        if not self._open or self._expects not in (_AFTER_VALUE, empty):
-            raise self._syntax_error()
-        closed = self._open.pop()
-        if (closed.names is not None) != is_object:
-            raise self._syntax_error()
-        if closed.names is not None:
+        may_end = self._expects == _AFTER_VALUE or self._expects == empty
+        if not may_end or closed.is_object != is_object:
+            raise self._syntax_error(offset)
+        self._depth -= 1
+        self._inner = self._containers[self._depth]
+        if is_object:
             self._objects -= 1
             self._names -= len(closed.names)
-            if self._open:  # Top-level names remain in `spans`.
+            closed.names.clear()
+            if self._depth:  # Top-level names remain in `spans`.
                 self._name_memory -= closed.name_memory
         if closed.is_file:
             self.files += 1
         if closed.layout.is_item and closed.is_reference():
             self.has_item_reference = True
         size = closed.file_bytes()
-        if not self._open:
+        closed.field = _NO_FIELD  # its name no longer counts as memory
+        if not self._depth:
             self.text -= size
-            self.end = self._position()
+            self.end = self._chunk_start + offset
         elif size:
-            self._open[-1].add_data(size)
+            self._inner.add_data(size)
 
-    def _parse_scalar(self) -> None:
-        data, offset = self._chunk, self._offset
-        in_list = len(self._open) > 0 and self._open[-1].names is None
-        if in_list and (number_run := _NUMBERS.match(data, offset)) is not None:
+    def _parse_scalar(self, chunk: bytes, offset: int) -> int:
+        in_list = self._depth > 0 and not self._inner.is_object
+        if in_list and (number_run := _NUMBERS.match(chunk, offset)) is not None:
             # Fast path, because a prompt may contain thousands of token IDs.
             if self._expects == _AFTER_VALUE:
-                raise self._syntax_error()
-            self._offset = number_run.end()
-            self.numbers += data.count(",", offset, self._offset)
+                raise self._syntax_error(offset)
+            self.numbers += chunk.count(b",", offset, number_run.end())
             self._expects = _VALUE
-            return
-        word = _WORD.match(data, offset)
+            return number_run.end()
+        word = _WORD.match(chunk, offset)
         if word is None:
-            raise self._syntax_error()
+            raise self._syntax_error(offset)
         end = word.end()
         if end - offset > MAX_SCALAR:
             raise BadCall(f"the body has a number with more than {MAX_SCALAR:,} digits")
-        if end == self._size:
-            return
-        if not self._open or _SCALAR.fullmatch(data, offset, end) is None:
-            raise self._syntax_error()
-        self._begin_value()
-        if in_list and data[offset] < "A":
+        if end == len(chunk):
+            return offset
+        if not self._depth or _SCALAR.fullmatch(chunk, offset, end) is None:
+            raise self._syntax_error(offset)
+        self._begin_value(offset)
+        if in_list and chunk[offset] <= _LAST_DIGIT:
             self.numbers += 1
         if end - offset > _LONGEST_NUMBER:
             self.text += end - offset
-        if self._open[-1].at_media_id and data[offset:end] != "null":
+        if self._inner.at_media_id and chunk[offset:end] != b"null":
             self._add_media_id(None)
-        self._offset = end
-        self._end_value()
+        self._end_value(end)
+        return end
 
     # ---- strings ----
 
-    def _begin_string(self) -> None:
-        self._is_name = self._expects in (_NAME, _NAME_OR_END)
-        if not self._is_name:
-            self._begin_entry()
-            if not self._open:
-                raise BadCall("the body must be a JSON object")
-            if self._open[-1].at_media_id:
-                self._string_start = self._position()
-        self._in_string = True
+    def _begin_string(self, offset: int) -> None:
         self._length = 0
+        if self._expects == _NAME or self._expects == _NAME_OR_END:
+            self._expects = _REST_OF_NAME
+            return
+        self._begin_entry(offset)
+        if not self._depth:
+            raise BadCall("the body must be a JSON object")
+        self._expects = _REST_OF_STRING
+        self._string_start = self._chunk_start + offset
         self._letters = 0
         self._string_digits = 0
         self._is_base64 = self._is_data_url = True
 
-    def _parse_string(self) -> None:
+    def _parse_string(self, chunk: bytes, offset: int) -> int:
         """Read up to the end of the string, or of the chunk."""
-        try:
-            scanned: tuple[str, int] = scanstring(self._chunk, self._offset)
-        except JSONDecodeError as error:
-            self._offset = max(self._offset, error.pos)
-            raise self._syntax_error() from None
-        text, end = scanned
-        if not self._length:
-            self._prefix = text[: MAX_TEXT + 1]
-        elif len(self._prefix) <= MAX_TEXT:
-            self._prefix += text[: MAX_TEXT + 1]
-        try:
-            self._length += len(text) if text.isascii() else len(text.encode())
-        except UnicodeEncodeError:
-            raise BadCall("the body has an unpaired UTF-16 surrogate") from None
-        if not self._is_name and (self._counts_letters or self._open[-1].child.is_data):
-            self._classify(text.encode())
-        if end > self._size:
-            self._offset = self._size
+        end, size = measure(chunk, offset)
+        is_name = self._expects == _REST_OF_NAME
+        inner = self._inner
+        is_classified = not is_name and (self._counts_letters or inner.child.is_data)
+        if is_name or is_classified or inner.field.is_type or inner.at_media_id:
+            text = chunk[offset:end] if size == end - offset else unescape(chunk[offset:end])
+            if not self._length:
+                self._prefix = text
+            elif self._length <= MAX_TEXT:
+                self._prefix += text
+            if is_classified:
+                self._classify(text)
+        self._length += size
+        if end == len(chunk) or chunk[end] != QUOTE:
+            self._check_unfinished_string(chunk, end)
+            return end
+        self.text += self._length
+        if is_name:
+            self._end_name()
         else:
-            self._offset = end
-            self._end_string()
+            self._end_string(end + 1)
+        return end + 1
+
+    def _check_unfinished_string(self, chunk: bytes, end: int) -> None:
+        """Raise BadCall unless the next chunk may complete what follows the valid content."""
+        self._prefix = self._prefix[: MAX_TEXT + 1]
+        if end == len(chunk) or (chunk[end] == BACKSLASH and len(chunk) - end < LONGEST_ESCAPE):
+            return
+        if _SURROGATE.match(chunk, end):
+            raise BadCall("the body has an unpaired UTF-16 surrogate")
+        raise self._syntax_error(end)
 
     def _classify(self, text: bytes) -> None:
         if self._counts_letters:
@@ -542,49 +521,25 @@ class BodyReader:
                 self._is_base64 = False
                 self._is_data_url = not non_base64.translate(None, _DATA_URL_CHARS)
 
-    def _end_string(self) -> None:
-        """Handle the end of a string, whose closing quote is just before the current position."""
-        self._in_string = False
-        text, inner = self._prefix, self._open[-1]
-        self._prefix = ""
-        self.text += self._length
-        if self._is_name:
-            names = inner.names
-            assert names is not None
-            if self._length > MAX_TEXT:
-                raise BadCall(f"the body has a field name longer than {MAX_TEXT:,} bytes")
-            if text in names:
-                detail = f"the field `{text[:64]}` appears twice in one object"
-                raise BadCall(detail, _pointer(text, len(self._open)))
-            names.add(text)
-            self._names += 1
-            if not text.isascii():
-                inner.name_memory += _WIDEST_CHARACTER * len(text)
-                self._name_memory += _WIDEST_CHARACTER * len(text)
-            if self._names > MAX_NAMES:
-                raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
-            self._enter_field(inner, text)
-            if len(self._open) == 1:
-                self._field = text
-            self._expects = _AFTER_NAME
-            return
+    def _end_string(self, end: int) -> None:
+        inner = self._inner
         if not self._is_data_url:
             self.prose += self._letters
-        if inner.child.is_data and self._is_file_data(text):
+        if inner.child.is_data and self._is_file_data():
             inner.add_data(self._length)
         else:
             self.digits += self._string_digits
         if inner.child is BARE_FILE:
             self.files += 1
         if inner.at_media_id:
-            self._add_media_id(text.encode())
-        if inner.name == "type":
-            inner.kind = text[:_MAX_WORD]
-            inner.is_file = inner.is_file or inner.kind in _FILES
-        self._end_value()
+            self._add_media_id(self._prefix, end)
+        if inner.field.is_type:
+            inner.kind = self._prefix[:_MAX_WORD].decode("latin-1")
+            inner.is_file = inner.is_file or inner.kind in FILE_TYPES
+        self._end_value(end)
 
-    def _add_media_id(self, text: bytes | None) -> None:
-        """Record the string that has just ended. `text` is None for a value of another type."""
+    def _add_media_id(self, text: bytes | None, end: int = 0) -> None:
+        """Record the string that ends at `end`. `text` is None for a value of another type."""
         if text is None or len(text) > MAX_TEXT:
             self.media_id_error = (
                 f"the `uuid` of a content part must be a string of at most {MAX_TEXT:,} bytes"
@@ -592,54 +547,54 @@ class BodyReader:
         elif len(self.media_ids) == MAX_MEDIA_IDS:
             self.media_id_error = f"at most {MAX_MEDIA_IDS:,} content parts may have a `uuid`"
         else:
-            end = self._position()
-            self.media_ids.append(MediaId(self._field, self._string_start, end, text))
+            media_id = MediaId(self._field, self._string_start, self._chunk_start + end, text)
+            self.media_ids.append(media_id)
             self._media_id_memory += _MEDIA_ID_BYTES + len(text)
 
-    def _enter_field(self, inner: _Container, name: str) -> None:
-        """Begin a field.
+    def _end_name(self) -> None:
+        """Begin a field. Raises BadCall if it is repeated or not allowed."""
+        if self._length > MAX_TEXT:
+            raise BadCall(f"the body has a field name longer than {MAX_TEXT:,} bytes")
+        inner = self._inner
+        field = inner.layout.field(self._prefix)
+        earlier_names = len(inner.names)
+        inner.names.add(field.name)
+        if len(inner.names) == earlier_names:
+            detail = f"the field `{field.name[:64]}` appears twice in one object"
+            raise BadCall(detail, _pointer(field.name, self._depth))
+        self._names += 1
+        if self._names > MAX_NAMES:
+            raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
+        if field.is_refused:
+            raise self._field_error(field)
+        inner.name_memory += field.memory
+        self._name_memory += field.memory
+        inner.field = field
+        inner.child = field.layout
+        inner.at_media_id = inner.is_part and field.is_uuid
+        inner.is_file = inner.is_file or field.is_file
+        if self._depth == 1:
+            self._field = field.name
+        self._expects = _AFTER_NAME
 
-        Raises:
-            BadCall: A host might mistake the name for one of the fields that the gateway reads.
-        """
-        layout = inner.layout
-        child = layout.fields.get(name)
-        if child is None and layout.spellings:
-            known = layout.spellings.get(self._fold(name))
-            if known is not None and layout.fields[known] is ROUTING:
-                child = ROUTING
-            elif known is not None:
-                detail = f'the field "{known}" must be spelled exactly like this'
-                raise BadCall(detail, _pointer(known, len(self._open)))
-        if child is ROUTING:
-            raise routing_error(name, len(self._open))
-        if child is TOP_LEVEL_ONLY:
-            detail = f"`{name}` must be a top-level field, not in `{self._field}`"
-            raise BadCall(detail, _pointer(self._field, 1))
-        inner.name = name
-        inner.child = child or PLAIN
-        is_part = len(self._open) > 1 and self._open[-2].lists_parts
-        inner.at_media_id = is_part and self._fold(name) == "uuid"
-        if child is not None and name in _FILES and layout.carriers is not None:
-            inner.is_file = True  # vLLM accepts such a part without a type
-
-    def _fold(self, name: str) -> str:
-        folded = self._folded.get(name)
-        if folded is None:
-            folded = fold(name)
-            if len(self._folded) < _MAX_FOLDED and len(name) <= _MAX_WORD and name.isascii():
-                self._folded[name] = folded
-        return folded
-
-    def _is_file_data(self, start: str) -> bool:
+    def _is_file_data(self) -> bool:
         """Return whether the string that has just ended encodes a file other than plain text."""
-        scheme = start[:10].lower()
-        if scheme.startswith("data:"):
-            return self._is_data_url and scheme != "data:text/"
+        scheme = self._prefix[:10].lower()
+        if scheme.startswith(b"data:"):
+            return self._is_data_url and scheme != b"data:text/"
         return self._is_base64 and self._length >= _MIN_BASE64_LENGTH
 
-    def _syntax_error(self) -> BadCall:
-        return BadCall(f"the body is not valid JSON at byte {self._position()}")
+    def _field_error(self, field: BodyField) -> BadCall:
+        if field.layout is ROUTING:
+            return routing_error(field.name, self._depth)
+        if field.name != field.known_name:
+            detail = f'the field "{field.known_name}" must be spelled exactly like this'
+            return BadCall(detail, _pointer(field.known_name, self._depth))
+        detail = f"`{field.name}` must be a top-level field, not in `{self._field}`"
+        return BadCall(detail, _pointer(self._field, 1))
+
+    def _syntax_error(self, offset: int) -> BadCall:
+        return BadCall(f"the body is not valid JSON at byte {self._chunk_start + offset}")
 
 
 def routing_error(name: str, depth: int = 1) -> BadCall:
@@ -655,13 +610,9 @@ def _pointer(name: str, depth: int) -> str:
     return "/" + name.replace("~", "~0").replace("/", "~1")
 
 
-def _without_open_escape(text: str) -> int:
-    """Return the length of a chunk without an escape sequence that continues in the next."""
-    start = text.find("\\", max(0, len(text) - _LONGEST_OPEN_ESCAPE))
-    while start >= 0:
-        before = text[:start]
-        is_escaped = (start - len(before.rstrip("\\"))) % 2
-        if not is_escaped and _OPEN_ESCAPE.match(text, start) is not None:
-            return start
-        start = text.find("\\", start + 1)
-    return len(text)
+def _size_of_complete_characters(data: bytes) -> int:
+    """Return a chunk's size without a character that the next one completes. Raises BadCall."""
+    try:
+        return codecs.utf_8_decode(data, "strict", False)[1]
+    except UnicodeDecodeError:
+        raise BadCall("the body is not valid UTF-8") from None

@@ -198,7 +198,7 @@ class HeldBody:
         if span[1] - span[0] > _MAX_VALUE:
             raise BadCall(f"{name} is longer than {_MAX_VALUE} bytes", f"/{name}")
         try:
-            return json.loads(b"".join(self._slice(*span)), parse_float=_parse_finite_float)
+            return _DECODER.decode(b"".join(self._slice(*span)).decode())
         except (ValueError, RecursionError):
             raise BadCall(
                 f"{name} contains a number that is out of range, or is nested too deeply",
@@ -331,6 +331,9 @@ def _parse_finite_float(text: str) -> float:
     if math.isinf(number):
         raise ValueError("out of range")
     return number
+
+
+_DECODER: Final = json.JSONDecoder(parse_float=_parse_finite_float)
 
 
 def _to_json(value: object) -> str:

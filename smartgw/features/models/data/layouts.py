@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from smartgw_hosts.cache import KIB, Cache
+
 OUTPUT_LIMITS: Final = (
     "max_tokens",
     "max_completion_tokens",
@@ -72,6 +74,29 @@ _ROUTING_FIELDS: Final = (
     "mock_testing_rate_limit_error",
 )
 """Fields that make a provider use another model, destination or account."""
+FILE_TYPES: Final = frozenset(
+    (
+        "image",
+        "image_url",
+        "input_image",
+        "input_audio",
+        "audio_url",
+        "input_video",
+        "video_url",
+        "file",
+        "input_file",
+        "document",
+        "computer_screenshot",
+        "image_generation_call",
+    )
+)
+"""Values of `type` for objects that contain a file."""
+_PART_LISTS: Final = ("content", "output")
+"""Fields that list the content parts of a message, a document or a tool's result."""
+_WIDEST_CHARACTER: Final = 4
+"""The bytes that each character takes in a `str` that has even one emoji."""
+_FIELD_BYTES: Final = 300
+"""The memory of a cached `BodyField`, without its name."""
 
 
 def fold(name: str) -> str:
@@ -99,7 +124,16 @@ class BodyLayout:
         is_item: an object at this position may refer to an item that the host has stored.
     """
 
-    __slots__ = ("carriers", "fields", "is_data", "is_item", "item", "spellings")
+    __slots__ = (
+        "_cache",
+        "_cached_fields",
+        "carriers",
+        "fields",
+        "is_data",
+        "is_item",
+        "item",
+        "spellings",
+    )
 
     def __init__(
         self,
@@ -118,6 +152,57 @@ class BodyLayout:
         self.item = item
         self.is_data = is_data
         self.is_item = is_item
+        self._cached_fields: dict[bytes, BodyField] = {}
+        self._cache: Cache[bytes, BodyField] = Cache(256 * KIB, self._cached_fields)
+
+    def field(self, name: bytes) -> "BodyField":
+        """Return what a name means in an object at this position. Conversations repeat a few."""
+        field = self._cached_fields.get(name)
+        if field is None:
+            field = BodyField(name.decode(), self)
+            self._cache.put(name, field, _FIELD_BYTES + 2 * len(name) + field.memory)
+        return field
+
+
+class BodyField:
+    """What a field's name means in an object with a given layout.
+
+    Attributes:
+        name: the unescaped name.
+        memory: the bytes that the characters of `name` take, beyond their size in the body.
+        layout: the layout of the field's value.
+        known_name: the layout's field that a host might take this one for, or empty.
+        is_refused: whether a call must not have this field.
+        is_type, is_uuid: whether this is the object's `type`, or some spelling of `uuid`.
+        is_file: whether the field makes its object a file.
+        may_list_parts: whether an array in this field has content parts, in a message.
+    """
+
+    __slots__ = (
+        "is_file",
+        "is_refused",
+        "is_type",
+        "is_uuid",
+        "known_name",
+        "layout",
+        "may_list_parts",
+        "memory",
+        "name",
+    )
+
+    def __init__(self, name: str, parent: BodyLayout) -> None:
+        folded = fold(name)
+        self.name = name
+        self.memory = 0 if name.isascii() else _WIDEST_CHARACTER * len(name)
+        self.known_name = parent.spellings.get(folded, "")
+        self.layout: BodyLayout = parent.fields.get(self.known_name, PLAIN)
+        is_misspelled = self.known_name not in ("", name)
+        self.is_refused = is_misspelled or self.layout is ROUTING or self.layout is TOP_LEVEL_ONLY
+        self.is_type = name == "type"
+        self.is_uuid = folded == "uuid"
+        # vLLM accepts such a part without a type.
+        self.is_file = name in FILE_TYPES and name in parent.fields and parent.carriers is not None
+        self.may_list_parts = folded in _PART_LISTS
 
 
 PLAIN: Final = BodyLayout()
