@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from smartgw.base import slices
@@ -12,9 +12,9 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.live_status import HOST_FAULTS
-from smartgw.features.apps.deleted import AppDeletions
+from smartgw.features.apps.deleted import AppDeletions, was_deleted
 from smartgw.features.apps.exposure import direct_access
-from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps
+from smartgw.features.apps.queries import POLICY_CHANGED, REASSIGNED, changed_apps, get_app
 from smartgw.features.apps.records import POLICIES
 from smartgw.features.hosts.api.drain import DrainApi
 from smartgw.features.hosts.api.enrollments import ENROLLMENTS_API
@@ -124,6 +124,7 @@ class HostsFeature(Feature):
         self._pins = PinApi(context, self.known, self.dialed, self.trust)
         self.registrar = Registrar(context, self._pins, self.known, self.dialed, self.trust)
         self.known.with_served_apps = self.registrar.for_display
+        self._applied: ConfigState | None = None
         self.known.unsettled = self.registrar.unsettled
         self._expiry = AppExpiry(context, self._pins, self.known, deletions)
         self._cached: Iterable[KnownHost] = ()
@@ -184,6 +185,8 @@ class HostsFeature(Feature):
         self.dialed.set_tenancy(self._tenancy_of(state))
         if changed_apps(changed) or changed.of(POLICIES):
             self.registrar.on_apps(changed.of(REASSIGNED) | changed.of(POLICY_CHANGED))
+        self.known.on_new_apps(_new_apps(self._applied, state, changed))
+        self._applied = state
         if changed.of(DRAINS):
             cluster = self.context.settings.cluster
             self.known.apply_drains(
@@ -352,3 +355,13 @@ class HostsFeature(Feature):
         self.context.data_plane.apply(updates, removed)
         self.monitor.apply_changes(records, removed)
         self.registrar.on_hosts(records, removed)
+
+
+def _new_apps(before: ConfigState | None, after: ConfigState, changed: StateDiff) -> Iterator[str]:
+    """Yield the apps that have got another tenant, or that replace a deleted app."""
+    if before is None:
+        return
+    for app_id in changed_apps(changed):
+        is_new = get_app(before, app_id) is None and was_deleted(after, app_id)
+        if (is_new or app_id in changed.of(REASSIGNED)) and get_app(after, app_id) is not None:
+            yield app_id

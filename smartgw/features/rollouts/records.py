@@ -21,13 +21,14 @@ from pydantic import (
 from smartgw.base.codec import Base64
 from smartgw.base.permissions import Permissions
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.control.tenants.records import TENANTS, tenant_key
+from smartgw.control.tenants.records import TENANTS
 from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import apps_with_policies, referenced_apps
 from smartgw.features.apps.records import app_of_key, app_of_rules_key
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
+from smartgw.features.tenants.records import DeletedTenant, is_tenant_deleted
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
-from smartgw.state.kinds import claims_of, decode, encode, key_of, kind_of
+from smartgw.state.kinds import Record, claims_of, decode, encode, key_of, kind_of
 from smartgw.state.parts import split_content
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
@@ -298,16 +299,28 @@ def keys_for(desired: ConfigState, tenants: Collection[str]) -> Iterator[str]:
 
 
 def _rollouts_of_deleted_tenants(desired: ConfigState, change: StateChange) -> StateChange:
-    """Delete a tenant's ended rollouts with it, so that a namesake cannot read them."""
-    deleted = {key for key, record in change.items() if record is None and kind_of(key) == TENANTS}
+    """Delete a tenant's ended rollouts with it, so that a namesake cannot read them.
+
+    Those that have ended since are deleted when the namesake is created.
+    """
+    deleted = {name for key in change if (name := _former_tenant(desired, key, change[key]))}
     return {
         key: None
         for rollout in (rollouts_in(desired) if deleted else ())
-        if not deleted.isdisjoint(map(tenant_key, rollout.tenants or ()))
+        if not deleted.isdisjoint(rollout.tenants or ())
         and piece_key(rollout.id, FIRST_PINNED_PIECE) not in desired.records
         for number in (HEAD_PIECE, EDIT_PIECE)
         if (key := piece_key(rollout.id, number)) in desired.records and key not in change
     }
+
+
+def _former_tenant(desired: ConfigState, key: str, record: Record | None) -> str | None:
+    """Return the tenant that a write deletes, or whose name it uses again."""
+    name = key.partition(".")[2]
+    if kind_of(key) == TENANTS and (record is None or is_tenant_deleted(desired, name)):
+        return name
+    # A tenant needs no record, and then only the marker shows its deletion.
+    return name if isinstance(record, DeletedTenant) else None
 
 
 def pieces_of(rollout_id: str, change: StateChange) -> list[RolloutPiece]:

@@ -37,6 +37,7 @@ from smartgw.features.apps.api.apps import RoutingSettings
 from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.queries import ORPHANS, app_at, app_names, get_app
 from smartgw.features.domains.api.endpoints import Domains
+from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.features.traffic.verdict import Peer, Verdict, is_local, peer_of, verdict_of
@@ -220,6 +221,7 @@ class UnroutedHost(Model):
 
     host_id: str = Field(examples=["shop-2"])
     state: str = Field(examples=["unhealthy"])
+    condition: str = Field(examples=["unhealthy"], description="As in the list of hosts.")
     reason: str = Field(examples=["lease_expired"])
 
 
@@ -495,8 +497,14 @@ class ExplainApi(Endpoints, tag="gateway"):
             healthy = host.state == "healthy" and app_id not in rejected_apps
             if not healthy and (app_id in host.apps or app_id in rejected_apps):
                 reason = rejected_apps.get(app_id) or host.reason
+                row = HostRow.of(host, self._gateway.heartbeat.name, self._hosts.dialed)
                 unrouted.append(
-                    {"host_id": host.host_id, "state": str(host.state), "reason": reason}
+                    {
+                        "host_id": row.host_id,
+                        "state": row.state,
+                        "condition": row.condition(is_avoided=False),
+                        "reason": reason,
+                    }
                 )
                 if len(unrouted) == MAX_UNROUTED:
                     break

@@ -378,6 +378,11 @@ def test_explain_lists_excluded_hosts_with_reasons(cluster: Cluster, gateway: Ga
     found = service.explain(host.hostname)
     assert (found["status"], found["registered"]) == (503, True)
     assert found["unrouted"] == [
-        {"host_id": "nobody-knows", "state": "provisional", "reason": "not_enrolled"}
+        {
+            "host_id": "nobody-knows",
+            "state": "provisional",
+            "condition": "provisional",
+            "reason": "not_enrolled",
+        }
     ]
     host.stop()

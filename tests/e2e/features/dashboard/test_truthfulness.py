@@ -231,7 +231,7 @@ async def test_a_lost_cluster_is_unknown_also_after_a_restart(
         gateway.start()
         assert "Nothing is wrong" not in run(gateway, capsys, "status")
         async with open_dashboard(chromium, gateway, tenant_token()) as dashboard:
-            await dashboard.wait_text("This gateway started")
+            await dashboard.wait_text("Down", "table[aria-label='Busiest apps']")
             assert "Nothing is wrong" not in await dashboard.text()
             await dashboard.go(f"hosts/{host.host_id}")
             # Its enrollment does not say whose host it is.
