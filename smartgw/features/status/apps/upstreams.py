@@ -15,8 +15,8 @@ from pydantic import Field, ValidationError
 
 from smartgw.base import slices
 from smartgw.control.api.models import Model
-from smartgw.control.api.operations import Access, Operation, Reply
-from smartgw.control.api.relay import ReadCall
+from smartgw.control.api.operations import Reply
+from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import GatewayReport, UpstreamGroup, UpstreamsPage
@@ -46,17 +46,7 @@ class _PageQuery(Model):
     offset: int = Field(ge=0)
 
 
-_READ_PAGE: Final = Operation(
-    name="upstreams_page",
-    method="GET",
-    path="",
-    summary="",
-    text="",
-    tag="",
-    access=Access.SERVICE,
-    outcomes=(),
-    query=_PageQuery,
-)
+_READ_PAGE: Final = gateway_query("upstreams_page", query=_PageQuery)
 
 
 class _Source(NamedTuple):
