@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from smartgw.base.change_fields import CHANGE_FIELDS
 from smartgw.base.source_lines import SourceLines
 from smartgw.base.wording import pluralize
 from smartgw.client.client import action, response_body, segment
@@ -41,22 +42,10 @@ examples:
   smartgw apps rules set shop rules.toml
   smartgw apps rules delete shop
 """
-_SECTIONS: Final = frozenset(
-    (
-        "apps",
-        "rules",
-        "policies",
-        "enrollments",
-        "domains",
-        "zones",
-        "tenants",
-        "delete",
-        "manager",
-        "note",
-        "rollout",
-    )
-)
-"""Top-level fields that are valid in a change document but not in a rules document."""
+_CHANGE_ONLY_FIELDS: Final = CHANGE_FIELDS - {"plugins", "settings"}
+"""Top-level fields that mark a file as a change document. A rules document can have plugins too,
+and a stray `settings` is reported as a mistake in the rules.
+"""
 
 
 def run(args: argparse.Namespace) -> int:
@@ -132,7 +121,7 @@ class _RulesFile:
         self.rules: object = document
         self.unused = False
         self._prefix = ""
-        if _SECTIONS.isdisjoint(document):
+        if _CHANGE_ONLY_FIELDS.isdisjoint(document):
             return
         by_app = document.get("rules")
         if not isinstance(by_app, dict) or app not in by_app:

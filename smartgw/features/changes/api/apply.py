@@ -1,18 +1,14 @@
-"""The API that authorizes, applies and rolls back multi-record changes.
+"""The API that applies and rolls back multi-record changes."""
 
-Zones are applied through the zone API, one zone at a time.
-"""
-
-import contextlib
 import json
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from hashlib import sha256
 from typing import Any, Final
 
-from smartgw.base.permissions import DEFAULT_TENANT, Permission
+from smartgw.base.change_fields import RECORD_SECTIONS
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.wording import summarize_names
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -30,31 +26,27 @@ from smartgw.control.api.responses import (
     newer_version,
     not_stored,
     refusal,
-    require_permission,
-    resolve_tenant,
-    unknown,
 )
 from smartgw.control.context import Context
 from smartgw.features.apps.api.rules import advice_for, read_body
-from smartgw.features.apps.domain_keys import claim_of_key
-from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import (
     App,
-    Policy,
-    app_fields,
-    app_key,
-    app_of_key,
     rules_key,
-    tenant_of_policy_key,
 )
 from smartgw.features.apps.splits import HealthyHosts
+from smartgw.features.changes.api.authorization import (
+    authorize,
+    authorize_names,
+    can_access_past_change,
+    can_access_record,
+)
+from smartgw.features.changes.api.changed_records import changed_records, declared
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import (
     AppliedChange,
     ChangeDocument,
     ChangeWrite,
     RollbackWrite,
-    ZoneFile,
     content_in,
     key_for_name,
     pointer_to,
@@ -72,11 +64,10 @@ from smartgw.features.changes.api.pruning import (
     release_advice,
     stale_keys,
 )
+from smartgw.features.changes.api.zones import ZoneResults, apply_zones
 from smartgw.features.changes.history import (
-    Content,
     PastRecord,
     moved_apps,
-    past_app,
     past_change,
 )
 from smartgw.features.changes.managers import (
@@ -93,7 +84,6 @@ from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.former_hosts import LostGrant, has_grants, keeping_access, lost_grant
 from smartgw.features.rollouts.api import RolloutsApi
-from smartgw.features.tenants.former import was_deleted_after
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import (
@@ -102,215 +92,19 @@ from smartgw.state.interface import (
     Committed,
     Conflict,
     NameTaken,
-    StateStore,
     StateUnavailable,
     authorship,
     note_unchanged,
     warn,
 )
-from smartgw.state.kinds import encode, kind_at, path_of
+from smartgw.state.kinds import path_of
 from smartgw.state.service import reserved_names
-from smartgw.state.settings import SETTINGS, SharedSettings
+from smartgw.state.settings import SETTINGS
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.ids import check_app_id
-
-
-@dataclass(slots=True)
-class ZoneResults:
-    """The actual or planned effect of a change on DNS zones.
-
-    Attributes:
-        changed: Each changed zone as a `ChangedRecord`.
-        advice: Warnings about the changed zones.
-    """
-
-    changed: list[dict[str, Any]] = field(default_factory=list)
-    advice: list[str] = field(default_factory=list)
-
-    def explain(self, error: ApiError) -> ApiError:
-        """Return a copy of the error that also lists the zones already stored."""
-        if not self.changed:
-            return error
-        stored = ", ".join(item["record"] for item in self.changed)
-        return error.with_message(
-            f"{error.message} (already stored: {stored}; apply the change again)"
-        )
-
-
-async def apply_zones(
-    api: ZonesApi, call: ApiRequest, zones: Mapping[bytes, ZoneFile], *, dry_run: bool
-) -> ZoneResults:
-    """Import or delete zones.
-
-    Raises:
-        ApiError: A zone is invalid or could not be stored.
-    """
-    results = ZoneResults()
-
-    def order(origin: bytes) -> tuple[bool, int]:
-        # A child needs its parent's delegation: write parents first, and delete them last.
-        deleted = zones[origin].text is None
-        return deleted, -len(origin) if deleted else len(origin)
-
-    for origin in sorted(zones, key=order):
-        zone = zones[origin]
-        name = path_of(head_key(origin))
-        existed = api.exists(origin)
-        try:
-            if zone.text is not None:
-                reply = await api.import_file(call, origin, zone.text, dry_run=dry_run)
-            elif existed:
-                reply = await api.delete(call, origin, dry_run=dry_run)
-            else:
-                continue
-        except ApiError as error:
-            located = error.with_message(f"{name}: {error.message}")
-            if zone.pointer is not None:
-                located.body_fields["pointer"] = zone.pointer
-            raise (located if dry_run else results.explain(located)) from None
-        if not reply.body["changed"]:
-            continue
-        action = "delete" if zone.text is None else "replace" if existed else "create"
-        entry: dict[str, Any] = {"record": name, "action": action}
-        if dry_run:
-            entry["before"] = _answers(reply.body, "before") if existed else None
-            entry["after"] = None if zone.text is None else _answers(reply.body, "after")
-        results.changed.append(entry)
-        results.advice += (f"{name}: {item['message']}" for item in reply.body["advice"])
-    return results
-
-
-def _answers(result: Mapping[str, Any], when: str) -> dict[str, Any]:
-    """Return the records of each changed DNS answer. `when` is "before" or "after"."""
-    return {f"{item['name']} {item['type']}": item[when]["records"] for item in result["direct"]}
-
-
-async def authorize_names(call: ApiRequest, body: ChangeWrite, durable: StateStore) -> None:
-    """Raise ApiError if the record names alone show that the caller is not authorized.
-
-    This is only an optimization. The parsed change is authorized again when it is stored.
-    """
-    if call.tenants is not None and len(body.apps) + len(body.rules) <= MAX_CHANGE:
-        if body.enrollments or body.zones or body.tenants or body.plugins is not None:
-            call.allow(None)
-        if _foreign_app(call, body, durable.state) is not None:
-            # The app may have been registered at another gateway a moment ago.
-            with contextlib.suppress(StateUnavailable):
-                await durable.sync()
-            if (app_id := _foreign_app(call, body, durable.state)) is not None:
-                raise unknown("app", app_id)
-    require_permission(
-        call.service.permissions, Permission.READ if body.dry_run else Permission.WRITE
-    )
-    if body.rollout is not None:
-        require_permission(call.service.permissions, Permission.ROLLOUT)
-
-
-def _foreign_app(call: ApiRequest, body: ChangeWrite, desired: ConfigState) -> str | None:
-    """Return an app in the change that the caller neither owns nor is creating, or None."""
-    for app_id in (*body.apps, *body.rules):
-        try:
-            key = app_key(check_app_id(app_id))
-        except ValueError:
-            continue  # reported as an invalid name, without parsing the record
-        is_new = app_id in body.apps and key not in desired.records
-        if not is_new and not call.can_access(app_tenant(desired, app_id)):
-            return app_id
-    return None
-
-
-def authorize(
-    call: ApiRequest, document: ChangeDocument, desired: ConfigState, *, dry_run: bool
-) -> None:
-    """Raise ApiError unless the change is authorized. Apps default to the caller's tenant."""
-    # A dry run reveals current records but changes nothing, so it needs only read permission.
-    permissions, permission = (
-        call.service.permissions,
-        Permission.READ if dry_run else Permission.WRITE,
-    )
-    if permissions.tenants is None:
-        require_permission(permissions, permission)
-        return
-    if document.zones:
-        call.allow(None)
-    named_tenants = document.app_tenants
-    apps = {
-        key: replace(app, tenant=resolve_tenant(permissions, named_tenants.get(key, app.tenant)))
-        for key, app in document.contents.items()
-        if isinstance(app, App)
-    }
-    document.contents.update(apps)
-    # Don't reject a move from another tenant's app, because the error would reveal which app serves
-    # the domain.
-    document.sources = {
-        key: app_id
-        for key, app_id in document.sources.items()
-        if call.can_access(app_tenant(desired, app_id))
-    }
-    for key, content in [*document.contents.items()]:
-        if (tenant := tenant_of_policy_key(key)) is not None:
-            call.allow(tenant, unknown("tenant", tenant))
-        elif not (app_id := _app_of(key)):
-            call.allow(None)
-        elif not call.can_access(app_tenant(desired, app_id)):
-            owner_key = app_key(app_id)
-            is_new = owner_key not in desired.records and (
-                owner_key in apps or owner_key in document.invalid
-            )
-            if content is None and not is_new:
-                del document.contents[key]  # deleting a missing record is not an error
-            elif not is_new:
-                raise unknown("app", app_id)
-    require_permission(permissions, permission)
-
-
-async def can_access_past_change(
-    call: ApiRequest, past: Sequence[PastRecord], durable: StateStore, generation: int
-) -> bool:
-    """Return whether the caller owned all records of a past change, and still does.
-
-    Raises ChangeRefused or StateUnavailable.
-    """
-    if call.can_access(None):
-        return True
-    keys = {item.key for item in past if not is_inventory(item.key)}
-    policies = {key for key in keys if tenant_of_policy_key(key) is not None}
-    if not keys or not all(call.can_access(tenant_of_policy_key(key)) for key in policies):
-        return False
-    app_ids = set(map(_app_of, keys - policies))
-    apps = [app for item in past for app in (item.before, item.after) if isinstance(app, App)]
-    # Rules don't record their tenant, and the app ID may have belonged to another tenant when the
-    # change was made.
-    for app_id in app_ids - {app.app_id for app in apps}:
-        if not app_id or (app := await past_app(durable, app_id, generation)) is None:
-            return False
-        apps.append(app)
-    apps += filter(None, map(partial(get_app, durable.state), app_ids))
-    tenants = {app.effective_tenant for app in apps}
-    if not all(map(call.can_access, tenants)):
-        return False
-    # The caller may be another customer, who has been given the name of a deleted tenant.
-    revision = generation - durable.state.generation_offset
-    for tenant in tenants.union(filter(None, map(tenant_of_policy_key, policies))):
-        if await was_deleted_after(durable, tenant, revision):
-            return False
-    return True
-
-
-def can_access_record(call: ApiRequest, desired: ConfigState, key: str) -> bool:
-    """Return whether the caller's token grants access to a record."""
-    app_id = _app_of(key)
-    return call.can_access(app_tenant(desired, app_id) if app_id else tenant_of_policy_key(key))
-
-
-def _app_of(key: str) -> str:
-    return app_of_key(kind_at(key).parent(key) or key) or ""
-
 
 MAX_BYTES: Final = 8 << 20
-_SECTIONS: Final = ("apps", "rules", "policies", "enrollments", "domains", "zones", "tenants")
 _ZONES_NOT_RESTORED: Final = (
     "a rollback does not restore zones; to undo a zone, apply its earlier file"
 )
@@ -664,7 +458,7 @@ class ApplyApi(Endpoints, tag="changes"):
         committed = outcome.committed
         rollout = outcome.rollout
         changed = await self._executor.run(
-            call.tenants, _changed_records, document, committed, dry_run
+            call.tenants, changed_records, document, committed, dry_run
         )
         note_unchanged(committed.before, document.contents.keys() - committed.change.keys())
         advice = [*outcome.planned.advice, *zones.advice]
@@ -758,7 +552,7 @@ class ApplyApi(Endpoints, tag="changes"):
 def _change_write(value: object) -> ChangeWrite:
     assert isinstance(value, dict)
     # `read_document` validates the records one at a time, so they need not be copied here.
-    records = {name: value[name] for name in _SECTIONS if isinstance(value.get(name), dict)}
+    records = {name: value[name] for name in RECORD_SECTIONS if isinstance(value.get(name), dict)}
     if isinstance(value.get("plugins"), list):
         records["plugins"] = value["plugins"]
     options = {name: value[name] for name in value if name not in records}
@@ -811,16 +605,6 @@ def _sources_for_rollback(past: Sequence[PastRecord]) -> dict[str, str]:
     }
 
 
-def _declared(content: Content) -> object:
-    """Return the user-declared part of a record. The gateway manages the rest of a claim."""
-    if isinstance(content, DomainClaim):
-        labels = {"labels": dict(content.labels)} if content.labels else {}
-        redirect = {"redirect_to": content.redirect_to} if content.redirect_to else {}
-        declared = {"app": content.app_id, "mapped": content.admits_visitors, **labels, **redirect}
-        return declared if is_live(content) else None
-    return content
-
-
 def _is_modified(desired: ConfigState, item: PastRecord) -> bool:
     current = content_in(desired, item.key)
     versions = [item.after, item.before]
@@ -828,7 +612,7 @@ def _is_modified(desired: ConfigState, item: PastRecord) -> bool:
     if isinstance(current, App) and len(apps) == len(versions):
         # A later move is no obstacle, because a rollback keeps the current placement.
         return all(app.with_placement_of(current) != current for app in apps)
-    return _declared(current) not in map(_declared, versions)
+    return declared(current) not in map(declared, versions)
 
 
 def _check_not_modified(desired: ConfigState, past: Sequence[PastRecord]) -> None:
@@ -851,59 +635,3 @@ def _conflict_pointer(document: ChangeDocument, error: NameTaken) -> str:
         if isinstance(app, App) and app.app_id != error.holder and error.name in app.claims:
             return pointer_to(key) + ("/label" if error.name == app.served_label else "/hostnames")
     return ""
-
-
-def _changed_records(
-    document: ChangeDocument, committed: Committed, in_full: bool
-) -> list[dict[str, Any]]:
-    """Return each changed record as a `ChangedRecord`.
-
-    Rules are replaced by their digest unless `in_full` is set.
-    """
-    before = committed.before
-    # Moving a domain also releases the previous app's claim.
-    moved = {
-        key: None
-        for key, claim in committed.change.items()
-        if claim_of_key(key) and not is_live(claim) and is_live(before.record(key))
-    }
-    return [
-        {
-            "record": path_of(key),
-            "action": _action(
-                key in before.unreadable or is_live(before.record(key)), content is not None
-            ),
-            "before": _display_value(content_in(before, key), in_full),
-            "after": _display_value(
-                content if isinstance(content, bytes) else committed.change[key], in_full
-            ),
-        }
-        for key, content in (document.contents | moved).items()
-        if key in committed.change
-    ]
-
-
-def _action(existed: bool, exists: bool) -> str:
-    if not exists:
-        return "delete"
-    return "replace" if existed else "create"
-
-
-def _display_value(content: Content, in_full: bool) -> Any:
-    if not content:
-        return None
-    if isinstance(content, DomainClaim):
-        return _declared(content)
-    if isinstance(content, Policy):
-        content = content.content
-    if isinstance(content, bytes):
-        # Plugin settings may contain secrets.
-        return json.loads(content) if in_full else {"digest": sha256(content).hexdigest()[:16]}
-    if isinstance(content, SharedSettings):
-        return content.values
-    if isinstance(content, App):
-        return app_fields(content)
-    fields = json.loads(encode(content))
-    for name in ("v", "created_by", "creator_tokens"):
-        fields.pop(name, None)
-    return fields

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from smartgw.base.change_fields import CHANGE_FIELDS, RECORD_SECTIONS
 from smartgw.base.source_lines import SourceLines
 from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, response_body
@@ -54,33 +55,6 @@ PRUNING: Final = (
 )
 
 _SUFFIXES: Final = (".json", ".toml")
-_SECTIONS: Final = frozenset(
-    (
-        "apps",
-        "rules",
-        "policies",
-        "plugins",
-        "enrollments",
-        "domains",
-        "zones",
-        "tenants",
-        "settings",
-        "delete",
-        "manager",
-        "note",
-        "rollout",
-    )
-)
-_COUNTED_SECTIONS: Final = (
-    "apps",
-    "rules",
-    "policies",
-    "enrollments",
-    "domains",
-    "zones",
-    "tenants",
-    "delete",
-)
 _MAX_RECORDS: Final = 1_000
 """The gateways' limit for one change."""
 _YAML_KEY: Final = re.compile(r"^([\w-]+)[ \t]*:", re.MULTILINE)
@@ -211,7 +185,7 @@ class ChangeFiles:
 
 def _check_size(document: Mapping[str, Any]) -> None:
     """Refuse too many records here, because a gateway may not even read so large a request."""
-    sections = (document.get(name) for name in _COUNTED_SECTIONS)
+    sections = (document.get(name) for name in (*RECORD_SECTIONS, "delete"))
     count = sum(len(section) for section in sections if isinstance(section, dict | list))
     if count > _MAX_RECORDS:
         raise CommandError(
@@ -314,7 +288,7 @@ def _is_yaml_change(path: Path) -> bool:
     if any(path.with_suffix(suffix).exists() for suffix in _SUFFIXES):
         return False
     keys = set(_YAML_KEY.findall(read_file(path, MAX_DOCUMENT_BYTES)))
-    return bool(keys) and keys <= _SECTIONS
+    return bool(keys) and keys <= CHANGE_FIELDS
 
 
 def describe_change(applied: AppliedChange) -> Iterator[str]:

@@ -16,7 +16,7 @@ from smartgw.control.tenants.records import Tenant, tenant_key
 from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.domain_keys import domain_key
 from smartgw.features.apps.records import PLATFORM, App, RulesHead, app_key, register, rules_key
-from smartgw.features.changes.api.apply import authorize, can_access_past_change
+from smartgw.features.changes.api.authorization import authorize, can_access_past_change
 from smartgw.features.changes.api.document import ChangeDocument
 from smartgw.features.changes.history import PastRecord
 from smartgw.features.domains.lifecycle import ClaimState
