@@ -8,7 +8,7 @@ import { redeemLinkCode, restoreSession, session, sessionEvents } from "./core/s
 import { stylesLoaded } from "./core/styles.js";
 import { loadAppHeader } from "./shell/app-header.js";
 import { closeMenu, layout } from "./shell/layout.js";
-import { activeProblems, updateProblems } from "./shell/problems.js";
+import { problemTotal, updateProblems } from "./shell/problems.js";
 import { handleShortcut } from "./shell/shortcuts.js";
 import { closeDialog } from "./ui/dialog.js";
 import { toast } from "./ui/toast.js";
@@ -54,7 +54,7 @@ function documentTitle() {
   const title = screen.view?.title;
   const name = typeof title === "function" ? title(route) : title;
   const parts = new Set([name, route.params.app, "Smart Gateway"].filter(Boolean));
-  const problemCount = activeProblems().length;
+  const problemCount = problemTotal();
   return (problemCount ? `(${problemCount}) ` : "") + [...parts].join(" · ");
 }
 

@@ -3,13 +3,19 @@ import { keyOf, rootCauses } from "../core/problems.js";
 
 /** @type {any[] | null} Null until the first response. */
 let active = null;
+let total = 0;
 
 export function activeProblems() {
   return active ?? [];
 }
 
-/** @param {{problems: any[]}} response */
-export function updateProblems({ problems }) {
+/** The gateway's count, which includes the problems that are too many to list. */
+export function problemTotal() {
+  return total;
+}
+
+/** @param {{problems: any[], summary: {problem_count: number}}} response */
+export function updateProblems({ problems, summary }) {
   const current = rootCauses(problems.filter((problem) => !problem.resolved_at));
   const known = new Set((active ?? current).map(keyOf));
   const added = current.filter((problem) => !known.has(keyOf(problem)));
@@ -18,4 +24,5 @@ export function updateProblems({ problems }) {
     region.textContent = added.map(({ message }) => `New problem: ${message}`).join(" ");
   }
   active = current;
+  total = summary.problem_count;
 }

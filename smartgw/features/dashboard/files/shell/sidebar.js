@@ -1,9 +1,10 @@
 // The main navigation, the theme switch and the signed-in user.
+import { count } from "../core/format.js";
 import { href, readLocation } from "../core/router.js";
 import { can, hasAllApps, isOperator, session, signOut } from "../core/session.js";
 import { chooseTheme, chosenTheme } from "../core/theme.js";
 import { html, icon, iconButton, nothing } from "../ui/index.js";
-import { activeProblems } from "./problems.js";
+import { activeProblems, problemTotal } from "./problems.js";
 
 /** @typedef {import("../ui/icon.js").IconName} IconName */
 /** @typedef {{label: string, section: string, icon: IconName, isShown?: () => boolean}} NavigationItem */
@@ -76,7 +77,7 @@ export function problemCount() {
   const severities = problems.map((problem) => problem.severity);
   const worst = ["critical", "warning"].find((name) => severities.includes(name)) ?? "info";
   return html`<span class="nav-count tone-${worst}">
-    ${problems.length}<span class="visually-hidden"> current problems</span>
+    ${count(problemTotal())}<span class="visually-hidden"> current problems</span>
   </span>`;
 }
 

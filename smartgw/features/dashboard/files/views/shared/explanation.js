@@ -31,11 +31,12 @@ function destination({ cluster, hosts, hosts_total, circuit_open }) {
 export function explanation(result) {
   /** @type {{step: string, result: string}[]} */
   const steps = result.steps;
-  /** @type {{host_id: string, reason: string}[]} */
+  /** @type {{host_id: string, condition?: string, reason: string}[]} */
   const unrouted = result.unrouted;
-  const unavailable = unrouted.map(
-    (host) => html`<div>${hostLink(host.host_id)}: ${humanize(host.reason)}</div>`,
-  );
+  const unavailable = unrouted.map(({ host_id, condition, reason }) => {
+    const cause = condition === "revoked" ? condition : reason;
+    return html`<div>${hostLink(host_id)}: ${humanize(cause)}</div>`;
+  });
   return html`${notice(VERDICT_TONES[result.verdict.state] ?? "info", result.verdict.message)}
     ${details([
       ["App", result.app_id && appLink(result.app_id)],

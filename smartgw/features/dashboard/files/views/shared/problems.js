@@ -30,7 +30,7 @@ const SUBJECT_VIEWS = { app: "apps", host: "hosts" };
  * @property {string} state
  * @property {string} message
  * @property {{app_id: string, status: Status}[]} apps
- * @property {boolean} more_apps
+ * @property {number} app_count
  * @property {string | null} restarted_at
  */
 
@@ -87,6 +87,11 @@ function origin({ since, occurrences, gateways, subject }) {
     ${hasLink ? html` · <a href=${href(view, subject.name)}>View ${subject.kind}</a>` : nothing}`;
 }
 
+/** @param {Problem[]} problems */
+function totalOf(problems) {
+  return problems.reduce((sum, problem) => sum + problem.count, 0);
+}
+
 /** @param {Problem[]} effects */
 function effectList(effects) {
   if (!effects.length) return nothing;
@@ -96,7 +101,7 @@ function effectList(effects) {
     return html`<li>${message} ${view ? link : nothing}</li>`;
   });
   return html`<details class="more-problems problem-effects">
-    <summary>Includes ${plural(effects.length, "related problem")}</summary>
+    <summary>Includes ${plural(totalOf(effects), "related problem")}</summary>
     <ul>${items}</ul>
   </details>`;
 }
@@ -140,24 +145,25 @@ export function problemList(problems, { runbookLinks = isOperator() } = {}) {
   const causes = rootCauses(problems);
   const rest = causes.slice(MAX_VISIBLE);
   const more = html`<details class="more-problems">
-    <summary>${plural(rest.length, "more problem")}</summary>${list(rest)}
+    <summary>${plural(totalOf(rest), "more problem")}</summary>${list(rest)}
   </details>`;
   return html`${list(causes.slice(0, MAX_VISIBLE))}${rest.length ? more : nothing}`;
 }
 
 /** @param {Health} health */
-function healthNotice({ state, message, apps, more_apps }) {
+function healthNotice({ state, message, apps, app_count }) {
   if (state === "problems") return nothing;
   if (state !== "impaired") return notice(state === "ok" ? "ok" : "info", message);
   const items = apps.map(
     ({ app_id, status }) =>
       html`<li>${statusBadge(status)} ${appLink(app_id)}: ${status.message}</li>`,
   );
+  const more = app_count - apps.length;
   return notice(
     STATUS_TONES[apps[0].status.state],
     html`<p>${message}</p>
       <ul class="resolved-problems">${items}</ul>
-      ${more_apps ? html`<p><a href=${href("apps")}>View all apps</a></p>` : nothing}`,
+      ${more ? html`<p>And ${plural(more, "more app")}. <a href=${href("apps")}>View all apps</a></p>` : nothing}`,
   );
 }
 
@@ -178,7 +184,7 @@ export function problemSummary({ active: problems, health }) {
   const urgent = problems.filter(({ severity }) => severity !== "info");
   const notices = problems.filter(({ severity }) => severity === "info");
   const collapsed = html`<details class="more-problems">
-    <summary>${plural(notices.length, "notice")}</summary>${problemList(notices)}
+    <summary>${plural(totalOf(notices), "notice")}</summary>${problemList(notices)}
   </details>`;
   return html`${healthNotice(health)} ${problemList(urgent)}
   ${notices.length ? collapsed : nothing} ${restartNote(health)}`;

@@ -129,6 +129,7 @@
  * @property {Severity} severity
  * @property {string} since
  * @property {number} occurrences
+ * @property {number} count How many problems the row stands for.
  * @property {string | null} resolved_at
  * @property {string} message
  * @property {string} effect
