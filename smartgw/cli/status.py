@@ -1,5 +1,7 @@
 """`smartgw status`: shows current problems, then every cluster."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import sys
@@ -8,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from smartgw.base.wording import pluralize
 from smartgw.client import client, installation, local_gateway
@@ -23,11 +25,21 @@ from smartgw.client.tables import (
     status_cell,
 )
 from smartgw.telemetry.installation_health import (
-    Overview,
     are_all_ready,
     has_critical,
     lacks_gateways,
 )
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        GatewayList,
+        HealthSummary,
+        ListedHost,
+        ListedProblem,
+        ProblemList,
+        Ready,
+        StatusView,
+    )
 
 EXAMPLES = """\
 Exits with 1 if a problem is critical or a gateway is not ready, and otherwise with 0. With --json,
@@ -44,6 +56,18 @@ _MEMORY_SOURCES = {
     "machine": "the machine's memory",
 }
 WATCH_INTERVAL = 2.0
+
+Section = Mapping[str, Any]
+"""The response of `/api/v3/status` or a part of it. The API has no schema for these sections."""
+
+
+class Report(TypedDict):
+    """What the command fetches from each gateway."""
+
+    status: Section
+    hosts: list[ListedHost]
+    summary: HealthSummary
+    problems: list[ListedProblem]
 
 
 def run(args: argparse.Namespace) -> int:
@@ -81,21 +105,23 @@ def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     return 0 if is_healthy else 1
 
 
-def _summary_of(listed: Mapping[str, Any]) -> Mapping[str, Any]:
+def _summary_of(listed: ProblemList | Report) -> HealthSummary:
     """Return the summary of a list of problems. During an upgrade, the gateway may send none."""
-    if "healthy" in (summary := listed.get("summary", {})):
-        return dict(summary)
+    if "healthy" in listed.get("summary", ()):
+        return listed["summary"]
     return {
         "state": "ok",
         "message": "No problems.",
         "apps": [],
         "app_count": 0,
-        "problem_count": None,
+        "more_apps": False,
+        "restarted_at": None,
+        "problem_count": 0,
         "healthy": not has_critical(listed["problems"]),
     }
 
 
-def _summary(problems: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) -> Iterator[str]:
+def _summary(problems: Sequence[ListedProblem], summary: HealthSummary) -> Iterator[str]:
     """Yield the problems, and then the apps that are not live unless a problem is critical.
 
     Not every such app is a problem: it may be new, or only one of its routes may fail.
@@ -106,7 +132,10 @@ def _summary(problems: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) 
         yield from [""] if lines else []
         yield "These apps are not fully served. For the cause and the fix: smartgw apps show APP"
         yield from table(
-            [(f"  {app['app_id']}", status_cell(app["status"])) for app in summary["apps"]]
+            [
+                (f"  {app['app_id']}", status_cell(cast("StatusView", app["status"])))
+                for app in summary["apps"]
+            ]
         )
         if more := summary["app_count"] - len(summary["apps"]):
             yield f"  ... and {more:,} more (smartgw apps lists all)"
@@ -114,17 +143,18 @@ def _summary(problems: Sequence[Mapping[str, Any]], summary: Mapping[str, Any]) 
         yield summary["message"]
 
 
-def _is_healthy(results: Sequence[Mapping[str, Any]], overview: Overview) -> bool:
+def _is_healthy(results: Sequence[Mapping[str, Any]], overview: GatewayList) -> bool:
     """Return the selected gateway's verdict, provided that every query was answered."""
     if any("error" in gateway for gateway in results):
         return False
     if "healthy" in overview:
         return bool(overview["healthy"])
-    return are_all_ready(results[0]["status"], overview) and _summary_of(results[0])["healthy"]
+    report = cast(Report, results[0])
+    return are_all_ready(report["status"], overview) and _summary_of(report)["healthy"]
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
-    def details(endpoint: ApiEndpoint) -> dict[str, Any]:
+    def details(endpoint: ApiEndpoint) -> Report:
         status = fetch_status(endpoint)
         name = f"{status['gateway']['cluster']}/{status['gateway']['id']}"
         pages = ApiClient(endpoint).pages("/api/v3/hosts", {"gateway": name})
@@ -146,7 +176,9 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
         return _show_for_tenant(selected, args)
     if results[0].get("reason") == client.NO_CONNECTION:
         results[0]["error"] = _supervisor_error(selected, args) or results[0]["error"]
-    overview = results[0].pop("installation", {"connected": False, "clusters": [], "gateways": []})
+    overview: GatewayList = results[0].pop(
+        "installation", {"connected": False, "clusters": [], "gateways": []}
+    )
     if overview["gateways"] and (args.gateways or args.hosts or args.json):
         relayed, _ = installation.relayed_endpoints(selected, overview, every_gateway=args.gateways)
         results += client.query_gateways(relayed, details)
@@ -155,7 +187,7 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
         document = {"healthy": is_healthy, "gateways": results, "installation": overview}
         print(json.dumps(document), flush=True)
     else:
-        reports = [gateway for gateway in results if "error" not in gateway]
+        reports = [cast(Report, gateway) for gateway in results if "error" not in gateway]
         failed_count = len(results) - len(reports)
         lines = list(_lines(reports, overview, failed_count, args))
         if args.apps and reports:
@@ -171,8 +203,8 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
 
 
 def _lines(
-    reports: Sequence[Mapping[str, Any]],
-    overview: Overview,
+    reports: Sequence[Report],
+    overview: GatewayList,
     failed_count: int,
     args: argparse.Namespace,
 ) -> Iterator[str]:
@@ -216,7 +248,7 @@ def _lines(
             yield from ("", heading, *hosts_table(gateway["hosts"], total, MAX_ROWS))
 
 
-def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
+def fetch_status(endpoint: ApiEndpoint) -> Section:
     """Fetch a gateway's status.
 
     Raises:
@@ -232,7 +264,7 @@ def fetch_status(endpoint: ApiEndpoint) -> dict[str, Any]:
     return dict(client.response_body(response))
 
 
-def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
+def gateway_details(status: Section) -> Iterable[str]:
     """Yield what no problem, metric or other command shows about a gateway."""
     if gateway := status.get("gateway"):
         values = [f"{gateway.get('id')} of cluster {gateway.get('cluster')}"]
@@ -262,7 +294,7 @@ def gateway_details(status: Mapping[str, Any]) -> Iterable[str]:
         yield from _labeled_line("refused", [f"NATS messages: {refused[0]}", *refused[1:]])
 
 
-def machines_lines(machines: Mapping[str, Any]) -> Iterable[str]:
+def machines_lines(machines: Section) -> Iterable[str]:
     """Yield the number of machines that are up, and the failures that they would survive."""
     values = [f"{machines['up']} of {machines['total']} up"]
     if machines["down"]:
@@ -270,7 +302,7 @@ def machines_lines(machines: Mapping[str, Any]) -> Iterable[str]:
     return _labeled_line("machines", [*values, machines["redundancy"]])
 
 
-def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
+def nats_lines(status: Section) -> Iterable[str]:
     """Yield one gateway's view of the NATS servers and bucket replicas."""
     nats = status.get("nats") or {}
     servers = []
@@ -294,7 +326,7 @@ def nats_lines(status: Mapping[str, Any]) -> Iterable[str]:
         yield from _labeled_line("bucket", values)
 
 
-def _memory_summary(memory: Mapping[str, Any]) -> Iterable[str]:
+def _memory_summary(memory: Section) -> Iterable[str]:
     """Yield the memory limit, where it comes from, and what each worker gets."""
     source = _MEMORY_SOURCES.get(memory["source"], memory["source"])
     yield f"limit {memory['total'] >> 20:,} MiB, from {source}"
@@ -305,7 +337,7 @@ def _memory_summary(memory: Mapping[str, Any]) -> Iterable[str]:
         yield f"{memory['per_process'] >> 20:,} MiB and up to {connections} per worker"
 
 
-def _state_summary(shared: Mapping[str, Any]) -> Iterable[str]:
+def _state_summary(shared: Section) -> Iterable[str]:
     """Yield the summary of the shared state."""
     yield pluralize(shared["records"], "record")
     yield f"revision {shared['revision']}"
@@ -316,7 +348,7 @@ def _state_summary(shared: Mapping[str, Any]) -> Iterable[str]:
         yield f"{duration(shared['age_seconds'])} old"
 
 
-def _cluster_summary(peers: Mapping[str, Any]) -> Iterable[str]:
+def _cluster_summary(peers: Section) -> Iterable[str]:
     """Yield the summary of the cluster directory."""
     states = Counter(cluster["state"] for cluster in peers["clusters"])
     yield ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none known"
@@ -333,13 +365,13 @@ def _cluster_summary(peers: Mapping[str, Any]) -> Iterable[str]:
     yield from (f"{name} is off" for name in disabled)
 
 
-def _unready_reasons(readiness: Mapping[str, Any]) -> str:
+def _unready_reasons(readiness: Ready) -> str:
     return "; ".join(text.removeprefix("drain: ") for text in readiness.get("missing", []))
 
 
 def _apps_table(endpoint: ApiEndpoint) -> Iterable[str]:
     """Yield the status of the apps, those that are down first."""
-    listed = ApiClient(endpoint).get(f"/api/v3/traffic/apps?limit={MAX_ROWS}")
+    listed = ApiClient(endpoint).get("/api/v3/traffic/apps", query={"limit": MAX_ROWS})
     rows = [
         (app["app_id"], status_cell(app["status"]), app["url"] or "-") for app in listed["apps"]
     ]

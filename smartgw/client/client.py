@@ -39,7 +39,7 @@ from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import split_url
 
 if TYPE_CHECKING:
-    from smartgw.client.api_types import Get, Post, Put
+    from smartgw.client.api_types import Get, Pages, Post, Put
 
 DEFAULT_ENDPOINT = "127.0.0.1:9080"
 ENDPOINT_VARIABLE = "SMARTGW_ENDPOINT"
@@ -532,6 +532,11 @@ class ApiClient:
     def put(self) -> Put:
         return self._put
 
+    @property
+    def pages(self) -> Pages:
+        """Yield the pages of a list."""
+        return self._pages
+
     def _get(self, path: str, *, query: Query = None, name: str | None = None, **ids: str) -> Any:
         return self.result(self.request("GET", _target(path, ids, query)), name=name)
 
@@ -551,7 +556,7 @@ class ApiClient:
     ) -> Any:
         return self.result(self.request("PUT", _target(path, ids, query), body), name=name)
 
-    def pages(
+    def _pages(
         self,
         path: str,
         filters: Mapping[str, str] | None = None,
@@ -559,7 +564,6 @@ class ApiClient:
         name: str | None = None,
         **ids: str,
     ) -> Iterator[Any]:
-        """Yield the pages of a list."""
         cursor: str | None = ""
         while cursor is not None:
             query = {"limit": LIST_PAGE_SIZE, **(filters or {}), "cursor": cursor}

@@ -1,13 +1,18 @@
 """Queries the gateways of all clusters through a single gateway and formats the overview."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 from smartgw.client import output
 from smartgw.client.client import ApiEndpoint, response_body, send_api_request
 from smartgw.client.errors import CommandError
-from smartgw.telemetry.installation_health import Overview, by_cluster
+from smartgw.telemetry.installation_health import by_cluster
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import Gateway, GatewayList, ListedProblem, RedisUse
 
 CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
 GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
@@ -17,9 +22,9 @@ TENANT_TOKEN = "tenant_token"
 """The reason of the error that `fetch_overview` raises for a tenant-scoped token."""
 
 
-def fetch_overview(endpoint: ApiEndpoint) -> Overview:
+def fetch_overview(endpoint: ApiEndpoint) -> GatewayList:
     """Fetch the clusters, and the gateways that have reported. Raises CommandError on failure."""
-    overview: Overview = response_body(send_api_request(endpoint, "GET", PATH))
+    overview: GatewayList = response_body(send_api_request(endpoint, "GET", PATH))
     if overview["answered_by"] is None:
         raise CommandError(
             "a tenant-scoped token cannot list the platform's gateways", reason=TENANT_TOKEN
@@ -27,13 +32,13 @@ def fetch_overview(endpoint: ApiEndpoint) -> Overview:
     return {**overview, "gateways": [row for row in overview["gateways"] if row["last_seen"]]}
 
 
-def qualified_name(gateway: Mapping[str, Any]) -> str:
+def qualified_name(gateway: Gateway) -> str:
     """Return the `cluster/gateway` name of an overview entry."""
     return f"{gateway['cluster']}/{gateway['gateway']}"
 
 
 def relayed_endpoints(
-    endpoint: ApiEndpoint, overview: Overview, *, every_gateway: bool = False
+    endpoint: ApiEndpoint, overview: GatewayList, *, every_gateway: bool = False
 ) -> tuple[list[ApiEndpoint], list[str]]:
     """Find the gateways to query by relay, through the gateway that returned `overview`.
 
@@ -41,8 +46,8 @@ def relayed_endpoints(
         One responsive gateway per remaining cluster (or all of them, with `every_gateway`), and the
         clusters in which no gateway responds.
     """
-    direct = overview["answered_by"]
-    covered = {direct.partition("/")[0]}
+    direct = overview["answered_by"] or ""
+    covered: set[str | None] = {direct.partition("/")[0]}
     relayed = []
     for gateway in sorted(overview["gateways"], key=lambda entry: entry["state"] != "ready"):
         name = qualified_name(gateway)
@@ -54,7 +59,7 @@ def relayed_endpoints(
     clusters |= {
         entry["cluster"]
         for entry in overview["gateways"]
-        if entry["state"] != "stopped" and not entry["remote"]
+        if entry["cluster"] and entry["state"] != "stopped" and not entry["remote"]
     }
     return relayed, sorted(clusters - covered)
 
@@ -68,7 +73,7 @@ def all_endpoints(
     except CommandError:  # a tenant may not read it, and the next query reports other errors
         return [endpoint], []
     relayed, missing = relayed_endpoints(endpoint, overview, every_gateway=every_gateway)
-    return [replace(endpoint, name=overview["answered_by"]), *relayed], missing
+    return [replace(endpoint, name=overview["answered_by"] or ""), *relayed], missing
 
 
 def warn_about_missing_clusters(command: str, clusters: Sequence[str]) -> None:
@@ -82,21 +87,20 @@ def warn_about_missing_clusters(command: str, clusters: Sequence[str]) -> None:
 
 
 def cluster_rows(
-    overview: Overview, problems: Iterable[Mapping[str, Any]]
+    overview: GatewayList, problems: Iterable[ListedProblem]
 ) -> Iterator[tuple[str, ...]]:
     """Yield a table row for each cluster, in the order of CLUSTER_COLUMNS."""
     states = {entry["id"]: entry["state"] for entry in overview["clusters"]}
     for problem in problems:
         if problem["id"] == "cluster_unreachable" and problem["resolved_at"] is None:
             states[problem["subject"]["name"]] = "unreachable"
-    for cluster, (gateways, total) in by_cluster(overview).items():
+    for cluster, (members, total) in by_cluster(overview).items():
+        gateways = cast("list[Gateway]", members)
         ready_count = _format_ready_count(gateways, total, connected=overview["connected"])
         yield cluster, states.get(cluster, "alone"), ready_count, *_stats_cells(gateways)
 
 
-def _format_ready_count(
-    gateways: Sequence[Mapping[str, Any]], total: int, *, connected: bool
-) -> str:
+def _format_ready_count(gateways: Sequence[Gateway], total: int, *, connected: bool) -> str:
     if connected and total and not gateways:
         # The gateways may be down or connected to a different NATS. The `cluster_unreachable`
         # problem distinguishes the two cases.
@@ -108,7 +112,7 @@ def _format_ready_count(
     return f"{ready} of {total} ready"
 
 
-def _stats_cells(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, str]:
+def _stats_cells(gateways: Sequence[Gateway]) -> tuple[str, str, str, str]:
     stats = [entry["stats"] for entry in gateways if entry["stats"]]
     if not stats:
         return "-", "-", "-", "-"
@@ -122,16 +126,16 @@ def _stats_cells(gateways: Sequence[Mapping[str, Any]]) -> tuple[str, str, str, 
     )
 
 
-def gateways_table(overview: Overview) -> Iterable[str]:
+def gateways_table(overview: GatewayList) -> Iterable[str]:
     """Yield a table of gateways, starting with those that are not ready."""
     gateways = sorted(overview["gateways"], key=lambda entry: entry["state"] == "ready")
     rows = [
         (
             qualified_name(entry),
             entry["state"].replace("_", " ") + (" (remote)" if entry["remote"] else ""),
-            "now" if entry["stats"] else f"{output.duration(entry['last_seen_seconds'])} ago",
+            "now" if entry["stats"] else f"{output.duration(entry['last_seen_seconds'] or 0)} ago",
             entry["release"] or "-",
-            _format_redis(entry["stats"] and entry["stats"]["redis"]),
+            _format_redis(entry["stats"]["redis"] if entry["stats"] else None),
         )
         for entry in gateways
     ]
@@ -141,7 +145,7 @@ def gateways_table(overview: Overview) -> Iterable[str]:
             yield f"{entry['gateway']} is not ready ({entry['stats']['missing'][0]})."
 
 
-def _format_redis(redis: Mapping[str, Any] | None) -> str:
+def _format_redis(redis: RedisUse | None) -> str:
     if redis is None:
         return "-"
     if redis["kind"] == "memory":

@@ -1,10 +1,24 @@
 """Formats the problem lists and host tables that several commands print."""
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, TypeAlias
 
 from smartgw.client.output import duration, table, with_label
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        HostDetail,
+        ListedHost,
+        ListedProblem,
+        ProblemReference,
+        StatusView,
+        UnroutedHost,
+    )
+
+Host: TypeAlias = "ListedHost | HostDetail"
 
 AVOIDED = "avoided"
 MAX_ROWS = 60
@@ -13,7 +27,7 @@ MAX_PROBLEMS = 10
 _INDENT = " " * 10
 
 
-def problem_lines(problems: Iterable[Mapping[str, Any]], total: int | None = None) -> Iterable[str]:
+def problem_lines(problems: Iterable[ListedProblem], total: int | None = None) -> Iterable[str]:
     """Yield the output lines for the unresolved problems, each cause with its effects below it.
 
     Args:
@@ -22,7 +36,7 @@ def problem_lines(problems: Iterable[Mapping[str, Any]], total: int | None = Non
     active = [problem for problem in problems if problem["resolved_at"] is None]
     listed = set(map(_key, active))
     ordered = []
-    effects = defaultdict[tuple[str, str, str], list[Mapping[str, Any]]](list)
+    effects: defaultdict[tuple[str, str, str], list[ListedProblem]] = defaultdict(list)
     for problem in active:
         root = problem["grouped_under"]
         if root and _key(root) in listed:
@@ -55,11 +69,11 @@ def problem_lines(problems: Iterable[Mapping[str, Any]], total: int | None = Non
         yield f"There are {total or len(ordered):,} problems. For more next steps, add --json."
 
 
-def _key(problem: Mapping[str, Any]) -> tuple[str, str, str]:
+def _key(problem: ListedProblem | ProblemReference) -> tuple[str, str, str]:
     return problem["id"], problem["subject"]["kind"], problem["subject"]["name"]
 
 
-def _effect_lines(effects: Iterable[Mapping[str, Any]]) -> Iterable[str]:
+def _effect_lines(effects: Iterable[ListedProblem]) -> Iterable[str]:
     names = defaultdict[str, list[str]](list)
     totals = Counter[str]()
     for problem in effects:
@@ -79,9 +93,7 @@ def _first_names(names: Sequence[str], total: int) -> str:
     return ", ".join(shown) + (f" and {more:,} more" if more > 0 else "")
 
 
-def hosts_table(
-    hosts: Sequence[Mapping[str, Any]], total: int, max_rows: int | None = None
-) -> Iterable[str]:
+def hosts_table(hosts: Sequence[Host], total: int, max_rows: int | None = None) -> Iterable[str]:
     """Yield the host table. `hosts` may be only the first part of `total` hosts."""
     if not hosts:
         yield "No hosts. To add one, run: smartgw invite host --app APP"
@@ -107,12 +119,12 @@ def hosts_table(
         yield f"... and {total - len(rows) + 1} more (--json shows all)"
 
 
-def shown_state(host: Mapping[str, Any]) -> str:
+def shown_state(host: Host | UnroutedHost) -> str:
     """Return a host's condition. A host that an older gateway describes has only a state."""
     return str(host.get("condition") or host["state"])
 
 
-def _attention_order(host: Mapping[str, Any]) -> tuple[bool, bool, str]:
+def _attention_order(host: Host) -> tuple[bool, bool, str]:
     """Sort unhealthy hosts first, and stopped containers and revoked hosts last."""
     state = shown_state(host)
     is_container = "." in host["host_id"]  # AGENT.NAME; the ID of an enrolled host has no dot
@@ -120,7 +132,7 @@ def _attention_order(host: Mapping[str, Any]) -> tuple[bool, bool, str]:
     return is_over, state == "healthy", host["host_id"]
 
 
-def _reason(host: Mapping[str, Any]) -> str:
+def _reason(host: Host) -> str:
     refused = [
         f"{app['app_id']}: {app['reason']}"
         for app in host.get("refused_apps", [])
@@ -139,8 +151,8 @@ def _reason(host: Mapping[str, Any]) -> str:
     return "; ".join([reason, *outdated, *pending, *labels, *refused[:2]]) + suffix
 
 
-def status_cell(status: Mapping[str, Any]) -> str:
+def status_cell(status: StatusView) -> str:
     """Return the state of an app or a hostname, followed by its reason if it has one."""
     if status["state"] == "read_only":
         return f"read-only from {', '.join(status['reads_served_by'])} ({status['reason']})"
-    return f"{status['state']} ({status['reason']})" if status["reason"] else str(status["state"])
+    return f"{status['state']} ({status['reason']})" if status["reason"] else status["state"]

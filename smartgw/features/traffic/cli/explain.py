@@ -1,5 +1,7 @@
 """`smartgw explain`: shows how a gateway would route a request, or looks up an ID."""
 
+from __future__ import annotations
+
 import argparse
 import re
 import shlex
@@ -7,8 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import chain
-from typing import Any
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from smartgw.base.pasted import MAX_PASTED, request_id_in, split_url, unwrapped
 from smartgw.base.wording import pluralize
@@ -28,6 +29,17 @@ from smartgw.client.output import print_result, table, width, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.suggest import nearest
 from smartgw.client.tables import hosts_table, problem_lines, shown_state
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import (
+        ExplainedHost,
+        HostDetail,
+        ListedCluster,
+        ListedProblem,
+        Ready,
+        RecentRequest,
+        RouteExplanation,
+    )
 
 EXAMPLES = """\
 Accepts a URL, a hostname, or the ID of an app, host, cluster, gateway or request (error pages show
@@ -53,6 +65,19 @@ _ID = re.compile(r"[\w:-]+")
 """Matches IDs. Hostnames other than local ones contain a dot, so they don't match."""
 
 
+class Lookup(TypedDict):
+    """What one gateway knows about an ID."""
+
+    gateway: str | None
+    cluster: str | None
+    host: HostDetail | None
+    requests: list[RecentRequest]
+    note: str | None
+    listed: ListedCluster | None
+    itself: Ready | None
+    problems: list[ListedProblem]
+
+
 def run(args: argparse.Namespace) -> int:
     args.host.encode()  # `main` reports an argument that is not UTF-8.
     is_request = request_id_in(args.host) is not None
@@ -72,7 +97,8 @@ def run(args: argparse.Namespace) -> int:
     gateways, missing = installation.all_endpoints(direct)
     installation.warn_about_missing_clusters("explain", missing)
     results = _query_gateways(gateways, params)
-    responses = [gateway for gateway in results if "error" not in gateway]
+    responses = [cast("RouteExplanation", item) for item in results if "error" not in item]
+    responsive = [each for each, item in zip(gateways, results, strict=True) if "error" not in item]
     suggested_host = None
     is_unknown = all(response["reason"] in _UNKNOWN_HOST_REASONS for response in responses)
     # A default app accepts every hostname, including one that is meant as an ID, and a gateway
@@ -88,19 +114,19 @@ def run(args: argparse.Namespace) -> int:
             print_result(args, {"gateways": found}, _describe_id(found, unwrapped(args.host)))
             return report_failed_gateways("explain", found)
         if is_unknown and not steps & {"deleted", "domain"} and not is_request:
-            apps = ApiClient(gateways[results.index(responses[0])]).app_hostnames()
+            apps = ApiClient(responsive[0]).app_hostnames()
             known = [name for _, names in apps for name in names if "*" not in name]
             suggested_host = nearest_hostname(host, known)
         if is_unknown and "deleted" not in steps and is_id:
             raise _not_found(args.host, found, suggested_host)
-    problems = _problems([gateways[results.index(item)] for item in responses], responses)
+    problems = _problems(responsive, responses)
     sections: list[Iterable[str]] = [
         chain([""] if number else [], _text(item))
         for number, item in enumerate(sort_by_serving_cluster(responses))
     ]
     listeners = []
     if responses and all(response["reason"] == "unknown_host" for response in responses):
-        listeners = _listeners_serving(ApiClient(gateways[results.index(responses[0])]), host)
+        listeners = _listeners_serving(ApiClient(responsive[0]), host)
     if listeners:
         hint = f"add --listener with a named listener that serves it: {', '.join(listeners)}"
         sections.append(with_label("  hint       ", hint))
@@ -130,7 +156,7 @@ def _listeners_serving(api: ApiClient, host: str) -> list[str]:
     with suppress(CommandError):
         for page in api.pages("/api/v3/apps"):
             for app in page["apps"]:
-                if app.get("listener") and any(
+                if app["listener"] and any(
                     fnmatchcase(hostname, pattern) for pattern in app["served"]
                 ):
                     listeners.add(app["listener"])
@@ -138,8 +164,8 @@ def _listeners_serving(api: ApiClient, host: str) -> list[str]:
 
 
 def _problems(
-    gateways: Sequence[ApiEndpoint], responses: Sequence[Mapping[str, Any]]
-) -> list[Mapping[str, Any]]:
+    gateways: Sequence[ApiEndpoint], responses: Sequence[RouteExplanation]
+) -> list[ListedProblem]:
     """Return the open problems that relate to the results, including those of other clusters."""
     if not responses:
         return []
@@ -201,23 +227,24 @@ def nearest_hostname(host: str, names: Sequence[str]) -> str | None:
 def _query_gateways(
     gateways: Sequence[ApiEndpoint], params: Mapping[str, str]
 ) -> list[dict[str, Any]]:
-    path = f"/api/v3/explain?{urlencode(params)}"
-    return query_gateways(gateways, lambda gateway: ApiClient(gateway).get(path))
+    return query_gateways(
+        gateways, lambda gateway: ApiClient(gateway).get("/api/v3/explain", query=params)
+    )
 
 
-def sort_by_serving_cluster(results: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+def sort_by_serving_cluster(results: Sequence[RouteExplanation]) -> list[RouteExplanation]:
     """Sort the explanations so that the one of the cluster whose host gets the request is first."""
     cluster = results[0]["verdict"]["cluster"] if results else None
     return sorted(results, key=lambda gateway: gateway["cluster"] != cluster)
 
 
-def _gateway_name(result: Mapping[str, Any]) -> str:
+def _gateway_name(result: RouteExplanation | Lookup) -> str:
     """Name the gateway that sent a result, as far as the token may know it."""
     name = result["gateway"] or "a gateway"
     return f"{name} of cluster {result['cluster']}" if result["cluster"] else name
 
 
-def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
+def _text(explanation: RouteExplanation) -> Iterator[str]:
     yield f"{_gateway_name(explanation)}: {_outcome_text(explanation)}"
     verdict = explanation["verdict"]
     # A refusal and a condition are in the heading, and in their steps.
@@ -245,7 +272,7 @@ def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
                 for host in attempt["hosts"]
             ]
             yield from (f"             {line}" for line in table(rows, width() - 13))
-            if (more := attempt["hosts_total"] - len(attempt["hosts"])) > 0:
+            if (more := (attempt["hosts_total"] or 0) - len(attempt["hosts"])) > 0:
                 yield f"             ... and {more} more"
     for host in explanation["unrouted"]:
         yield f"  skipped    {host['host_id']} is {shown_state(host)}: {host['reason']}"
@@ -254,13 +281,13 @@ def _text(explanation: Mapping[str, Any]) -> Iterator[str]:
         yield f"  cors       origin {cors['origin']} {permission} read the response"
 
 
-def _host_warning(host: Mapping[str, Any]) -> str:
+def _host_warning(host: ExplainedHost) -> str:
     if fault := host.get("error"):
-        return str(fault)
+        return fault
     return "suspect" if host["suspect"] else "failing" if host.get("failing") else ""
 
 
-def _outcome_text(explanation: Mapping[str, Any]) -> str:
+def _outcome_text(explanation: RouteExplanation) -> str:
     if (verdict := explanation["verdict"])["reason"]:
         return f"{verdict['status']} {verdict['reason']}"
     match explanation["outcome"]:
@@ -279,7 +306,7 @@ def _outcome_text(explanation: Mapping[str, Any]) -> str:
     return f"{explanation['status']} response from the app's rules"
 
 
-def _app_details(explanation: Mapping[str, Any]) -> str:
+def _app_details(explanation: RouteExplanation) -> str:
     facts = []
     if explanation["registered"] is not None:
         facts.append("registered" if explanation["registered"] else "not registered")
@@ -288,18 +315,26 @@ def _app_details(explanation: Mapping[str, Any]) -> str:
     return f" ({', '.join(facts)})" if facts else ""
 
 
-def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
+def _look_up(gateway: ApiEndpoint, text: str) -> Lookup:
     """Return what a gateway knows about an ID."""
     api = ApiClient(gateway)
     if api.is_tenant():
-        found = api.get(f"/api/v3/requests?{urlencode({'id': text})}")
-        unknown = dict.fromkeys(("gateway", "cluster", "host", "listed", "itself"))
-        return {**unknown, "requests": found["requests"], "note": found["note"], "problems": []}
+        found = api.get("/api/v3/requests", query={"id": text})
+        return Lookup(
+            gateway=None,
+            cluster=None,
+            host=None,
+            listed=None,
+            itself=None,
+            requests=found["requests"],
+            note=found["note"],
+            problems=[],
+        )
     status = api.get("/api/v3/status")
     identity = status["gateway"]
     host = api.request("GET", f"/api/v3/hosts/{segment(text)}")
-    query = urlencode({"id": text, "gateway": f"{identity['cluster']}/{identity['id']}"})
-    requests = api.get(f"/api/v3/requests?{query}")
+    query = {"id": text, "gateway": f"{identity['cluster']}/{identity['id']}"}
+    requests = api.get("/api/v3/requests", query=query)
     problems = api.get("/api/v3/problems")["problems"]
     clusters = status.get("peers", {}).get("clusters", [])
     return {
@@ -314,7 +349,7 @@ def _look_up(gateway: ApiEndpoint, text: str) -> dict[str, Any]:
     }
 
 
-def _is_about(problem: Mapping[str, Any], text: str) -> bool:
+def _is_about(problem: ListedProblem, text: str) -> bool:
     subject = problem["subject"]
     # Gateway names have the form CLUSTER/ID.
     named = subject["kind"] in _SUBJECTS and text in subject["name"].split("/")
@@ -323,7 +358,7 @@ def _is_about(problem: Mapping[str, Any], text: str) -> bool:
 
 def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[str]:
     """Yield the output lines for a known ID, starting with any problems."""
-    responses = [gateway for gateway in results if "error" not in gateway]
+    responses = [cast(Lookup, gateway) for gateway in results if "error" not in gateway]
     if responses and responses[0]["problems"]:  # each gateway lists the problems of all
         yield from problem_lines(responses[0]["problems"])
     # List the entry gateway before the gateways that it forwarded the request to.
@@ -350,7 +385,7 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
             yield from hosts_table([host], 1)
 
 
-def _request(name: str, request: Mapping[str, Any]) -> Iterator[str]:
+def _request(name: str, request: RecentRequest) -> Iterator[str]:
     yield f"{name}: {request['status'] or 'no response'} {request['reason']}"
     url = f"{request['hostname']}{request['path']}"
     yield from with_label("  why        ", request["message"])
