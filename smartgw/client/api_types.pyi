@@ -1637,6 +1637,7 @@ class UnconfirmedGateway(TypedDict):
 class UnroutedHost(TypedDict):
     host_id: str
     state: str
+    condition: str
     reason: str
 
 class UpstreamShare(TypedDict):
