@@ -61,6 +61,7 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.tunnels: addresses departures enrollments handover handshakes inventories
         joining keys readiness replicas
     smartgw.features.models: balances_api remote_api spending uploader usage_callers usage_report
+        usage_spool
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames

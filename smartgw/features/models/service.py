@@ -16,7 +16,15 @@ import itertools
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
@@ -25,6 +33,7 @@ from smartgw.base import slices
 from smartgw.features.models.usage import UsageTable, UsageUnavailable, read_document
 from smartgw.features.models.usage_book import IndexPart, Part, UsageBook, shard_of
 from smartgw.features.models.usage_index import section_of, shards_with
+from smartgw.features.models.usage_spool import UsageSpool
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.jetstream import Bucket, JetStreamError
@@ -33,6 +42,7 @@ from smartgw.state.watcher import bucket_lost
 from smartgw.telemetry.problem import Finding
 from smartgw.telemetry.traffic_counts import MeteredUsage
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import BackgroundService, spawn
 
 if TYPE_CHECKING:
@@ -53,6 +63,7 @@ _INDEX: Final = "names"
 _COPY: Final = "copy-"
 _DOCUMENT_PATTERNS: Final = ("*.*.*.*.*", "*.remote.*.*.*.*")
 """These match no table or index, because those keys have seven segments."""
+_STORE_ERRORS: Final = (NatsUnavailable, JetStreamError, UsageUnavailable)
 _log = logging.getLogger(__name__)
 
 
@@ -103,6 +114,9 @@ class UsageLedger(BackgroundService):
         self._bucket_exists = False
         self._last_bucket: Bucket | None = None
         self._lost = False
+        folder = settings.state.dir
+        self._spool = None if folder is None else UsageSpool(folder / "usage", self._writer_id)
+        self._log = RateLimitedLogger(600.0, _log)
 
     def start(self) -> None:
         """Start the background writer."""
@@ -113,6 +127,8 @@ class UsageLedger(BackgroundService):
         if self._task is not None:
             await super().stop()
             await self._write()
+        if self._spool is not None:
+            await self._spool.close()
         if self.uploader is not None:
             await self.uploader.close()
 
@@ -256,10 +272,13 @@ class UsageLedger(BackgroundService):
     # ---- the bucket ----
 
     async def _run(self) -> None:
-        await self.wait_connected()
+        while not await self._connects_within(WRITE_INTERVAL):
+            await self._sum()
+            await self._save_unstored()
         with contextlib.suppress(NatsUnavailable, JetStreamError):
             await self._check_for_loss()
         for number in itertools.count(1):
+            await self._store_left_behind()
             await asyncio.sleep(WRITE_INTERVAL)
             is_due = bool(self._book.changed) or number % _IDLE_CHECK_INTERVALS == 0
             if is_due or not await self._is_unchanged():
@@ -267,6 +286,13 @@ class UsageLedger(BackgroundService):
                     await self._check_for_loss()
             await self._write()
             self._book.forget(today().isoformat())
+
+    async def _connects_within(self, seconds: float) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.wait_connected()
+            return True
+        return False
 
     async def _is_unchanged(self) -> bool:
         """Return whether the bucket responds with the same flag. This asks only one server."""
@@ -303,33 +329,62 @@ class UsageLedger(BackgroundService):
         self._lost = await self._kv.get(LOST_KEY) is not None
 
     async def _write(self) -> None:
-        """Write the parts that have changed. Failed writes are retried on the next call."""
+        """Write the parts that have changed. If that fails, save them on disk for a later try."""
         await self._sum()
-        if self.uploader is not None:
-            await self.uploader.upload(self._book)
-        if self._kv is None or not self._book.changed:
+        if not self._book.changed:
             return
+        # A few at a time, so that a distant NATS server does not delay the last parts.
+        batch_size = _WRITES_PER_BATCH if self.uploader is None else 1
         try:
-            await self._ensure_bucket(self._kv)
             changed = self._book.take_changed()
-            # A few at a time, so that a distant NATS server does not delay the last parts.
-            while batch := list(itertools.islice(changed, _WRITES_PER_BATCH)):
-                await self._store(self._kv, batch)
+            while batch := list(itertools.islice(changed, batch_size)):
+                await self._store(batch)
             if self._last_bucket is None or not self._last_bucket.revision:
                 await self._check_for_loss()  # remember the bucket now that it holds data
-        except (NatsUnavailable, JetStreamError) as error:
-            self._bucket_exists = False
-            _log.info("could not store the usage, will retry: %s", error)
+        except _STORE_ERRORS as error:
+            self._retry_later(error)
+            await self._save_unstored()
 
-    async def _store(self, kv: KeyValue, parts: Sequence[Part]) -> None:
+    async def _store(self, parts: Sequence[Part]) -> None:
         try:
-            values = [(self._key_of(part), part.encode()) async for part in slices.sliced(parts)]
-            await asyncio.gather(*itertools.starmap(kv.put, values))
+            values = await self._encode(parts)
+            await self._put(values)
         except BaseException:  # includes cancellation by `stop`, which then flushes again
             self._book.changed.update(parts)
             raise
+        if self._spool is not None:
+            await self._spool.discard(values)
+
+    async def _put(self, values: Mapping[str, bytes]) -> None:
+        if self.uploader is not None:
+            for key, value in values.items():
+                await self.uploader.upload(key, value)
+        elif self._kv is not None:
+            await self._ensure_bucket(self._kv)
+            await asyncio.gather(*itertools.starmap(self._kv.put, values.items()))
+
+    def _retry_later(self, error: Exception) -> None:
+        self._bucket_exists = False
+        self._log(logging.INFO, "retry", f"could not store the usage, will retry: {error}")
+
+    async def _save_unstored(self) -> None:
+        if self._spool is not None:
+            await self._spool.save(await self._encode(self._book.changed))
+
+    async def _store_left_behind(self) -> None:
+        """Store what earlier processes have saved. Their keys keep it from counting twice."""
+        if self._spool is not None:
+            try:
+                await self._spool.replay(lambda key, value: self._put({key: value}))
+            except _STORE_ERRORS as error:
+                self._retry_later(error)
+
+    async def _encode(self, parts: Iterable[Part]) -> dict[str, bytes]:
+        return {self._key_of(part): part.encode() async for part in slices.sliced(list(parts))}
 
     def _key_of(self, part: Part) -> str:
+        if self.uploader is not None:
+            return self.uploader.key_of(part)
         if part.shard is None:
             return f"{part.day}.{self._writer_id}.{_COPY}{part.number}"
         series = _INDEX if isinstance(part, IndexPart) else _TABLES

@@ -6,12 +6,13 @@ from typing import Final
 
 from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
 from smartgw.features.models.usage import UsageUnavailable
-from smartgw.features.models.usage_book import UsageBook
+from smartgw.features.models.usage_book import Part
 from smartgw.settings.gateway import Settings
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _REJECTED: Final = (400, 409, 413)
 """The statuses after which sending the same document again would not help."""
+_KEY_FIELDS: Final = ("day", "run", "number")
 
 _log = logging.getLogger(__name__)
 
@@ -25,22 +26,22 @@ class UsageUploader:
         self._run = secrets.token_hex(8)
         self._log = RateLimitedLogger(600.0, _log)
 
-    async def upload(self, book: UsageBook) -> None:
-        """Send the parts that have changed. A part that no source has received stays changed."""
-        for part in book.take_changed():
-            is_done = False
-            try:
-                await self._send(part.day, part.number, part.encode())
-                is_done = True
-            except SourceUnavailable as error:
-                is_done = error.status in _REJECTED
-                if not is_done:
-                    self._log(logging.INFO, "retry", f"usage: will retry {part.day}: {error}")
-                    return
-                self._log(logging.WARNING, "rejected", f"usage: {part.day} was rejected: {error}")
-            finally:
-                if not is_done:  # includes cancellation at shutdown, which then uploads again
-                    book.changed.add(part)
+    def key_of(self, part: Part) -> str:
+        """Return the key under which this process submits a part."""
+        return f"{part.day}.{self._run}.{part.number}"
+
+    async def upload(self, key: str, document: bytes) -> None:
+        """Submit a document, even one of an earlier process.
+
+        Raises:
+            UsageUnavailable: It should be submitted again later.
+        """
+        try:
+            await self._send(key, document)
+        except SourceUnavailable as error:
+            if error.status not in _REJECTED:
+                raise UsageUnavailable(str(error)) from None
+            self._log(logging.WARNING, "rejected", f"usage: {key} was rejected: {error}")
 
     async def fetch_spending(self, cursor: str) -> bytes:
         """Return the totals that have changed since `cursor`. Raises UsageUnavailable."""
@@ -56,9 +57,9 @@ class UsageUploader:
         """Close the connections."""
         await self._client.close()
 
-    async def _send(self, day: str, number: int, document: bytes) -> None:
+    async def _send(self, key: str, document: bytes) -> None:
         """Try each source once. Raises SourceUnavailable."""
-        query: dict[str, str | int] = {"day": day, "run": self._run, "number": number}
+        query: dict[str, str | int] = dict(zip(_KEY_FIELDS, key.split("."), strict=False))
         for remaining in reversed(range(self._source_count)):
             try:
                 await self._client.submit_usage(query, document)

@@ -8,6 +8,7 @@ import json
 import zlib
 from collections.abc import AsyncIterator
 from datetime import timedelta
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -36,9 +37,9 @@ SUMS = UsageSums(2, 1, 90, 60, 0, 30, 1, 700, bytes_received=11, bytes_sent=22)
 CALLS = [metered(KEY, **SUMS._asdict())]
 
 
-def settings(gateway: str) -> Settings:
+def settings(gateway: str, **sections: object) -> Settings:
     required = {"cluster": "c1", "base_domains": ["a.example"], "host_networks": ["127.0.0.0/8"]}
-    return Settings.model_validate({**required, "gateway": gateway})
+    return Settings.model_validate({**required, "gateway": gateway, **sections})
 
 
 @contextlib.asynccontextmanager
@@ -51,6 +52,28 @@ async def two_ledgers() -> AsyncIterator[tuple[UsageLedger, UsageLedger]]:
         try:
             yield ledgers
         finally:
+            await client.stop()
+
+
+async def test_usage_survives_a_stop_without_nats(tmp_path: Path) -> None:
+    with Nats(jetstream=True) as nats:
+        client = NatsClient([nats.url], name="one")
+        own = settings("gw-1", state={"dir": tmp_path})
+        cut_off = UsageLedger(own, client)
+        cut_off.start()
+        cut_off.add(CALLS)
+        await cut_off.stop()
+        assert any((tmp_path / "usage").iterdir())
+
+        client = NatsClient([nats.url], name="two")
+        restarted = UsageLedger(own, client)
+        await client.start()
+        restarted.start()
+        try:
+            await until(lambda: not list(tmp_path.glob("usage/*")))
+            assert await read_day(restarted, today()) == {KEY: SUMS}
+        finally:
+            await restarted.stop()
             await client.stop()
 
 
