@@ -22,7 +22,8 @@ from smartgw.features.certificates.api.renewals import CertificateRenewals
 from smartgw.features.certificates.api.uploads import CertificateUploads
 from smartgw.features.certificates.bucket_file import FILE, RecordReader
 from smartgw.features.certificates.coverage import Coverage
-from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE
+from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE, SOURCE_PLAN
+from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
 from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
@@ -298,17 +299,25 @@ class CertificatesFeature(Feature):
     def _start_receiver(self) -> None:
         """On a remote gateway, start receiving certificates from its sources."""
         state = self.context.settings.state
-        if not state.sources or state.dir is None:
+        if not state.sources:
+            return
+        publish_plan = partial(self.context.data_plane.publish, SOURCE_PLAN)
+        if state.dir is None:
+            publish_plan(SourcePlan(orders=False))
             return
         # Imported lazily, because few gateways are remote.
         from smartgw.features.certificates.remote.receiver import CertificateReceiver
 
         try:
             self._receiver = CertificateReceiver(
-                self.context.settings, state.dir / FILE, self._serve, self._wait_for_workers
+                self.context.settings,
+                state.dir / FILE,
+                self._serve,
+                self._wait_for_workers,
+                publish_plan,
             )
         except (OSError, sqlite3.Error, KeyFileError) as error:
-            # The gateway can still serve plain HTTP and `certs.files`.
+            # The gateway can still serve `certs.files`, and the apps that allow plain HTTP.
             self._receiver_error = f"{error}; fix this and restart the gateway"
         else:
             self._receiver.start()

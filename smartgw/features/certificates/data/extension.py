@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.data.supplied import CERTIFICATES
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import KeyedTopic, Stage, Topic
@@ -16,6 +17,8 @@ ORDERS: Final["KeyedTopic[PendingOrder]"] = KeyedTopic(
     "certificate orders", Stage.FIRST, acknowledged=True, in_control_process=True
 )
 """The orders whose ACME challenges must be answered, by record key."""
+SOURCE_PLAN: Final = Topic[SourcePlan]("certificate plan", Stage.FIRST, in_control_process=True)
+"""Published only on a remote gateway."""
 
 
 def install(plane: LocalDataPlane) -> None:
@@ -27,5 +30,6 @@ def install(plane: LocalDataPlane) -> None:
         https = Https(plane)
         plane.extensions.append(https)
         plane.handlers.subscribe(RECORDS_FILE, https.serve_records)
+        plane.handlers.subscribe(SOURCE_PLAN, https.set_source_plan)
         plane.handlers.subscribe(ORDERS, https.update_orders)
         plane.handlers.subscribe(CERTIFICATES, https.update_supplied)

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from smartgw.base.os import memory
+from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.certificates.data.files import POLL_SECONDS, WatchedCertificates
+from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.data.supplied import ServedCertificate
 from smartgw.features.certificates.settings import AcmeConfig, CertificateFiles, CertsConfig
 from smartgw.proxy.https import HttpsRules
@@ -68,6 +70,7 @@ class Https(Extension):
         # A new machine downloads the installer by IP address, and verifies its checksum.
         self._certificates.set_placeholder(placeholder_pem(), without_sni=identity is not None)
         self._targets = proxy.targets
+        self._source_plan = SourcePlan() if settings.state.sources else None
         self._rules = HttpsRules(self._certificates.has_valid, self._is_planned)
         self.configure(settings)
         proxy.filters.serve_https(self._rules)
@@ -99,14 +102,25 @@ class Https(Extension):
 
         This uses the routing table, because the scheduler learns of a name after it is served.
         """
-        if not self._acme.directories:
-            return False
         snapshot = self._targets.snapshot
         is_under_base = hostname in snapshot.bases or hostname.partition(b".")[2] in snapshot.bases
-        if is_under_base or hostname in snapshot.own:
-            return True
-        app = snapshot.lookup_exact(hostname) if self._acme.custom_domains else None
-        return app is not None and app.config.acme
+        is_platform_name = is_under_base or hostname in snapshot.own
+        if is_platform_name:
+            # A remote gateway never receives the platform's certificates.
+            return self._source_plan is None and bool(self._acme.directories)
+        app = snapshot.lookup_exact(hostname)
+        if app is None or not app.config.acme:
+            return False
+        if self._source_plan is None:
+            return bool(self._acme.directories) and self._acme.custom_domains
+        patterns = (hostname, b"*." + hostname.partition(b".")[2])
+        is_domain = any(snapshot.domains.get(pattern) is not None for pattern in patterns)
+        tenant = app.tenant or DEFAULT_TENANT
+        return self._source_plan.includes(tenant, is_verified_domain=is_domain)
+
+    def set_source_plan(self, plan: SourcePlan) -> None:
+        """Set which certificates this remote gateway can expect."""
+        self._source_plan = plan
 
     def serve_records(self, records: Path) -> None:
         """Serve the managed certificates stored in the given record file."""

@@ -11,11 +11,14 @@ from smartgw.control.api.operations import Access, ApiRequest, Endpoints, Respon
 from smartgw.control.api.resources import loaded_store
 from smartgw.control.api.responses import ApiError, unavailable
 from smartgw.control.context import Context
+from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.remote.messages import (
     MEDIA_TYPE,
     CertificateRequest,
     CertificateResponse,
 )
+from smartgw.features.certificates.remote.ownership import unproven_tenants
+from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.credentials.remote.api import (
     GATEWAY_PATH,
     check_poll_count,
@@ -127,6 +130,10 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
             orders=orders,
             certificates=tuple(certificates),
             revision=index.revision,
+            plan=SourcePlan(
+                orders=self._context.settings.section(AcmeConfig).custom_domains,
+                unproven_tenants=unproven_tenants(self._context.state, gateway.tenants),
+            ),
         )
         return web.Response(body=response.signed(signer(self._context)), content_type=MEDIA_TYPE)
 

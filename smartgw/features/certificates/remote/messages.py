@@ -10,6 +10,7 @@ from typing import Annotated, Final
 from pydantic import BaseModel, ConfigDict, Field
 
 from smartgw.control.api.models import Model
+from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.state.disk.bundle import SignedFormat
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.protocol.identity import Identity, PublicKey
@@ -74,6 +75,7 @@ class CertificateResponse(_Message):
         orders: The orders in progress for the gateway's tenants, by record key.
         certificates: The requested certificates that the gateway may have.
         revision: The revision of the certificate bucket that the index describes.
+        plan: The certificates that the gateway can expect, including those not ordered yet.
     """
 
     gateway: str
@@ -84,6 +86,7 @@ class CertificateResponse(_Message):
     orders: dict[str, PendingOrder]
     certificates: tuple[SealedCertificate, ...]
     revision: int | None = None
+    plan: SourcePlan = SourcePlan()
 
     def signed(self, identity: Identity) -> bytes:
         """Serialize and sign the response."""

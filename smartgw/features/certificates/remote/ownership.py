@@ -22,9 +22,14 @@ def tenant_of_name(state: ConfigState, reserved: Reserved, name: str) -> str | N
     app = state.get(claimants[0], App)
     if app is None:
         return app_tenant(state, app_of_claim(claimants[0]))
-    if name not in app_names(state, app)[1] or tenant_in(state, app.effective_tenant).hostnames:
+    if name not in app_names(state, app)[1] or unproven_tenants(state, [app.effective_tenant]):
         return None
     return app.effective_tenant
+
+
+def unproven_tenants(state: ConfigState, tenants: Iterable[str]) -> frozenset[str]:
+    """Return those of the tenants that can add a hostname without proof."""
+    return frozenset(tenant for tenant in tenants if tenant_in(state, tenant).hostnames)
 
 
 def tenants_of_names(

@@ -15,6 +15,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from pydantic import TypeAdapter
+
 from smartgw.base.os import disk
 from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.data.cache import LOOKUP_TTL_SECONDS
@@ -23,6 +25,7 @@ from smartgw.features.certificates.data.records import (
     certificate_key,
     hostname_from_key,
 )
+from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.messages import (
     MAX_NAMES,
@@ -35,6 +38,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.telemetry.problem import Finding
 from smartgw_certs.pending import PendingOrder
+from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -45,6 +49,7 @@ _UNSUPPORTED_RETRY_SECONDS: Final = 15.0
 """Seconds between requests to sources that order no certificates."""
 _REPORT_AFTER_SECONDS: Final = 30.0
 """How long an unavailable source is tolerated before it is reported as a problem."""
+_PLAN: Final = TypeAdapter(SourcePlan)
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +61,7 @@ class CertificateReceiver:
         path: The file that stores the records.
         serve: Passes the record file and changed orders to all processes.
         wait_served: Waits until all processes have applied what `serve` passed to them.
+        publish_plan: Tells all processes which certificates they can expect.
 
     Attributes:
         revision: The revision of the sources' bucket up to which all certificates have arrived, or
@@ -71,6 +77,7 @@ class CertificateReceiver:
         path: Path,
         serve: Callable[[Path, Mapping[str, PendingOrder | None]], None],
         wait_served: Callable[[], Awaitable[None]],
+        publish_plan: Callable[[SourcePlan], None],
     ) -> None:
         self.revision: int | None = 0
         self._gateway = settings.gateway
@@ -85,6 +92,11 @@ class CertificateReceiver:
             self._usable_from = 0.0
         self._serve = serve
         self._wait_served = wait_served
+        self._publish_plan = publish_plan
+        self._plan_file = path.with_suffix(".plan")
+        self._plan = SourcePlan()
+        with contextlib.suppress(OSError, ValueError):
+            self._plan = _PLAN.validate_json(self._plan_file.read_bytes())
         self._index_version = ""
         self._orders_version = ""
         self._orders: Mapping[str, PendingOrder] = {}
@@ -98,6 +110,7 @@ class CertificateReceiver:
     def start(self) -> None:
         """Serve the stored certificates, and start polling."""
         self._serve(self._records.path, {})
+        self._publish_plan(self._plan)
         self._task = asyncio.create_task(self._run(), name="remote certificates")
 
     async def hand_over(self) -> None:
@@ -139,6 +152,7 @@ class CertificateReceiver:
                 if error.status == 404:
                     self.revision = None
                     self._fault = ""
+                    await self._apply_plan(SourcePlan(orders=False))
                     self._mark_complete()
                     pause = _UNSUPPORTED_RETRY_SECONDS
                 else:
@@ -177,6 +191,7 @@ class CertificateReceiver:
             data, self._trusted_keys, gateway=self._gateway, nonce=request.nonce
         )
         await self._apply_orders(response)
+        await self._apply_plan(response.plan)
         for certificate in response.certificates:
             self._store(certificate)
             self._missing.pop(certificate.names[0], None)
@@ -199,6 +214,15 @@ class CertificateReceiver:
         if not self._missing:
             self.revision = response.revision
         return _RETRY_SECONDS if withheld else _POLL_PAUSE
+
+    async def _apply_plan(self, plan: SourcePlan) -> None:
+        """Publish a changed plan, and save it for a start without sources."""
+        if plan != self._plan:
+            self._plan = plan
+            self._publish_plan(plan)
+            # The bundle cache is in the same directory, and already reports errors.
+            with contextlib.suppress(OSError):
+                await disk.run(write_atomic, self._plan_file, _PLAN.dump_json(plan))
 
     async def _apply_orders(self, response: CertificateResponse) -> None:
         if response.orders_version != self._orders_version:
