@@ -231,11 +231,12 @@ class Targets(TargetSource):
         token = exchange.forward_token
         assert view is not None
         owning_peer: str | None = None  # stays None if the request begins in this cluster
-        is_pinned_or_moved = target.placement_line is not None
+        # Otherwise the directory names an owner that can take the app's writes.
+        may_refuse_writes = target.placement_line is not None or view.is_unknown
         # A lone cluster owns every app that was not placed elsewhere. External URLs and catalog
         # calls have no owner.
-        if (is_pinned_or_moved or view.peers) and upstreams.is_owned(exchange):
-            if is_pinned_or_moved and is_owned_write(exchange):
+        if (may_refuse_writes or view.peers) and upstreams.is_owned(exchange):
+            if may_refuse_writes and is_owned_write(exchange):
                 refusal = write_refusal(
                     view, target.app_id, target.config, token, only_here=only_here
                 )

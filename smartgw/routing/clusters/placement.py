@@ -1,4 +1,4 @@
-"""Decides whether a gateway may accept a write to a pinned or moved app."""
+"""Decides whether a gateway may accept a write to an app that another cluster could own."""
 
 import re
 from typing import Final, NamedTuple
@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from smartgw.base.errors import Reason
 from smartgw.routing.app_config import AppConfig
 from smartgw.routing.clusters.forward_tokens import ForwardToken
-from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw.routing.clusters.view import ClusterView
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 BEHIND_DETAIL: Final = "this gateway may not have the app's latest owner yet"
@@ -94,7 +94,11 @@ def write_refusal(
         return Reason.OWNER_MISMATCH, "the forwarding gateway has not applied the app's latest move"
     if not only_here and owner is not None and not view.lists(owner):
         return Reason.OWNER_UNLISTED, f"the app is pinned to cluster {owner}"
-    if is_unpinned_after_move and view.mode is Mode.UNKNOWN:
-        # Serving the app here, like other unpinned apps, could write to its former owner.
+    if is_unpinned_after_move and view.is_unknown:
+        # Even the last known list may predate the move, and name the former owner.
         return Reason.OWNER_UNLISTED, "the app has moved, and the directory is unavailable"
+    # The sender of a forwarded write has chosen this cluster by a current list.
+    is_routed_here = token is not None or only_here
+    if config.owner is None and not is_routed_here and view.may_belong_elsewhere(app_id):
+        return Reason.OWNER_UNLISTED, "the directory is unavailable, so the owner is unknown"
     return None

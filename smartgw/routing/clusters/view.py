@@ -24,7 +24,7 @@ class Mode(StrEnum):
     GRACE = "grace"
     """The directory cannot be read, and its last valid list applies."""
     UNKNOWN = "unknown"
-    """There is no active list, or it is empty. Each cluster serves all requests itself."""
+    """There is no active list, or it is empty. No request is forwarded."""
 
 
 class SourceFailureReason(StrEnum):
@@ -48,6 +48,8 @@ class ClusterView:
         clusters: the active list, or None.
         keys: the peers' public keys by id, which are retained when the list expires.
         has_expired: whether there was a list, which is no longer active.
+        last_known: while owners are unknown, the last list that named any, or None.
+        is_unknown: whether the mode is `UNKNOWN`, which each request tests.
         peers: the other listed clusters, excluding those marked as gone.
         directory_hash: the hash of the active list, or None.
     """
@@ -57,6 +59,8 @@ class ClusterView:
     clusters: ClusterList | None = None
     keys: Keys = field(default_factory=dict)
     has_expired: bool = False
+    last_known: ClusterList | None = None
+    is_unknown: bool = field(init=False, compare=False, repr=False)
     peers: Mapping[str, DirectoryCluster] = field(init=False, compare=False, repr=False)
     directory_hash: str | None = field(init=False, compare=False, repr=False)
 
@@ -64,6 +68,7 @@ class ClusterView:
         listed = () if self.clusters is None else self.clusters.clusters
         peers = {c.id: c for c in listed if c.can_own_apps and c.id != self.own_id}
         object.__setattr__(self, "peers", peers)
+        object.__setattr__(self, "is_unknown", self.mode is Mode.UNKNOWN)
         object.__setattr__(
             self, "directory_hash", None if self.clusters is None else self.clusters.directory_hash
         )
@@ -78,6 +83,16 @@ class ClusterView:
         if pinned is not None:
             return pinned
         return None if self.clusters is None else self.clusters.owner(app_id)
+
+    def may_belong_elsewhere(self, app_id: str) -> bool:
+        """Return whether owners are unknown, and another cluster may own this unpinned app."""
+        if not self.is_unknown:
+            return False
+        last = self.last_known
+        if last is None:
+            # A directory that has only ever been empty names no other cluster.
+            return self.clusters is None
+        return last.affinity and last.owner(app_id) != self.own_id
 
     def lists(self, cluster_id: str) -> bool:
         """Return whether a cluster can own apps. Without an active list, only this one can."""
@@ -132,9 +147,10 @@ class Directory:
 
     Times are monotonic seconds. `grace` is how long a list stays active after it was last
     confirmed, when its source cannot be read. `counters` counts rejected lists by reason.
+    `last_known` is the last list that had clusters, even if an earlier process has read it.
     """
 
-    def __init__(self, own_id: str, grace: float) -> None:
+    def __init__(self, own_id: str, grace: float, last_known: ClusterList | None = None) -> None:
         self.counters: dict[StrEnum, int] = dict.fromkeys(REJECTION_REASONS, 0)
         self.changes = 0
         self.confirmed: float | None = None
@@ -142,7 +158,8 @@ class Directory:
         self._grace = grace
         self._failing = False
         self._clusters: ClusterList | None = None
-        self.view = ClusterView(Mode.UNKNOWN, own_id)
+        self.last_known = last_known
+        self.view = ClusterView(Mode.UNKNOWN, own_id, last_known=last_known)
 
     @property
     def due(self) -> float | None:
@@ -170,6 +187,8 @@ class Directory:
         if clusters != self._clusters:
             self._clusters = clusters
             self.changes += 1
+            if clusters.voters:
+                self.last_known = clusters
         self._update_view()
 
     def record_rejection(self, reason: SourceFailureReason | ClusterListReason) -> None:
@@ -203,4 +222,11 @@ class Directory:
             keys = {
                 c.id: c.keys for c in clusters.clusters if c.can_own_apps and c.id != self._own_id
             }
-        self.view = ClusterView(mode, self._own_id, clusters, keys, has_expired=clusters is None)
+        self.view = ClusterView(
+            mode,
+            self._own_id,
+            clusters,
+            keys,
+            has_expired=clusters is None,
+            last_known=self.last_known if mode is Mode.UNKNOWN else None,
+        )

@@ -54,7 +54,8 @@ class PeersConfig(Section):
         validate_default=True,
         description=(
             "Seconds to keep using the last valid list when no source responds. After that, "
-            "ownership is unknown and each cluster serves all requests locally. A higher value "
+            "each cluster serves reads itself, and rejects writes to the apps that the last list "
+            "gave to another cluster. A higher value "
             "survives longer outages but also keeps a removed cluster listed longer."
         ),
     )

@@ -15,6 +15,7 @@ from smartgw.routing.app_config import AppConfig
 from smartgw.routing.clusters.placement import DrainedApp, is_pinned_in_place, write_refusal
 from smartgw.routing.clusters.recent_moves import MissedMoves, app_digest
 from smartgw.routing.clusters.view import ClusterView, Mode
+from smartgw_hosts.ownership.clusters import ClusterList
 from tests.support.scripted_router import Scenario, Script, view_owned_by
 
 LOCAL = Scenario(b"POST", hosts=1, restart_timeout=10, moves=True)
@@ -229,6 +230,27 @@ def test_a_former_owner_without_a_directory_refuses_the_writes_of_an_unpinned_ap
     script.publish(None, epoch=2)
     script.play("poll")
     assert script.result == Reason.OWNER_UNLISTED
+
+
+@pytest.mark.parametrize(
+    ("last_known", "scenario", "is_served"),
+    [
+        (view_owned_by("c1").clusters, LOCAL, True),
+        (view_owned_by("c2").clusters, LOCAL, False),
+        (replace(view_owned_by("c2").clusters, affinity=False), LOCAL, True),
+        (None, LOCAL, False),
+        (None, replace(LOCAL, method=b"GET"), True),
+        (None, replace(FORWARDED, sender_epoch=None), True),
+    ],
+)
+def test_without_a_directory_a_cluster_writes_only_to_the_apps_that_it_last_owned(
+    last_known: ClusterList | None, scenario: Scenario, is_served: bool
+) -> None:
+    view = ClusterView(Mode.UNKNOWN, "c1", last_known=last_known)
+    script = Script(replace(scenario, owner=None), view)
+    if is_served:
+        script.play("send 200")
+    assert script.result == (200 if is_served else Reason.OWNER_UNLISTED)
 
 
 @settings(max_examples=1_000)

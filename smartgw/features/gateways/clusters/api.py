@@ -67,9 +67,7 @@ class OwnerQuery(Model):
 
 
 class AppOwner(Model):
-    """An app's owner cluster. If the owner is unknown (null), every cluster serves the
-    app locally.
-    """
+    """An app's owner cluster. If the owner is unknown (null), no request is forwarded."""
 
     app_id: str = Field(examples=["shop"])
     owner: str | None = Field(

@@ -40,7 +40,10 @@ class ClustersFeature(Feature):
         settings = context.settings
         identity = load_cluster_identity(settings)
         key = None if identity is None else identity.public_key
-        self.directory = DirectoryFollower(settings.cluster, key, settings.peers, self._publish)
+        saved_file = settings.state.dir and settings.state.dir / "clusters.last"
+        self.directory = DirectoryFollower(
+            settings.cluster, key, settings.peers, self._publish, saved_file
+        )
         self.view = self.directory.view
         self._probing: asyncio.Task[None] | None = None
 

@@ -144,7 +144,7 @@ def directory_findings(
         return
     if view.clusters is None or view.mode is Mode.UNKNOWN:
         error = error or "its list of clusters is empty"
-        effect = "Owners are unknown, so every cluster serves all apps itself."
+        effect = "Owners are unknown, so writes fail for the apps that another cluster may own."
         facts = {"why": f"cannot be read: {error}", "effect": effect, "source": source}
         yield Finding(DIRECTORY_ERROR, facts, severity=Severity.CRITICAL)
         return

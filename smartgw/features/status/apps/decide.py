@@ -28,6 +28,7 @@ from smartgw.features.apps.records import App
 from smartgw.features.status.apps.routes import Hosts, RouteOrModel, Target, Url
 from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.failover import owner_elsewhere
+from smartgw.routing.clusters.placement import write_refusal
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import StatusUpstream
 from smartgw.state.config_state import ConfigState
@@ -449,6 +450,12 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
     if app.owner is not None and not view.lists(app.owner):
         move = _move(app, candidates, view, preferred=None)
         status = fault("owner_unlisted", app.app_id, cluster=app.owner, move=move)
+    elif view.own_id in serving and _lacks_owner(app, view):
+        return replace(
+            fault("owner_unlisted", app.app_id, LiveState.READ_ONLY, cluster="", move=""),
+            message=f'Writes to "{app.app_id}" fail, because its owner is unknown.',
+            next_step="An operator must restore the cluster directory.",
+        )
     elif owner in facts.unreachable:
         status = _owner_unreachable(app, owner, candidates, facts)
     else:
@@ -469,6 +476,13 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
             standbys=tuple(others),
         )
     return status
+
+
+def _lacks_owner(app: App, view: ClusterView) -> bool:
+    """Return whether the app's writes are refused until the directory is available."""
+    if not view.is_unknown:
+        return False
+    return write_refusal(view, app.app_id, app.routing_config, None, only_here=False) is not None
 
 
 def _owner_unreachable(app: App, owner: str, candidates: Sequence[str], facts: Facts) -> Status:

@@ -155,10 +155,9 @@ def test_directory_can_disable_failover(mesh: FaultyFederation) -> None:
     assert mesh.request("c1", app).status == 502
 
 
-def test_empty_directory_serves_every_app_locally(mesh: FaultyFederation) -> None:
-    """With a valid but empty directory, the owner is unknown and the local instance
-    is used.
-    """
+def test_empty_directory_serves_reads_locally_and_writes_at_the_last_owner(
+    mesh: FaultyFederation,
+) -> None:
     app = mesh.app("c2")
     mesh.start_hosts(app)
     write_list(mesh.file)
@@ -171,7 +170,9 @@ def test_empty_directory_serves_every_app_locally(mesh: FaultyFederation) -> Non
 
     wait_until(is_served_here, description="no owner")
     answer = mesh.request("c1", app, "/w", "POST")
-    assert (answer.status, answer.header("x-host-of")) == (200, "c1")
+    assert (answer.status, answer.header("x-smartgw-request-sent")) == (503, "none")
+    answer = mesh.request("c2", app, "/w", "POST")
+    assert (answer.status, answer.header("x-host-of")) == (200, "c2")
 
 
 def test_unlisted_cluster_cannot_serve_writes(mesh: FaultyFederation) -> None:

@@ -207,6 +207,15 @@ def test_status(case: Case) -> None:
         assert command == "hosts" or command.startswith(("explain", "apps rules show"))
 
 
+@pytest.mark.parametrize(
+    ("last_known", "expected"), [(None, "read_only"), (replace(CLUSTERS, affinity=False), "live")]
+)
+def test_status_without_a_directory(last_known: ClusterList | None, expected: str) -> None:
+    view = ClusterView(Mode.UNKNOWN, "east", last_known=last_known)
+    facts = replace(facts_of(Case("", [EAST], UNPINNED)), view=view)
+    assert serving_status(UNPINNED, destinations(UNPINNED, None), facts).state == expected
+
+
 @pytest.mark.parametrize("owner", ["west", "north"])
 @pytest.mark.parametrize(
     ("hosts", "command"),

@@ -34,12 +34,12 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def running_follower(
-    published: list[ClusterView] | None = None, **settings: Any
+    published: list[ClusterView] | None = None, saved_file: Path | None = None, **settings: Any
 ) -> AsyncIterator[DirectoryFollower]:
     values = {"poll_interval": 0.05, "grace_period": 30.0} | settings
     views = [] if published is None else published
     follower = DirectoryFollower(
-        "c1", cluster_key(1), PeersConfig.model_validate(values), views.append
+        "c1", cluster_key(1), PeersConfig.model_validate(values), views.append, saved_file
     )
     await follower.start()
     try:
@@ -52,6 +52,25 @@ async def running_follower(
 async def validators(count: int) -> AsyncIterator[list[ScriptedValidator]]:
     async with contextlib.AsyncExitStack() as stack:
         yield [await stack.enter_async_context(validator()) for _ in range(count)]
+
+
+@pytest.mark.parametrize("broken", [b"broken", list_text()])
+@pytest.mark.parametrize("ids", [["c1"], ["c1", "c2"]])
+async def test_the_last_owners_are_known_after_a_restart(
+    tmp_path: Path, ids: list[str], broken: bytes
+) -> None:
+    file = tmp_path / "clusters.json"
+    saved = tmp_path / "saved"
+    apps = [f"app-{number}" for number in range(20)]
+    file.write_bytes(list_text(*ids))
+    async with running_follower(saved_file=saved, file=file) as follower:
+        foreign = [app for app in apps if follower.view.owner(app) != "c1"]
+        assert not any(map(follower.view.may_belong_elsewhere, apps))
+        await until(saved.exists)
+    file.write_bytes(broken)
+    async with running_follower(saved_file=saved, file=file) as follower:
+        assert follower.view.mode is Mode.UNKNOWN
+        assert list(filter(follower.view.may_belong_elsewhere, apps)) == foreign
 
 
 async def test_the_first_valid_list_is_used_without_merging() -> None:
