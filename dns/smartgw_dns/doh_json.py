@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 from typing import Any
 
 import dns.flags
@@ -36,7 +36,8 @@ def answer_json(qname: bytes, rdtype: int, answer: Answer, *, recursion: bool) -
         "Additional": answer.additional,
     }
     for name, section in sections.items():
-        _add_section(document, name, chain.from_iterable(map(_local_records, section)))
+        if section:
+            _add_section(document, name, _local_records(section))
     return document
 
 
@@ -109,13 +110,14 @@ def _head(qname: bytes, rdtype: int, rcode: int, *, aa: bool, tc: bool, ra: bool
     }
 
 
-def _local_records(owned: OwnedRRset) -> Iterator[dict[str, Any]]:
-    rrset, name = owned.rrset, text_of(owned.owner)
-    for rdata in rrset.rdatas:
-        text = (_cached_text if len(rdata) <= _MAX_CACHED_RDATA_BYTES else _text)(
-            rrset.rdtype, rdata
-        )
-        yield {"name": name, "type": rrset.rdtype, "TTL": rrset.ttl, "data": text}
+def _local_records(section: Iterable[OwnedRRset]) -> Iterator[dict[str, Any]]:
+    for owned in section:
+        rrset = owned.rrset
+        name = text_of(owned.owner)
+        for rdata in rrset.rdatas:
+            to_text = _cached_text if len(rdata) <= _MAX_CACHED_RDATA_BYTES else _text
+            data = to_text(rrset.rdtype, rdata)
+            yield {"name": name, "type": rrset.rdtype, "TTL": rrset.ttl, "data": data}
 
 
 def _text(rdtype: int, rdata: bytes) -> str:

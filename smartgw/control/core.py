@@ -13,7 +13,7 @@ from smartgw.base.secrets import SECRETS
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.api.direct import DirectQueries
+from smartgw.control.api.direct_queries import DirectQueries
 from smartgw.control.api.operations import Admission
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
@@ -225,7 +225,7 @@ class Core(Context):
             challenge=self._challenge,
             as_json=self._as_json,
         )
-        self._direct_queries = DirectQueries(plane.local.proxy, self.api_listeners.call_public)
+        self._direct_queries = DirectQueries(plane.local.proxy, self.api)
         plane.local.proxy.serve_api_directly(self._direct_queries.take)
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))

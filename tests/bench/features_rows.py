@@ -107,7 +107,7 @@ def _dns_batch() -> bytes:
     return json.dumps({"queries": [{"name": f"n{n}.{BASE_DOMAIN}"} for n in range(10)]}).encode()
 
 
-_RESOLVE = Requests(600, f"/api/v3/dns/resolve?name=n{{n}}.{BASE_DOMAIN}", "jwt")
+_RESOLVE = Requests(_GET.count, f"/api/v3/dns/resolve?name=n{{n}}.{BASE_DOMAIN}", "jwt")
 _RESOLVE_BATCH = Requests(300, "/api/v3/dns/resolve/batch", "jwt", _JSON, _dns_batch)
 _EVENTS = Feature("events", "event", apps.LIVE, _STREAM)
 _SIDECAR = Feature("sidecar", "sidecar", apps.LIVE, _GET, counts_origin=True)

@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Callable, Collection, Sequence
 from functools import cache
+from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Middleware
@@ -50,7 +51,11 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.api.services import ApiHooks, ApiServices
 from smartgw.control.api.wait import WriteWaiter
+from smartgw.proxy.limits.budgets import METERED_PATHS
 from smartgw_hosts.resolver import is_address
+
+_METERED_PATHS: Final = frozenset(path.decode() for path in METERED_PATHS)
+_CLIENT_HEADER: Final = "X-Smartgw-Client"
 
 OPENAPI_OPERATION = Operation(
     "openapi",
@@ -141,7 +146,7 @@ class Api:
 
     def internal(self, host: str) -> web.Application:
         """Return the application of the internal listener. `host` is its address."""
-        guard = self._guard(internal=True)
+        guard = self.guard(internal=True)
         origin_check = _origin_check(host, lambda: self._context.settings.dashboard.origins)
         app = application(
             self.operations(internal=True),
@@ -156,7 +161,7 @@ class Api:
 
     def public(self, *, control: bool) -> web.Application:
         """Return the application of the gateway's own hostnames. See `operations`."""
-        guard = self._guard(internal=False)
+        guard = self.guard(internal=False)
         routes = self.operations(internal=False, control=control)
         cross_origin = CrossOrigin(operation for operation, _ in routes)
         app = application(
@@ -173,7 +178,8 @@ class Api:
             feature.mount(app, guard)
         return app
 
-    def _guard(self, *, internal: bool) -> AccessGuard:
+    def guard(self, *, internal: bool) -> AccessGuard:
+        """Return the guard of the internal listener, or of the gateway's own hostnames."""
         return AccessGuard(
             self._context.credentials,
             self._rates,
@@ -193,12 +199,11 @@ def application(
 
     `checks` are the listener's own middlewares, which run before authentication.
     """
-    meter = metering.middleware(internal=guard.internal)
     app = web.Application(
         middlewares=[
             hide_hashes_from_readers,
             handle_errors,
-            meter,
+            _charge_failures(metering, internal=guard.internal),
             *checks,
             refuse_methods(routes, guard),
         ],
@@ -207,6 +212,28 @@ def application(
     app[IS_INTERNAL] = guard.internal
     mount(app, routes, guard)
     return app
+
+
+def _charge_failures(metering: DnsQuota, *, internal: bool) -> Middleware:
+    """Return middleware that notes the client, and charges failed requests to the metered paths.
+
+    On the `internal` listener, the client address is taken from the connection.
+    """
+
+    @web.middleware
+    async def charge_failure(request: web.Request, handler: Handler) -> web.StreamResponse:
+        forwarded_client = None if internal else request.headers.get(_CLIENT_HEADER)
+        request[CLIENT] = forwarded_client or request.remote or "unix"
+        if request.rel_url.raw_path not in _METERED_PATHS:
+            # The data path has already charged one unit for any other spelling of a metered path.
+            return await handler(request)
+        try:
+            return await handler(request)
+        except Exception:
+            await metering.charge_failure(request)
+            raise
+
+    return charge_failure
 
 
 def _https_check(offers_https: Callable[[], bool]) -> Middleware:

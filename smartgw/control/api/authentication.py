@@ -451,9 +451,14 @@ class Credentials:
             self.refuse_if_stale()
         return caller
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether any credential may have been revoked without this gateway knowing."""
+        return self._stale_since() is not None
+
     def refuse_if_stale(self) -> None:
-        """Raise ApiError if any credential may have been revoked without this gateway knowing."""
-        if self._stale_since() is not None:
+        """Raise ApiError if `is_stale`."""
+        if self.is_stale:
             raise ApiError(
                 503,
                 "state_stale",

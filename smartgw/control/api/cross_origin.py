@@ -14,7 +14,7 @@ from smartgw.control.api.operations import Access, Operation
 from smartgw.control.api.responses import Handler
 from smartgw.routing.cors import MAX_AGE
 
-_RESPONSE_HEADERS: Final = {
+RESPONSE_HEADERS: Final = {
     "Access-Control-Allow-Origin": "*",
     "Access-Control-Expose-Headers": "*",
 }
@@ -44,7 +44,7 @@ class CrossOrigin:
             response = await handler(request)
             # Requests without Origin get the headers too, because their responses may be cached.
             if self._allows(request, _preflight_method(request) or request.method):
-                response.headers.update(_RESPONSE_HEADERS)
+                response.headers.update(RESPONSE_HEADERS)
             return response
 
         return allow_origin

@@ -5,6 +5,7 @@ from aiohttp.typedefs import Handler
 
 from smartgw.base.permissions import Permission
 from smartgw.control.api.responses import CALLER
+from smartgw.proxy.auth.jwt import Caller
 from smartgw.proxy.plugins.scrypt import mask_hashes
 
 
@@ -17,10 +18,15 @@ async def hide_hashes_from_readers(request: web.Request, handler: Handler) -> we
     """
     response = await handler(request)
     caller = request.get(CALLER)
-    if caller is None or Permission.WRITE in caller.permissions.granted:
+    if caller is None or not isinstance(response, web.Response):
         return response
-    if not isinstance(response, web.Response) or response.content_type != "application/json":
-        return response
-    if isinstance(body := response.body, bytes) and b"$" in body:
-        response.body = mask_hashes(body)
+    if response.content_type == "application/json" and isinstance(response.body, bytes):
+        response.body = hide_hashes(response.body, caller)
     return response
+
+
+def hide_hashes(body: bytes, caller: Caller) -> bytes:
+    """Return a JSON body as the caller may see it."""
+    if b"$" not in body or Permission.WRITE in caller.permissions.granted:
+        return body
+    return mask_hashes(body)

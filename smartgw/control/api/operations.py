@@ -35,7 +35,6 @@ from smartgw.control.api.authentication import (
 from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.responses import (
-    CALLER,
     RATE_LIMIT_HEADERS,
     REQUEST_ID,
     ApiError,
@@ -48,6 +47,7 @@ from smartgw.control.api.responses import (
     require_app,
     require_permission,
     set_account,
+    set_caller,
     unauthorized,
     unknown,
 )
@@ -69,6 +69,7 @@ _MAX_VALIDATION_BYTES: Final = 32 << 20
 _SMALL_BODY_BYTES: Final = 1 << 10
 """The errors of such a body cannot reach `_MAX_VALIDATION_BYTES`, whatever its shape."""
 _MAX_ERRORS: Final = 200
+_ONLY_DOMAINS: Final = frozenset((Permission.DOMAINS,))
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
 
 T = TypeVar("T")
@@ -282,7 +283,10 @@ class ApiRequest:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A handler's result. `body` is a model, a JSON value or None, and `etag` is unquoted."""
+    """A handler's result.
+
+    `body` is a model, a JSON value, the bytes of encoded JSON or None. `etag` is unquoted.
+    """
 
     body: Any = None
     status: int = 200
@@ -408,6 +412,10 @@ class Admission:
         """
         return contextlib.nullcontext(unmetered)
 
+    def count_read(self, caller: Caller) -> contextlib.AbstractContextManager[None]:
+        """Like `within_quotas`, for a read by an `AccessGuard.ordinary_caller`."""
+        return contextlib.nullcontext()
+
 
 Authenticator = Callable[[web.Request], Caller | None]
 
@@ -479,14 +487,22 @@ class AccessGuard:
             raise unauthorized(self._challenge(request), sessions=access is Access.SIGNED_IN)
         if caller.role is Role.SERVICE:
             caller = _as_controller(caller, request.headers.get(TENANT_HEADER))
-        request[CALLER] = caller
-        if caller.role is not Role.SESSION:
-            set_account(request, caller.permissions.tenants)
+        set_caller(request, caller)
         if caller.role is Role.SERVICE and not metered:
             request[RATE_LIMIT_HEADERS], rejection = self._rates.charge(caller)
             if rejection is not None:
                 raise rejection
         return caller
+
+    def ordinary_caller(self, authorization: str) -> Caller | None:
+        """Return a caller who may call any `SIGNED_IN` read without a scope, or else None.
+
+        None is no verdict, and is not counted. `admit` and `authorize` decide on such a request.
+        """
+        caller = self._credentials.identify((authorization,))
+        if caller is None or self._credentials.is_stale or _is_narrow(caller.permissions):
+            return None
+        return _as_controller(caller, None) if caller.role is Role.SERVICE else caller
 
     async def authorize(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the caller's permissions do not cover an operation."""
@@ -539,13 +555,20 @@ class AccessGuard:
         return challenge
 
 
+def _is_narrow(permissions: Permissions) -> bool:
+    """Return whether a token is for given apps, or for domains alone."""
+    return permissions.apps is not None or permissions.granted == _ONLY_DOMAINS
+
+
 def _check_narrow_token(
     request: web.Request, operation: Operation, permissions: Permissions
 ) -> None:
-    """Deny a token for given apps, or for domains alone, whatever is not declared open to it."""
+    """Deny a narrow token whatever is not declared open to it."""
+    if not _is_narrow(permissions):
+        return
     if operation.for_apps and operation.effective_scope is None:
         return  # it needs no permission and concerns no app
-    if permissions.granted == {Permission.DOMAINS} and not operation.for_domains:
+    if permissions.granted == _ONLY_DOMAINS and not operation.for_domains:
         require_permission(permissions, operation.required_permission)
     if permissions.apps is None:
         return
@@ -654,33 +677,42 @@ def arguments(
     operation: Operation, path: str, query: str
 ) -> tuple[Mapping[str, str], BaseModel | None]:
     """Parse the path and query parameters of a request. Raises ApiError."""
-    parsed_query = None
-    if operation.writes:
-        common = ("wait=", "dry_run=", "force=") if operation.previews else ("wait=",)
-        query = "&".join(part for part in query.split("&") if not part.startswith(common))
-    if operation.query is not None:
-        parsed_query = _query(operation.query, query)
-    else:
-        for name, _ in _parameters(query):
-            raise _unknown_parameter(name)
+    parsed_query = parse_query(operation, query)
     values = _path(operation, path)
     if "app_id" in values:
         parameter(check_app_id, values["app_id"], "app_id")
     return values, parsed_query
 
 
+def parse_query(operation: Operation, query: str) -> BaseModel | None:
+    """Parse the query parameters of a request. Raises ApiError."""
+    if operation.writes:
+        common = ("wait=", "dry_run=", "force=") if operation.previews else ("wait=",)
+        query = "&".join(part for part in query.split("&") if not part.startswith(common))
+    if operation.query is not None:
+        return _query(operation.query, query)
+    for name, _ in _parameters(query):
+        raise _unknown_parameter(name)
+    return None
+
+
+async def encode_body(body: object) -> bytes:
+    """Return the JSON of a `Reply.body`."""
+    if isinstance(body, bytes):
+        return body + b"\n"
+    text = body.model_dump_json() if isinstance(body, BaseModel) else await slices.to_json(body)
+    return text.encode() + b"\n"
+
+
 async def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
     """Convert a handler's result to an HTTP response."""
     if isinstance(reply, web.StreamResponse):
         return reply
-    body = reply.body
-    if body is None:
+    if reply.body is None:
         response = web.Response(status=reply.status)
     else:
-        text = body.model_dump_json() if isinstance(body, BaseModel) else await slices.to_json(body)
-        response = web.Response(
-            status=reply.status, body=text.encode() + b"\n", content_type="application/json"
-        )
+        body = await encode_body(reply.body)
+        response = web.Response(status=reply.status, body=body, content_type="application/json")
     response.headers.update(reply.headers)
     if reply.etag is not None:
         response.headers["ETag"] = f'"{reply.etag}"'
@@ -706,6 +738,8 @@ def _percent_decode(text: str, name: str) -> str:
 
     Malformed encodings are rejected, but unnecessarily encoded characters are accepted.
     """
+    if "%" not in text and text.isascii():
+        return text
     try:
         if not _ENCODED.fullmatch(text):
             raise ValueError("invalid percent-encoding")
@@ -727,8 +761,9 @@ def _parameters(query: str) -> Iterator[tuple[str, str]]:
 
 def _query(model: type[BaseModel], query: str) -> BaseModel:
     values: dict[str, str] = {}
+    fields = model.model_fields
     for name, value in _parameters(query):
-        if name not in model.model_fields:
+        if name not in fields:
             raise _unknown_parameter(name)
         if name in values:
             raise bad_parameter(name, f"parameter {name} is given more than once")

@@ -6,7 +6,7 @@ A query is charged to all of its budgets atomically. Other requests to these pat
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final, Protocol
 
 from aiohttp import web
 
@@ -19,16 +19,17 @@ from smartgw.control.api.responses import (
     RATE_LIMIT_HEADERS,
     ApiError,
     ApiRateLimitHeaders,
-    Handler,
+    RequestState,
     rate_limited,
 )
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.proxy.limits.budgets import METERED_PATHS, Budget, BudgetBalance, Charged, Refused
+from smartgw.proxy.limits.budgets import Budget, BudgetBalance, Charged, Refused
 from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import NEVER
 from smartgw.settings.sections.rate_limits import RateLimitsConfig
+from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
 _MAX_SERVICES = 10_000
 _MIN_OPERATOR_RATE = 100
@@ -68,16 +69,9 @@ class ServiceRates:
             account = "controller" if caller.permissions.is_controller else "tenants"
             window = self._tenants.find((account, " ".join(sorted(tenants))), now)
         wait = window.charge(now, units, limit, self._span)
-        remaining = max(0, limit - window.used)
         reset = math.ceil(window.reset(now, limit, self._span) / SECOND)
-        headers = {
-            "X-RateLimit-Limit": str(limit),
-            "X-RateLimit-Remaining": str(remaining),
-            "X-RateLimit-Reset": str(reset),
-            "RateLimit-Policy": f'"service";q={limit};w={math.ceil(self._rates().window)}',
-            "RateLimit": f'"service";r={remaining};t={reset}',
-        }
-        limit_headers = ApiRateLimitHeaders("service", headers)
+        policy = LimitPolicy("service", limit, math.ceil(self._window))
+        limit_headers = ApiRateLimitHeaders("service", LimitHeaders(policy, window.used, reset))
         if not wait:
             return limit_headers, None
         rate = f"{pluralize(limit, 'request')} in {self._rates().window:g} s"
@@ -90,19 +84,25 @@ class ServiceRates:
 
 
 DAY: Final = 86_400
-PATHS: Final = frozenset(path.decode() for path in METERED_PATHS)
 CHARGED = web.RequestKey("charged", bool)
 """Whether the request has already been charged or rejected."""
 CLIENT = web.RequestKey("client", str)
 """The client's address."""
-_CLIENT_HEADER: Final = "X-Smartgw-Client"
 _BUDGET_NAMES: Final = ("gateway", "session", "session-day")
 _BUDGET_DESCRIPTIONS: Final = (
     "requests from your address",
     "queries in your session",
     "queries per day",
 )
-_HEADER_PREFIXES: Final = ("X-RateLimit", "X-RateLimit-Identity", "X-RateLimit-Identity-Quota")
+
+
+class MeteredCall(Protocol):
+    """What the handler of a metered GET may use of an `ApiRequest`. See `DirectQueries`."""
+
+    @property
+    def request(self) -> RequestState: ...
+    @property
+    def caller(self) -> Caller | None: ...
 
 
 class DnsQuota:
@@ -120,8 +120,9 @@ class DnsQuota:
         self._meter = meter
         self._rates = rates
         self._services = services
+        self._set_policies(rates())
 
-    async def charge(self, request: web.Request, caller: Caller, units: int) -> None:
+    async def charge(self, request: RequestState, caller: Caller, units: int) -> None:
         """Charge the caller for `units` DNS queries.
 
         Raises:
@@ -131,7 +132,8 @@ class DnsQuota:
         if caller.role is Role.SERVICE:
             self._charge_service(request, caller, units)
             return
-        budgets = (self._address_budget(request, units), *self._session_budgets(caller, units))
+        rates = self._rates()
+        budgets = [_address_budget(rates, request, units), *_session_budgets(rates, caller, units)]
         outcome = await self._meter().charge(budgets)
         if isinstance(outcome, Refused) and outcome.wait is None:
             # This is charged as a single request, like any other invalid request.
@@ -140,9 +142,9 @@ class DnsQuota:
             raise ApiError(400, "too_many_queries", message, pointer="/queries")
         request[CHARGED] = True
         if isinstance(outcome, Charged):
-            request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
+            request[RATE_LIMIT_HEADERS] = self._limit_headers(rates, outcome.left)
         elif isinstance(outcome, Refused):
-            request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
+            request[RATE_LIMIT_HEADERS] = self._limit_headers(rates, outcome.left)
             raise _rate_limit_error(budgets, outcome)
         else:
             raise ApiError(
@@ -153,69 +155,25 @@ class DnsQuota:
                 headers={"Retry-After": "1"},
             )
 
-    async def charge_one(self, request: web.Request) -> None:
-        """Charge one unit for a request that resolves nothing. Raises ApiError with 429."""
+    async def charge_failure(self, request: RequestState) -> None:
+        """Charge one unit for a failed request, unless it is charged. Raises ApiError with 429."""
+        if request.get(CHARGED):
+            return
         request[CHARGED] = True
         caller = request.get(CALLER)
         if caller is not None and caller.role is Role.SERVICE:
             self._charge_service(request, caller, 1)
             return
-        budgets = (self._address_budget(request, 1),)
+        rates = self._rates()
+        budgets = [_address_budget(rates, request, 1)]
         # The request returns no data, so a local fallback is acceptable without Redis.
         outcome = await self._meter().charge_with_fallback(budgets)
         if isinstance(outcome, Charged | Refused):
-            request[RATE_LIMIT_HEADERS] = self._limit_headers(outcome.left)
+            request[RATE_LIMIT_HEADERS] = self._limit_headers(rates, outcome.left)
         if isinstance(outcome, Refused):
             raise _rate_limit_error(budgets, outcome)
 
-    def middleware(self, *, internal: bool) -> Any:
-        """Return the middleware that charges every request to the metered paths.
-
-        On the `internal` listener, the client address is taken from the connection.
-        """
-
-        @web.middleware
-        async def charge_failed_requests(
-            request: web.Request, handler: Handler
-        ) -> web.StreamResponse:
-            forwarded_client = None if internal else request.headers.get(_CLIENT_HEADER)
-            request[CLIENT] = forwarded_client or request.remote or "unix"
-            if request.rel_url.raw_path not in PATHS:
-                # The data path has already charged one unit for any other spelling of a metered
-                # path.
-                return await handler(request)
-            try:
-                return await handler(request)
-            except Exception:
-                if not request.get(CHARGED):
-                    await self.charge_one(request)
-                raise
-
-        return charge_failed_requests
-
-    # ---- budgets ----
-
-    def _address_budget(self, request: web.Request, units: int) -> Budget:
-        """Return a client address's budget, shared by all the gateway's own hostnames."""
-        rates = self._rates()
-        # Use the same key as the data path, which passes the client address in a header.
-        key = (_BUDGET_NAMES[0], "", client_ip_key(request[CLIENT]))
-        return Budget(key, rates.api_requests, rates.window, units)
-
-    def _session_budgets(self, caller: Caller, units: int) -> tuple[Budget, Budget]:
-        rates = self._rates()
-        session_key = identity_key(caller.issuer, caller.session_id)
-        return (
-            Budget((_BUDGET_NAMES[1], "", session_key), rates.dns_queries, rates.window, units),
-            Budget(
-                (_BUDGET_NAMES[2], "", session_key),
-                rates.dns_queries_per_day,
-                window=None,
-                units=units,
-            ),
-        )
-
-    def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:
+    def _charge_service(self, request: RequestState, caller: Caller, units: int) -> None:
         request[RATE_LIMIT_HEADERS], refused = self._services.charge(caller, units)
         if refused is not None:
             # A batch that exceeds the limit itself is charged as one invalid request.
@@ -223,23 +181,46 @@ class DnsQuota:
             raise refused
         request[CHARGED] = True
 
-    def _limit_headers(self, balances: Sequence[BudgetBalance]) -> ApiRateLimitHeaders:
-        window = math.ceil(self._rates().window)
-        headers: dict[str, str] = {}
-        policies, remaining = [], []
-        for prefix, name, balance in zip(_HEADER_PREFIXES, _BUDGET_NAMES, balances, strict=False):
-            for suffix, number in (
-                ("Limit", balance.limit),
-                ("Remaining", balance.remaining),
-                ("Reset", balance.reset),
-            ):
-                headers[f"{prefix}-{suffix}"] = str(number)
-            seconds = DAY if name == _BUDGET_NAMES[2] else window
-            policies.append(f'"{name}";q={balance.limit};w={seconds}')
-            remaining.append(f'"{name}";r={balance.remaining};t={balance.reset}')
-        headers["RateLimit-Policy"] = ", ".join(policies)
-        headers["RateLimit"] = ", ".join(remaining)
+    def _limit_headers(
+        self, rates: RateLimitsConfig, balances: Sequence[BudgetBalance]
+    ) -> ApiRateLimitHeaders:
+        """Return the headers for an address's balance, which a session's balances may follow."""
+        address, *session = balances
+        if rates is not self._described_rates:
+            self._set_policies(rates)
+        policy, *session_policies = self._policies
+        headers = LimitHeaders(policy, policy.limit - address.remaining, address.reset)
+        headers.budgets = session_policies[: len(session)]
+        results: list[int] = []
+        for budget, balance in zip(headers.budgets, session, strict=True):
+            results += (budget.limit - balance.remaining, balance.reset * SECOND)
+        headers.results = results
         return ApiRateLimitHeaders("session", headers)
+
+    def _set_policies(self, rates: RateLimitsConfig) -> None:
+        address, session, day = _BUDGET_NAMES
+        window = math.ceil(rates.window)
+        self._described_rates = rates
+        self._policies = (
+            LimitPolicy(address, rates.api_requests, window),
+            LimitPolicy(session, rates.dns_queries, window, b"X-RateLimit-Identity"),
+            LimitPolicy(day, rates.dns_queries_per_day, DAY, b"X-RateLimit-Identity-Quota"),
+        )
+
+
+def _address_budget(rates: RateLimitsConfig, request: RequestState, units: int) -> Budget:
+    """Return a client address's budget, shared by all the gateway's own hostnames."""
+    # Use the same key as the data path, which passes the client address in a header.
+    key = (_BUDGET_NAMES[0], "", client_ip_key(request[CLIENT]))
+    return Budget(key, rates.api_requests, rates.window, units)
+
+
+def _session_budgets(rates: RateLimitsConfig, caller: Caller, units: int) -> list[Budget]:
+    session_key = identity_key(caller.issuer, caller.session_id)
+    return [
+        Budget((_BUDGET_NAMES[1], "", session_key), rates.dns_queries, rates.window, units),
+        Budget((_BUDGET_NAMES[2], "", session_key), rates.dns_queries_per_day, None, units),
+    ]
 
 
 def _rate_limit_error(budgets: Sequence[Budget], refused: Refused) -> ApiError:

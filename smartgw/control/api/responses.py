@@ -6,42 +6,43 @@ All authentication failures get the same response, so that it does not reveal th
 import json
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from aiohttp import web
 
 from smartgw.base.allowance import PLATFORM_ACCOUNT
 from smartgw.base.permissions import DEFAULT_TENANT, Permission, Permissions
 from smartgw.control.api.models import MAX_BODY_ERRORS
-from smartgw.proxy.auth.jwt import Caller
+from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.interface import ChangeRefused, NewerRecord, StateUnavailable
 from smartgw.telemetry.app_refusal import AppRefusal, encode_refusal
 from smartgw.transport.headers import is_request_id
+from smartgw.transport.limit_headers import LimitHeaders
 
 _log = logging.getLogger(__name__)
 
 
 T = TypeVar("T")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+RequestState = MutableMapping[Any, Any]
+"""What is known about a request, by `web.RequestKey`. A `web.Request` is such a mapping."""
 REQUEST_ID = web.RequestKey("request_id", str)
 """The request id, for logs."""
 IS_INTERNAL = web.AppKey("is_internal", bool)
 """Whether an application serves the internal listener instead of the gateway's own hostnames."""
 
 
-@dataclass(frozen=True, slots=True)
-class ApiRateLimitHeaders:
+class ApiRateLimitHeaders(NamedTuple):
     """The rate limit headers for a request that the API charged itself.
 
     `caller` is the kind of caller. The data path refunds the unit that it charged to a `service`.
     """
 
     caller: str
-    headers: Mapping[str, str]
+    headers: LimitHeaders
 
 
 CALLER = web.RequestKey("caller", Caller)
@@ -54,7 +55,14 @@ _ACCOUNT = web.RequestKey("account", str)
 _STATIC_CHUNK_BYTES: Final = 64 << 10
 
 
-def set_account(request: web.Request, tenants: frozenset[str] | None) -> None:
+def set_caller(request: RequestState, caller: Caller) -> None:
+    """Note the authenticated caller. The response to a session counts as anonymous."""
+    request[CALLER] = caller
+    if caller.role is not Role.SESSION:
+        set_account(request, caller.permissions.tenants)
+
+
+def set_account(request: RequestState, tenants: frozenset[str] | None) -> None:
     """Have the data path count the response toward these tenants (None: the platform).
 
     Without this call, it counts as anonymous. See `smartgw.proxy.api_responses`.
@@ -222,16 +230,18 @@ async def handle_errors(request: web.Request, handler: Handler) -> web.StreamRes
         else secrets.token_hex(16)
     )
     request[REQUEST_ID] = request_id
-    response = await catch_errors(handler(request), request, request.path)
-    add_standard_headers(response, request)
+    response = await catch_errors(handler(request), request_id, request.method, request.path)
+    add_standard_headers(response.headers, request, internal=request.app.get(IS_INTERNAL, False))
+    for line in rate_limit_lines(request):
+        name, _, value = line.decode().partition(": ")
+        response.headers[name] = value
     return response
 
 
 async def catch_errors(
-    pending: Awaitable[web.StreamResponse], request: web.Request, path: str
-) -> web.StreamResponse:
+    pending: Awaitable[T], request_id: str, method: str, path: str
+) -> T | web.Response:
     """Await a response, converting exceptions to error responses. `path` is used in messages."""
-    request_id = request[REQUEST_ID]
     try:
         return await pending
     except ApiError as error:
@@ -255,27 +265,35 @@ async def catch_errors(
         message = f"no API endpoint at {path}; {advice}"
         return ApiError(error.status, reason, message).response(request_id)
     except Exception:
-        _log.exception("API: %s %s failed", request.method, path)
+        _log.exception("API: %s %s failed", method, path)
         message = "internal error; see the gateway's log for details"
         return ApiError(500, "internal_error", message).response(request_id)
 
 
-def add_standard_headers(response: web.StreamResponse, request: web.Request) -> None:
-    """Add the standard response headers. For a stream, call this before it starts."""
-    response.headers["X-Request-Id"] = request[REQUEST_ID]
+def add_standard_headers(
+    headers: MutableMapping[str, str], request: RequestState, *, internal: bool
+) -> None:
+    """Add the standard response headers. `internal`: the request came to the internal listener."""
+    headers["X-Request-Id"] = request[REQUEST_ID]
     if RATE_LIMIT_HEADERS in request:
-        limits = request[RATE_LIMIT_HEADERS]
         # The data path uses this header to rate limit callers on the gateway's hostnames, and then
         # removes it.
-        response.headers["X-Smartgw-Caller"] = limits.caller
-        response.headers.update(limits.headers)
-    if _ACCOUNT in request and not request.app.get(IS_INTERNAL):
-        response.headers["X-Smartgw-Account"] = request[_ACCOUNT]
+        headers["X-Smartgw-Caller"] = request[RATE_LIMIT_HEADERS].caller
+    if _ACCOUNT in request and not internal:
+        headers["X-Smartgw-Account"] = request[_ACCOUNT]
     if APP_REFUSAL in request:
-        response.headers["X-Smartgw-Refusal"] = encode_refusal(request[APP_REFUSAL])
-    response.headers.setdefault("Cache-Control", "no-store")
-    response.headers["X-Content-Type-Options"] = "nosniff"
-    response.headers["Server"] = "smartgw"
+        headers["X-Smartgw-Refusal"] = encode_refusal(request[APP_REFUSAL])
+    headers.setdefault("Cache-Control", "no-store")
+    headers["X-Content-Type-Options"] = "nosniff"
+    headers["Server"] = "smartgw"
+
+
+def rate_limit_lines(request: RequestState) -> list[bytes]:
+    """Return the rate limit header lines, if the API has charged the request itself."""
+    lines: list[bytes] = []
+    if RATE_LIMIT_HEADERS in request:
+        request[RATE_LIMIT_HEADERS].headers.add_to(lines)
+    return lines
 
 
 def json_response(value: Any, *, status: int = 200) -> web.Response:

@@ -97,7 +97,7 @@ class ConnectionTable(Generic[T]):
 # No operation has this many path segments, and aiohttp would do a lookup for each of thousands.
 _MAX_PATH_SEGMENTS = 32
 # Larger than the data path's limits, so that those limits are the effective ones.
-MAX_LINE_BYTES = 65_536
+_MAX_LINE_BYTES = 65_536
 _BACKLOG: Final = 4_096
 """Holds the connections of several workers. A full Unix socket fails a connection at once."""
 _CHECK_SECONDS: Final = 1.0
@@ -124,8 +124,8 @@ class Runner(web.AppRunner):
             application,
             access_log=None,
             shutdown_timeout=1.0,
-            max_line_size=MAX_LINE_BYTES,
-            max_field_size=MAX_LINE_BYTES,
+            max_line_size=_MAX_LINE_BYTES,
+            max_field_size=_MAX_LINE_BYTES,
             # No operation accepts an encoded body, and invalid compressed data must not raise an
             # error.
             auto_decompress=False,
@@ -475,14 +475,6 @@ class ApiListeners:
             await web.UnixSite(self._public, self._path, backlog=_BACKLOG).start()
             self._served = served
         return self._path
-
-    async def call_public(self, request: web.Request) -> web.StreamResponse:
-        """Handle a request like one that has arrived on the data path's socket."""
-        assert self._public is not None
-        try:
-            return await cast(_Server, self._public.server).request_handler(request)
-        finally:
-            _clear_library_caches()
 
     async def close(self) -> None:
         """Stop both listeners."""

@@ -8,7 +8,14 @@ import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import cached_property
 from typing import Final
 from weakref import WeakValueDictionary
@@ -122,7 +129,11 @@ class TenantAdmission(Admission):
                     yield unmetered
                 return
         accounts = self
-        tenants = None if caller is None else caller.permissions.tenants
+        tenants = (
+            None
+            if caller is None
+            else _charged_tenants(caller.permissions, writes=operation.writes)
+        )
         if (
             caller is not None
             and caller.role is Role.SESSION
@@ -134,8 +145,6 @@ class TenantAdmission(Admission):
                 self.refuse_if_suspended(tenants)
         elif caller is not None and caller.permissions.is_controller:
             accounts = self.controllers
-            if caller.permissions.only_tenant == DEFAULT_TENANT or not operation.writes:
-                tenants = None
         if tenants is None:
             yield unmetered
             return
@@ -157,6 +166,10 @@ class TenantAdmission(Admission):
                     lock = accounts._large_write_locks.setdefault(tenants, asyncio.Lock())
                     await stack.enter_async_context(lock)
             yield on_bytes if operation.writes else unmetered
+
+    def count_read(self, caller: Caller) -> AbstractContextManager[None]:
+        tenants = _charged_tenants(caller.permissions, writes=False)
+        return nullcontext() if tenants is None else self.request(tenants, internal=False)
 
     def _app_tenants(self, app_id: str) -> frozenset[str] | None:
         """Return the tenant of an app, or None for the platform's own app.
@@ -244,6 +257,13 @@ class TenantAdmission(Admission):
     def _tenant(self, name: str) -> Tenant:
         durable = self._durable()
         return Tenant(name) if durable is None else tenant_in(durable.state, name)
+
+
+def _charged_tenants(permissions: Permissions, *, writes: bool) -> frozenset[str] | None:
+    """Return the tenants whose quotas count a token's request, or None if it is exempt."""
+    if permissions.is_controller and (permissions.only_tenant == DEFAULT_TENANT or not writes):
+        return None
+    return permissions.tenants
 
 
 def _names(tenants: frozenset[str]) -> list[str]:

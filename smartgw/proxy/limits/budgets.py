@@ -10,7 +10,7 @@ from typing import Final
 
 from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
-from smartgw.proxy.limits.span import Span
+from smartgw.proxy.limits.span import Span, span_length
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import NEVER, QuotaPeriod, Window
 
@@ -95,7 +95,8 @@ MONTH_SPAN: Final = -2
 """Sentinel window lengths that denote a quota or a bucket in Redis."""
 
 
-@dataclass(frozen=True, slots=True)
+# Not frozen, because a charge creates several of these objects, and that would be much slower.
+@dataclass(slots=True)
 class Budget:
     """One window, bucket or quota for a caller.
 
@@ -143,10 +144,10 @@ class Budget:
             return BUCKET_SPAN
         if self.window is None:
             return MONTH_SPAN if self.monthly else DAY_SPAN
-        return Span.of(self.window).length
+        return span_length(self.window)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BudgetBalance:
     """A budget's remaining units, and the seconds until they increase."""
 
@@ -155,7 +156,7 @@ class BudgetBalance:
     reset: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Charged:
     """All budgets were charged. `left` lists their balances in the same order."""
 
@@ -218,7 +219,7 @@ class MemoryBudgets:
 
     def __init__(self, table: WindowTable) -> None:
         """`table` holds the windows of one length. Other lengths get their own tables."""
-        self._tables = {table.span: table}
+        self._tables = {table.span.length: table}
         self._capacity = table.capacity
         self._quotas: dict[Hashable, QuotaPeriod] = {}
         self._buckets: dict[Hashable, UnitBucket] = {}
@@ -230,7 +231,7 @@ class MemoryBudgets:
 
     def set_table(self, table: WindowTable) -> None:
         """Use an existing table for the windows of its length."""
-        self._tables[table.span] = table
+        self._tables[table.span.length] = table
 
     def charge(self, budgets: Sequence[Budget], now: int, wall: int) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
@@ -320,10 +321,10 @@ class MemoryBudgets:
 
     def _window(self, budget: Budget, now: int) -> tuple[Window, Span]:
         assert budget.window is not None
-        span = Span.of(budget.window)
-        table = self._tables.get(span)
+        table = self._tables.get(budget.span)
         if table is None:
-            table = self._tables[span] = WindowTable(span, self._capacity)
+            table = self._tables[budget.span] = WindowTable(Span.of(budget.window), self._capacity)
+        span = table.span
         window = table.find(budget.key, now)
         window.settle(now, span)
         return window, span

@@ -14,6 +14,11 @@ _STEPS_PER_CELL: Final = 250
 """Subdivisions per cell, so that a timestamp's position in its cell fits in one byte."""
 
 
+def span_length(seconds: float) -> int:
+    """Return the `length` of the span for a number of seconds."""
+    return round(seconds * SECOND)
+
+
 @dataclass(frozen=True, slots=True)
 class Span:
     """The length and precision of a window, in microseconds.
@@ -31,6 +36,6 @@ class Span:
     @classmethod
     def of(cls, seconds: float) -> "Span":
         """Return the span for a length in seconds, at least 0.001."""
-        length = round(seconds * SECOND)
+        length = span_length(seconds)
         step = max(1, -(-length // (_CELLS * _STEPS_PER_CELL)))
         return cls(length, step * _STEPS_PER_CELL, step)

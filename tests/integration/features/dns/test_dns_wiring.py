@@ -1,9 +1,12 @@
 """Tests that a whole gateway answers from its zones and follows its DNS settings."""
 
 import asyncio
+import base64
 import socket
 from collections.abc import AsyncIterator
 from contextlib import closing
+from functools import partial
+from typing import Any
 
 import dns.asyncquery
 import dns.flags
@@ -14,6 +17,7 @@ import dns.rrset
 import pytest
 import pytest_asyncio
 
+from smartgw.base.permissions import TENANT_HEADER
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.settings.values import split_host_port
@@ -21,7 +25,7 @@ from smartgw.transport.exchange import Exchange
 from tests.support.api import issuer as issuing
 from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_loopback
 from tests.support.features import find_feature
-from tests.support.in_process_gateway import InProcessGateway, in_process_gateway
+from tests.support.in_process_gateway import InProcessGateway, Response, in_process_gateway
 from tests.support.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -148,24 +152,20 @@ async def test_lookups_use_the_current_resolvers_and_ask_no_private_name_server(
     assert "ns.example. IN A" in resolver.queries
 
 
-@pytest.mark.parametrize(
-    ("role", "query", "scheme", "status"),
-    [
-        ("session", "name=a.example.org", "https", 200),
-        ("service", "name=a.example.org&type=TXT", "https", 200),
-        ("session", "name=a..b", "https", 400),
-        ("session", "name=a&other=1", "https", 400),
-        ("caller", "name=a", "https", 401),
-        ("session", "name=a", "http", 403),
-    ],
-)
-async def test_a_query_is_answered_alike_in_the_process_and_over_the_socket(
-    gateway: InProcessGateway, role: str, query: str, scheme: str, status: int
-) -> None:
-    """Workers have only the socket."""
-    proxy = gateway.core.data_plane.local.proxy
-    token, headers = issuing.token(role), {"X-Forwarded-Proto": scheme, "X-Request-Id": "r1"}
-    direct = proxy.targets.answer_directly
+RESOLVE = "/api/v3/dns/resolve?name="
+MESSAGE = base64.urlsafe_b64encode(dns.message.make_query("a.example.org", "A").to_wire())
+COUNTERS = ("remaining", "reset", "ratelimit", "date")
+
+
+async def query_both_ways(
+    gateway: InProcessGateway, target: str, token: str, headers: dict[str, str]
+) -> tuple[bool, Response]:
+    """Check that a query gets the same response in the process as over the socket of workers.
+
+    Return whether it was answered in the process, and the response.
+    """
+    targets = gateway.core.data_plane.local.proxy.targets
+    direct = targets.answer_directly
     assert direct is not None
     taken: list[bool] = []
 
@@ -173,13 +173,97 @@ async def test_a_query_is_answered_alike_in_the_process_and_over_the_socket(
         taken.append(not taken and direct(exchange))
         return taken[-1]
 
+    def steady_headers(response: Response) -> list[tuple[str, str]]:
+        fields = response.headers.items()
+        return sorted((k, "" if k.lower().endswith(COUNTERS) else v) for k, v in fields)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(proxy.targets, "answer_directly", take)
-        line = f"GET /api/v3/dns/resolve?{query}"
+        patch.setattr(targets, "answer_directly", take)
+        headers = {"X-Request-Id": "r1", **headers}
         first, second = [
-            await gateway.request(line, token=token, headers=headers) for _ in range(2)
+            await gateway.request(f"GET {target}", token=token, headers=headers) for _ in range(2)
         ]
-    assert taken == [True, False]
     assert (first.status, first.body) == (second.status, second.body)
-    assert first.status == status
-    assert sorted(first.headers) == sorted(second.headers)
+    assert steady_headers(first) == steady_headers(second)
+    return taken[0], first
+
+
+@pytest.mark.parametrize(
+    "claims",
+    [
+        {"role": "session"},
+        {"role": "service"},
+        {"role": "service", "permissions": ["read"], "tenants": ["default"]},
+        {"role": "service", "tenants": ["default"]},
+    ],
+    ids=["session", "service", "tenant", "controller"],
+)
+@pytest.mark.parametrize(
+    ("target", "status"),
+    [
+        (f"{RESOLVE}a.example.org", 200),
+        (f"{RESOLVE}a%2Eexample.org&type=TXT&do=1", 200),
+        (f"/dns-query?dns={MESSAGE.decode().rstrip('=')}", 200),
+        (f"{RESOLVE}a..b", 400),
+        (f"{RESOLVE}a&other=1", 400),
+        (f"{RESOLVE}a&name=b", 400),
+        ("/api/v3/dns/resolve", 400),
+        ("/dns-query?dns=AAAA", 400),
+    ],
+)
+async def test_a_query_is_answered_alike_in_the_process_and_over_the_socket(
+    gateway: InProcessGateway, claims: dict[str, Any], target: str, status: int
+) -> None:
+    is_direct, response = await query_both_ways(gateway, target, issuing.token(**claims), {})
+    assert (is_direct, response.status) == (True, status)
+
+
+@pytest.mark.parametrize(
+    ("claims", "headers", "status"),
+    [
+        ({"role": "caller"}, {}, 401),
+        ({"role": "session", "exp": 1}, {}, 401),
+        ({"role": "session"}, {"X-API-Key": "second"}, 200),
+        ({"role": "session"}, {"X-Forwarded-Proto": "http"}, 403),
+        ({"role": "service", "tenants": ["default"]}, {TENANT_HEADER: "other"}, 403),
+    ],
+)
+async def test_a_query_by_any_other_caller_is_left_to_the_api(
+    gateway: InProcessGateway, claims: dict[str, Any], headers: dict[str, str], status: int
+) -> None:
+    token = issuing.token(**claims)
+    is_direct, response = await query_both_ways(gateway, f"{RESOLVE}a", token, headers)
+    assert (is_direct, response.status) == (False, status)
+
+
+@pytest.mark.parametrize("scope", [{"permissions": ["domains"]}, {"apps": ["shop"]}], ids=str)
+async def test_a_narrow_token_cannot_query(
+    gateway: InProcessGateway, scope: dict[str, Any]
+) -> None:
+    await gateway.ok("PUT apps/shop", {})
+    created = await gateway.ok("POST tokens", {"name": f"only-{min(scope)}", **scope})
+    is_direct, response = await query_both_ways(gateway, f"{RESOLVE}a", created["token"], {})
+    assert (is_direct, response.status) == (False, 403)
+
+
+async def test_a_stale_gateway_answers_no_query_in_the_process(
+    gateway: InProcessGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway.core.credentials, "_stale_since", lambda: 1.0)
+    is_direct, response = await query_both_ways(
+        gateway, f"{RESOLVE}a", issuing.token("session"), {}
+    )
+    assert (is_direct, response.body["error"]["reason"]) == (False, "state_stale")
+
+
+async def test_a_query_in_the_process_counts_toward_its_tenants_concurrent_requests(
+    gateway: InProcessGateway,
+) -> None:
+    await gateway.ok("PUT tenants/busy", {"quotas": {"concurrent_requests": 1}})
+    created = await gateway.ok("POST tokens", {"name": "busy", "tenant": "busy"})
+    query = partial(query_both_ways, gateway, f"{RESOLVE}a", created["token"], {})
+    with gateway.core.api.admission.request(frozenset(["busy"]), internal=False):
+        is_direct, response = await query()
+    assert (is_direct, response.status) == (True, 429)
+    is_direct, response = await query()
+    assert (is_direct, response.status) == (True, 200)

@@ -15,6 +15,7 @@ from aiohttp import ClientSession
 from smartgw.base.permissions import Permissions
 from smartgw.control.api.authentication import Operator
 from smartgw.control.api.quotas import ServiceRates
+from smartgw.control.api.responses import RATE_LIMIT_HEADERS, rate_limit_lines
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.proxy.auth.jwt import Caller, Role
@@ -561,13 +562,13 @@ def test_a_service_learns_when_it_can_try_again(monkeypatch: pytest.MonkeyPatch)
     rates.charge(service("a"), 2)
     clock.return_value += 45 * 10**9
     limits, error = rates.charge(service("a"))
-    assert limits.headers == {
-        "X-RateLimit-Limit": "2",
-        "X-RateLimit-Remaining": "0",
-        "X-RateLimit-Reset": "15",
-        "RateLimit-Policy": '"service";q=2;w=60',
-        "RateLimit": '"service";r=0;t=15',
-    }
+    assert rate_limit_lines({RATE_LIMIT_HEADERS: limits}) == [
+        b"X-RateLimit-Limit: 2",
+        b"X-RateLimit-Remaining: 0",
+        b"X-RateLimit-Reset: 15",
+        b'RateLimit-Policy: "service";q=2;w=60',
+        b'RateLimit: "service";r=0;t=15',
+    ]
     assert error is not None
     assert (error.status, error.headers) == (429, {"Retry-After": "15"})
     assert "2 requests in 60 s" in error.message
@@ -577,7 +578,7 @@ def test_a_service_learns_when_it_can_try_again(monkeypatch: pytest.MonkeyPatch)
 
 def test_the_operator_can_repair_a_limit_that_is_too_low() -> None:
     rates = ServiceRates(lambda: RateLimitsConfig(service_requests=1))
-    assert rates.charge(Operator.caller)[0].headers["X-RateLimit-Limit"] == "6000"
+    assert rates.charge(Operator.caller)[0].headers.policy.limit == 6000
 
 
 @pytest.mark.parametrize("api", [True], ids=["on"], indirect=True)
