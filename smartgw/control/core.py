@@ -10,11 +10,11 @@ from functools import partial
 
 from smartgw.base.os import memory
 from smartgw.base.secrets import SECRETS
+from smartgw.control.api.access import Admission
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.direct_queries import DirectQueries
-from smartgw.control.api.operations import Admission
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse

@@ -11,7 +11,8 @@ from smartgw.telemetry.problem import Finding, ProblemType
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from smartgw.control.api.operations import AccessGuard, BoundOperation
+    from smartgw.control.api.access import AccessGuard
+    from smartgw.control.api.operations import BoundOperation
     from smartgw.control.extensions import Extensions
     from smartgw.control.handover import IncomingHandover
     from smartgw.settings.gateway import Settings

@@ -18,8 +18,10 @@ from aiohttp.typedefs import Middleware
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.base.hostnames import is_localhost
 from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.control.api.access import AccessGuard, Admission, Authenticator
 from smartgw.control.api.anonymous import anonymous_allowance
 from smartgw.control.api.cross_origin import CrossOrigin
+from smartgw.control.api.dispatch import mount, refuse_methods
 from smartgw.control.api.filters import with_tenant_filter
 from smartgw.control.api.health import HealthApi, ProblemsApi
 from smartgw.control.api.masking import hide_hashes_from_readers
@@ -27,16 +29,11 @@ from smartgw.control.api.openapi import document
 from smartgw.control.api.operations import (
     MAX_BODY,
     Access,
-    AccessGuard,
-    Admission,
     ApiRequest,
-    Authenticator,
     BoundOperation,
     Endpoints,
     Operation,
     ResponseSpec,
-    mount,
-    refuse_methods,
 )
 from smartgw.control.api.patch import with_patches
 from smartgw.control.api.quorum import quorum_advice

@@ -15,8 +15,10 @@ from aiohttp import web
 from smartgw.base.permissions import TENANT_HEADER
 from smartgw.control.api.application import Api
 from smartgw.control.api.cross_origin import RESPONSE_HEADERS
+from smartgw.control.api.dispatch import encode_body
 from smartgw.control.api.masking import hide_hashes
-from smartgw.control.api.operations import BoundOperation, Reply, encode_body, parse_query
+from smartgw.control.api.operations import BoundOperation, Reply
+from smartgw.control.api.parsing import parse_query
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import (
     CALLER,

@@ -18,9 +18,8 @@ from smartgw.control.api.operations import (
     Operation,
     OperationScope,
     Reply,
-    json_object,
-    validated,
 )
+from smartgw.control.api.parsing import json_object, validated
 from smartgw.control.api.resources import conflict_error
 from smartgw.control.api.responses import ApiError, require_permission
 from smartgw.state.interface import StateStore

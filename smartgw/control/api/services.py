@@ -12,9 +12,10 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
+    from smartgw.control.api.access import AccessGuard
     from smartgw.control.api.audit import Audit
     from smartgw.control.api.authentication import Credentials
-    from smartgw.control.api.operations import AccessGuard, BoundOperation
+    from smartgw.control.api.operations import BoundOperation
     from smartgw.control.monitor import HealthMonitor
     from smartgw.control.readiness import ReadinessTracker
     from smartgw.control.status import GatewayHealth

@@ -2,7 +2,7 @@
 
 from aiohttp import web
 
-from smartgw.control.api.operations import AccessGuard
+from smartgw.control.api.access import AccessGuard
 from smartgw.control.feature import Feature
 from smartgw.features.dashboard.pages import mount_internal, mount_public
 

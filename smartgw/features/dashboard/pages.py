@@ -13,8 +13,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from smartgw.base.permissions import Permission
+from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.authentication import CODE_SECONDS, STORED_ISSUERS, DashboardSignIn
-from smartgw.control.api.operations import Access, AccessGuard
+from smartgw.control.api.operations import Access
 from smartgw.control.api.responses import (
     ApiError,
     StaticResponse,

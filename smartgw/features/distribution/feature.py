@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from smartgw.control.api.operations import AccessGuard, BoundOperation
+from smartgw.control.api.access import AccessGuard
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.distribution.api import DistributionApi

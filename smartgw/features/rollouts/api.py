@@ -23,8 +23,8 @@ from smartgw.control.api.operations import (
     Reply,
     ResponseSpec,
     endpoint,
-    json_pointer,
 )
+from smartgw.control.api.parsing import json_pointer
 from smartgw.control.api.resources import no_state
 from smartgw.control.api.responses import ApiError, BadBody, require_permission, rfc3339, unknown
 from smartgw.control.context import Context

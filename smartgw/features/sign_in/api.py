@@ -25,7 +25,7 @@ from smartgw.base.errors import Reason
 from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.anonymous import wait_outside_allowance
-from smartgw.control.api.operations import read_limited
+from smartgw.control.api.parsing import read_limited
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context

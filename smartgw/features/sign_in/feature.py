@@ -9,8 +9,8 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.authentication import TOKEN_SECONDS, LinkSession
-from smartgw.control.api.operations import AccessGuard
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.features.apps.parsed import readable_rules

@@ -26,16 +26,9 @@ from smartgw.base.clock import SECOND
 from smartgw.base.fair_share import can_acquire_share
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
-from smartgw.control.api.operations import (
-    MAX_BODY,
-    Access,
-    Admission,
-    OnBytes,
-    Operation,
-    OperationScope,
-    app_in_path,
-    unmetered,
-)
+from smartgw.control.api.access import Admission, unmetered
+from smartgw.control.api.operations import MAX_BODY, Access, Operation, OperationScope
+from smartgw.control.api.parsing import OnBytes, app_in_path
 from smartgw.control.api.responses import ApiError, forbidden, rate_limited, set_account
 from smartgw.control.tenants.quotas import Quota, exceeded_message
 from smartgw.control.tenants.records import Tenant, tenant_in

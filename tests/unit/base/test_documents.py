@@ -7,7 +7,7 @@ import pytest
 from pydantic import BaseModel
 
 from smartgw.base.documents import decoding_memory, load_toml
-from smartgw.control.api.operations import validated
+from smartgw.control.api.parsing import validated
 from smartgw.control.api.responses import BadBody
 
 

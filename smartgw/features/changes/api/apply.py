@@ -17,8 +17,8 @@ from smartgw.control.api.operations import (
     Reply,
     ResponseSpec,
     endpoint,
-    validated,
 )
+from smartgw.control.api.parsing import validated
 from smartgw.control.api.resources import etag_of, name_taken, store_of
 from smartgw.control.api.responses import (
     ApiError,

@@ -20,7 +20,7 @@ from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.models import Model, WriteWarning, checked_by
-from smartgw.control.api.operations import json_pointer, validated
+from smartgw.control.api.parsing import json_pointer, validated
 from smartgw.control.api.responses import BadBody, BodyError
 from smartgw.control.settings import updated_settings
 from smartgw.control.tenants.records import Tenant, tenant_key

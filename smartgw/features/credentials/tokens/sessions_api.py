@@ -13,11 +13,11 @@ from pydantic import Field
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.clock import SECOND
 from smartgw.base.hostnames import canonical_origin
+from smartgw.control.api.access import SIGN_OUT_PATH
 from smartgw.control.api.anonymous import wait_outside_allowance
 from smartgw.control.api.authentication import SESSION_ISSUER, LinkSession
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
-    SIGN_OUT_PATH,
     Access,
     ApiRequest,
     Endpoints,

@@ -119,7 +119,7 @@ async def test_all_non_service_callers_get_the_same_401(listener: ApiListener) -
 
 async def test_every_401_is_delayed(listener: ApiListener, monkeypatch: pytest.MonkeyPatch) -> None:
     """No check rejects early, so the timing does not reveal which one failed."""
-    monkeypatch.setattr("smartgw.control.api.operations._REJECTION_DELAY_SECONDS", 0.05)
+    monkeypatch.setattr("smartgw.control.api.access._REJECTION_DELAY_SECONDS", 0.05)
     operation = next(iter(control_operations(listener)))
     async with ClientSession() as session:
         for kind, header_values in issuing.forged_credentials().items():

@@ -15,7 +15,7 @@ from aiohttp import ClientSession
 
 from smartgw.base.encryption import Encryptor
 from smartgw.control.api import health as observed
-from smartgw.control.api import operations
+from smartgw.control.api import parsing
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.health.queries import GatewayQuery
 from smartgw.features.hosts.api import drain, hosts
@@ -407,7 +407,7 @@ async def test_an_incomplete_body_is_not_an_internal_error(
     api: Api, ends: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client that disconnects causes no error, and one that stalls times out."""
-    monkeypatch.setattr(operations, "BODY_SECONDS", 0.2)
+    monkeypatch.setattr(parsing, "BODY_SECONDS", 0.2)
     reader, writer = await asyncio.open_connection(*api.address.removeprefix("http://").split(":"))
     head = (
         f"POST /api/v3/drain HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {api.token}\r\n"

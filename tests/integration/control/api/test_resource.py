@@ -4,10 +4,11 @@ from unittest.mock import Mock
 
 from aiohttp import ClientSession, web
 
+from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
+from smartgw.control.api.dispatch import mount
 from smartgw.control.api.models import Model, StoredObject
-from smartgw.control.api.operations import AccessGuard, mount
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.resources import Resource
 from smartgw.control.api.responses import handle_errors

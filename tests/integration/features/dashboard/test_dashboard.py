@@ -12,6 +12,7 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.base import slices
+from smartgw.control.api.access import SIGN_OUT_PATH
 from smartgw.control.api.authentication import (
     CODE_SECONDS,
     MAX_CODES,
@@ -21,7 +22,6 @@ from smartgw.control.api.authentication import (
     Operator,
 )
 from smartgw.control.api.openapi import document
-from smartgw.control.api.operations import SIGN_OUT_PATH
 from smartgw.features.dashboard import pages
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.registry.records import HostRecord

@@ -10,7 +10,8 @@ from aiohttp.test_utils import make_mocked_request
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import Permissions
 from smartgw.base.slices import top_rows
-from smartgw.control.api.operations import Admission, Operation
+from smartgw.control.api.access import Admission
+from smartgw.control.api.operations import Operation
 from smartgw.control.api.responses import ApiError
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.records import register

@@ -9,8 +9,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient
 from pytest_aiohttp import AiohttpClient
 
+from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.api.operations import AccessGuard, mount
+from smartgw.control.api.dispatch import mount
 from smartgw.control.api.quotas import ServiceRates
 from smartgw.control.api.responses import handle_errors
 from smartgw.features.gateways.clusters.api import ClusterListing as ClustersModel
