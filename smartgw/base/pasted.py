@@ -42,7 +42,7 @@ class UrlParts(NamedTuple):
         return _PORT.sub("", self.host).removesuffix(".").lower()
 
 
-def split_url(text: str) -> UrlParts:
+def read_pasted_url(text: str) -> UrlParts:
     """Split a URL or a hostname, and drop any username and password. Raises ValueError."""
     text = text.strip(_BLANKS)
     # Punctuation can be part of a path, so it is removed only around a quoted URL.
@@ -99,7 +99,7 @@ def request_text(text: str) -> str:
 def _url_in(text: str) -> UrlParts | None:
     """Return the parts of a text that is clearly a URL or a hostname."""
     try:
-        url = split_url(unwrapped(text))
+        url = read_pasted_url(unwrapped(text))
     except ValueError:
         return None
     is_hostname = "." in url.hostname and " " not in url.host and url.hostname[0] != "."

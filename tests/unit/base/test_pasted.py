@@ -2,7 +2,7 @@
 
 import pytest
 
-from smartgw.base.pasted import Search, request_id_in, request_text, split_url
+from smartgw.base.pasted import Search, read_pasted_url, request_id_in, request_text
 
 ID = "4be1c0a8d2f3e596-27"
 
@@ -30,7 +30,7 @@ ID = "4be1c0a8d2f3e596-27"
 )
 def test_pasted_url_is_parsed(pasted: str, host: str, path: str) -> None:
     """A URL is interpreted as a browser would send it, without its password."""
-    assert split_url(pasted)[1:] == (host, path)
+    assert read_pasted_url(pasted)[1:] == (host, path)
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_pasted_url_is_parsed(pasted: str, host: str, path: str) -> None:
     [("", ""), ("//", ""), ("HTTP://", "http"), ("ws://", "http"), ("wss://", "https")],
 )
 def test_the_scheme_is_kept(prefix: str, scheme: str) -> None:
-    assert split_url(f"{prefix}shop.example:8080/")[0] == scheme
+    assert read_pasted_url(f"{prefix}shop.example:8080/")[0] == scheme
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_the_scheme_is_kept(prefix: str, scheme: str) -> None:
 def test_unsupported_url_is_rejected(pasted: str) -> None:
     """Unsupported URL is rejected."""
     with pytest.raises(ValueError, match=r"scheme|hostname"):
-        split_url(pasted)
+        read_pasted_url(pasted)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from pydantic import Field, ValidationError
 
 from smartgw.base.errors import Reason
 from smartgw.base.hostnames import hostname_of
-from smartgw.base.pasted import MAX_PASTED, split_url, unwrapped
+from smartgw.base.pasted import MAX_PASTED, read_pasted_url, unwrapped
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -323,7 +323,7 @@ class ExplainApi(Endpoints, tag="gateway"):
         if not query.url:
             return query
         try:
-            url = split_url(query.url)
+            url = read_pasted_url(query.url)
         except ValueError as error:
             raise bad_parameter("url", str(error)) from None
         values = {"scheme": url.scheme, "host": url.host or "-", "path": url.path}

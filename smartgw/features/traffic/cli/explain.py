@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from smartgw.base.pasted import MAX_PASTED, request_id_in, split_url, unwrapped
+from smartgw.base.pasted import MAX_PASTED, read_pasted_url, request_id_in, unwrapped
 from smartgw.base.wording import pluralize
 from smartgw.client import installation, traffic
 from smartgw.client.api_keys import KEYS, key_id
@@ -84,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
     args.host = request_id_in(args.host) or args.host
     is_id = is_request or bool(_ID.fullmatch(args.host.strip()))
     try:
-        host = split_url(args.host).host
+        host = read_pasted_url(args.host).host
     except ValueError as error:
         raise CommandError(str(error)) from None
     params = {"url": args.host or "-", "method": args.method}
