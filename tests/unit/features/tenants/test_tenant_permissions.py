@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -411,8 +412,9 @@ def test_foreign_deletions_are_dropped_and_new_apps_get_the_tokens_tenant() -> N
 async def test_a_past_change_is_visible_only_if_it_was_and_still_is_the_tenants(
     past: PastRecord, visible: bool
 ) -> None:
-    # No record is newer than the generation, so the history is never read.
-    store = cast("Any", SimpleNamespace(state=state(app() | RIVAL_APP)))
+    # No record is newer than the generation, and no tenant has been deleted since.
+    past_write = AsyncMock(return_value=None)
+    store = cast("Any", SimpleNamespace(state=state(app() | RIVAL_APP), past_write=past_write))
     assert await can_access_past_change(call_with(ACME), [past], store, generation=100) == visible
     assert await can_access_past_change(call_with(UNRESTRICTED), [past], store, generation=100)
 
