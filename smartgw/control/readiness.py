@@ -23,8 +23,10 @@ from smartgw_hosts.ticks import next_tick
 
 _SETTLE_MARGIN = 1.0
 _LARGE_STATE_RECORDS = 2_000
-_MAX_HOLD_SECONDS = 30.0
-"""How long background work waits for readiness, once the routing table has all apps."""
+_HOLD_SECONDS, _HOLD_RECORDS_PER_SECOND = 30.0, 4_000
+"""Once the routing table has all apps, background work waits for readiness for the former, plus the
+time for all records at the latter. It would starve a first read of that many certificates.
+"""
 _CATCH_UP_SECONDS, _CATCH_UP_RECORDS_PER_SECOND = 60.0, 1_000
 """The postponed work is over after the former, plus the time for all records at the latter."""
 _FREEZE_SECONDS = 0.2
@@ -64,7 +66,7 @@ class ReadinessTracker:
             self._hurrying.add_done_callback(lambda _: held.close())
 
     async def _start_large(self, held: contextlib.ExitStack, records: int) -> None:
-        await self._wait_until_served()
+        await self._wait_until_served(_HOLD_SECONDS + records / _HOLD_RECORDS_PER_SECOND)
         held.close()
         # The postponed work builds large tables, which one collection would take 0.2 s to visit.
         deadline = time.monotonic() + _CATCH_UP_SECONDS + records / _CATCH_UP_RECORDS_PER_SECOND
@@ -72,11 +74,11 @@ class ReadinessTracker:
             await next_tick(_FREEZE_SECONDS)
             memory.freeze_growth()
 
-    async def _wait_until_served(self) -> None:
+    async def _wait_until_served(self, max_hold: float) -> None:
         with memory.loading():
             while not self._context.data_plane.loaded:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(_POLL_SECONDS)
-        deadline = time.monotonic() + _MAX_HOLD_SECONDS
+        deadline = time.monotonic() + max_hold
         while not self.ready and time.monotonic() < deadline:  # noqa: ASYNC110 - no event
             await asyncio.sleep(_POLL_SECONDS)
 

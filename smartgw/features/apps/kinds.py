@@ -32,6 +32,7 @@ from smartgw.features.apps.policy_history import (
     updated_histories,
 )
 from smartgw.features.apps.queries import (
+    APP_IDS,
     BY_POLICY,
     BY_WILDCARD,
     DEPLOYED,
@@ -140,6 +141,10 @@ def _index_app(draft: Draft, key: str, old: Entry | None, new: Entry | None) -> 
         draft.mark(REASSIGNED, app_id)
     if isinstance(before, App) and isinstance(after, App) and before.policy != after.policy:
         draft.mark(POLICY_CHANGED, after.app_id)
+    if isinstance(after, App) and not isinstance(before, App):
+        draft.index(APP_IDS).put(after.app_id, None)
+    elif isinstance(before, App) and not isinstance(after, App):
+        draft.index(APP_IDS).drop(before.app_id)
     _count_registration(draft, before, -1)
     _count_registration(draft, after, 1)
     _index_placement(draft, before, after)

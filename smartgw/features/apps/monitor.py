@@ -14,6 +14,7 @@ from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.holders import TEMPORARY
 from smartgw.features.apps.problems import CATALOG_BYPASSED
 from smartgw.features.apps.queries import (
+    APP_IDS,
     DEPLOYED,
     app_tenant,
     deployments_of,
@@ -157,7 +158,7 @@ class RegisteredApps:
         return app_tenant(self._context.state, app_id) or ""
 
     def ids(self) -> Iterable[str]:
-        return (app.app_id for app in self._context.state.all_of(App))
+        return self._context.state.index(APP_IDS)
 
     def tenant(self, app_id: str) -> str | None:
         app = self.get(app_id)

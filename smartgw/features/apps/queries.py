@@ -80,6 +80,8 @@ DEPLOYED: Final = Index[int]()
 """For each app that serves a deployment, the number of catalogs that reference it."""
 SENDERS: Final = Index[frozenset[str]]()
 """For each app, the keys of the rules and catalogs that send requests to its hosts."""
+APP_IDS: Final = Index[None]()
+"""The IDs of the readable apps, which `ConfigState.all_of` would have to find among all records."""
 MOVING: Final = Index[int]()
 """The ownership epoch of each app that is moving."""
 DISAGREEMENTS: Final = Index[Disagreement]()
@@ -531,7 +533,7 @@ def routing_update(
     if overridden := get_history(desired, app_id).overridden:
         config = replace(config, overridden_policies=overridden)
     has_providers = bool(providers_of(app))
-    secrets = app_secrets(desired, app_id) if rules or has_providers else ()
+    secrets = app_secrets(desired, app_id) if has_providers or find_secret_references(rules) else ()
     if has_providers:
         config = replace(config, provider_secrets={secret.name: secret for secret in secrets})
     # A site's URLs come from a Kubernetes namespace, even in the platform's own tenant.

@@ -20,8 +20,8 @@ from smartgw.base.encryption import DecryptionError
 from smartgw.base.hostnames import WILDCARD, is_wildcard
 from smartgw.base.reserved_names import Reserved
 from smartgw.features.apps.domain_keys import DOMAINS
-from smartgw.features.apps.queries import changed_apps
-from smartgw.features.apps.records import LABELED_HOSTNAMES, App
+from smartgw.features.apps.queries import APP_IDS, changed_apps
+from smartgw.features.apps.records import LABELED_HOSTNAMES
 from smartgw.features.certificates.acme.accounts import LOCAL, CaAccounts
 from smartgw.features.certificates.acme.dns_challenge import PROPAGATION_SECONDS
 from smartgw.features.certificates.acme.inventory import (
@@ -234,8 +234,7 @@ class OrderScheduler:
         settings = self._settings()
         if without_wildcard != inventory.tenants.without_wildcard:
             inventory.tenants.without_wildcard = without_wildcard
-            registered = (app.app_id for app in inventory.state().all_of(App))
-            self._backlog.add(self._apply_app, tuple(registered))
+            self._backlog.add(self._apply_app, inventory.state().index(APP_IDS))
         sites = own_sites(
             settings.base_domains,
             settings.hostnames,
@@ -273,7 +272,7 @@ class OrderScheduler:
         self._backlog.add(
             self._apply_domain, (*state.listed(DOMAINS), *state.listed(LABELED_HOSTNAMES))
         )
-        self._backlog.add(self._apply_app, [app.app_id for app in state.all_of(App)])
+        self._backlog.add(self._apply_app, state.index(APP_IDS))
 
     def apply(self, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
