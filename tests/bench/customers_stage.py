@@ -72,6 +72,7 @@ _APPS_PER_SHARED_HOST = 500
 """The previous release accepts no more in a tunnel's handshake."""
 _FIRST_SHARED_HOST = 1_000_000
 _CUSTOMERS_PER_JOB = 2_000
+_WRITE_ATTEMPTS = 5
 
 
 class _App(BaseHTTPRequestHandler):
@@ -398,10 +399,18 @@ class Platform:
         for first in range(self._hosted, self.size, _APPS_PER_SHARED_HOST):
             numbers = range(first, min(first + _APPS_PER_SHARED_HOST, self.size))
             apps = [Customer(number).app for number in numbers]
-            join = self.call("POST", "join-tokens", {"apps": ["*@*"]})["join"]
-            self.fleet.start(_FIRST_SHARED_HOST + first, apps, join)
+            self.fleet.start(_FIRST_SHARED_HOST + first, apps, self._invite_for_all_apps())
         self._hosted = self.size
         self.wait_for_hosts(self.size - 1)
+
+    def _invite_for_all_apps(self) -> str:
+        """Return a join token. After a start with very many customers, a write may time out."""
+        for _ in range(_WRITE_ATTEMPTS):
+            status, data = self.request("POST", "join-tokens", {"apps": ["*@*"]})
+            if status < 300:
+                return str(json.loads(data)["join"])
+            print(f"bench: POST join-tokens got {status}: {data[:600]!r}", file=sys.stderr)
+        sys.exit("bench: cannot invite a host")
 
     def add_own_hosts(self, numbers: range) -> None:
         """Start the hosts that have used these customers' join tokens."""
