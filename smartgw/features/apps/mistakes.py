@@ -29,6 +29,8 @@ RULE_MISSPELLED: Final = ProblemType(
     next="Correct the rule and store it again. To see it: {command}",
     tenant_text=TenantText(),
 )
+_READS_PER_CHECK: Final = 1_000
+"""After a start, reading all documents at once would compete with the event loop for seconds."""
 
 
 def stored_document(state: ConfigState, key: str) -> bytes | None:
@@ -79,8 +81,8 @@ class MistakeMonitor:
 
     async def check(self, state: ConfigState) -> list[Finding]:
         """Return the findings. Policies share one, because a problem has one for each subject."""
-        if keys := set(self._unread):
-            self._unread.clear()
+        if keys := list(islice(self._unread, _READS_PER_CHECK)):
+            self._unread.difference_update(keys)
             for key, finding in await asyncio.to_thread(_read, state, keys):
                 if finding is None:
                     self._findings.pop(key, None)

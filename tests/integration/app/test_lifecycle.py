@@ -24,7 +24,7 @@ from smartgw.proxy.worker import topics
 from smartgw.settings.gateway import Settings
 from smartgw.settings.model import settings_model
 from smartgw.settings.values import split_host_port
-from smartgw.state.config_state import ConfigState
+from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
 from smartgw.transport.listeners import Listeners
@@ -94,8 +94,9 @@ async def test_the_cached_state_is_applied_before_hosts_are_discovered(
     start_discovery = Discovery.start
     enrolled: list[str] = []
 
-    async def load_state(self: SharedState) -> ConfigState:
-        return sample_state()
+    async def load_state(self: SharedState) -> tuple[ConfigState, StateDiff]:
+        state = sample_state()
+        return state, state.full_diff()
 
     async def start(self: Discovery, *args: Any) -> None:
         trust = find_feature(gateway.core.features, HostsFeature).trust
