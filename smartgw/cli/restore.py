@@ -41,6 +41,8 @@ from smartgw.state.kinds import path_of
 from smartgw_hosts.files import remove_file
 
 _SWITCH_TIMEOUT: Final = 15.0
+_SWITCH_RECORDS_PER_SECOND: Final = 2_000
+"""A busy gateway reads at least this many, which extends the timeout."""
 _POLL_INTERVAL: Final = 0.05
 _REFUSALS: Final = {
     ForceReason.CHANGES_ONLY_ON_GATEWAY: (
@@ -236,7 +238,8 @@ async def _write(
             ) from None
         _print_progress(args, f"{client.name(kind)}: restored and verified")
         if kind is BucketKind.STATE:
-            await asyncio.to_thread(_wait_for_gateway, settings, revision)
+            timeout = _SWITCH_TIMEOUT + len(write.source.records) / _SWITCH_RECORDS_PER_SECOND
+            await asyncio.to_thread(_wait_for_gateway, settings, revision, timeout)
     if plan.writes:
         try:
             await record_restore(client, settings, sources, plan)
@@ -249,14 +252,14 @@ async def _write(
         )
 
 
-def _wait_for_gateway(settings: Settings, revision: int) -> None:
+def _wait_for_gateway(settings: Settings, revision: int, timeout: float) -> None:
     """Wait until this machine's gateway, if it is running, has switched to the restored state.
 
     Until it has read that state, the next command would see the old one, and its writes would be
     rejected. Requests follow the old state for longer, until the routing tables are rebuilt.
     """
     endpoint = ApiEndpoint(connectable(settings.listen.internal))
-    deadline = time.monotonic() + _SWITCH_TIMEOUT
+    deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         try:
             readiness = send_api_request(endpoint, "GET", "/readyz").body
