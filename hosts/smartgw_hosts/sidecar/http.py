@@ -595,6 +595,11 @@ class HttpConnection(SidecarConnection):
             self._advance_soon()
 
     def _next_request(self) -> None:
+        if self._upload is not None and self._app is not None and self._app.has_unsent_data:
+            # An app may acknowledge a request first, and read its collected body afterward.
+            self._app.close_when_sent(FLUSH_TIMEOUT, self._upload.release)
+            self._app = None
+            self._upload = None
         self._drop_app(clean=True)
         self._request = None
         self._reading = Reading.HEAD

@@ -187,6 +187,7 @@ class AppConnection(asyncio.Protocol):
         self._fd = -1
         self._budgeted = False
         self._is_readable: Callable[[], object] | None = None
+        self._on_lost: tuple[Callable[[], None], ...] = ()
 
     @property
     def alive(self) -> bool:
@@ -245,6 +246,18 @@ class AppConnection(asyncio.Protocol):
             self._pool.keep(self)
         else:
             self.transport.abort()
+
+    @property
+    def has_unsent_data(self) -> bool:
+        """Whether a part of the request is still waiting for the app to read it."""
+        return not self.transport.is_closing() and self.transport.get_write_buffer_size() > 0
+
+    def close_when_sent(self, timeout: float, on_closed: Callable[[], None]) -> None:
+        """Detach the client, and give the app `timeout` seconds to read the rest of the request."""
+        self._client = None
+        timer = asyncio.get_running_loop().call_later(timeout, self.transport.abort)
+        self._on_lost = (timer.cancel, on_closed)
+        self.transport.close()
 
     def limit_reads(self, budget: BufferBudget) -> None:
         """Read in small parts whenever `budget` is tight. Call this before `send_request`."""
@@ -421,6 +434,8 @@ class AppConnection(asyncio.Protocol):
             self.data_received(leftover)
         self._closed(exc, at_eof=False)
         self._pool.lost(self)
+        for callback in self._on_lost:
+            callback()
 
     def _closed(self, exc: Exception | None, *, at_eof: bool) -> None:
         # TLS reports close_notify together with the last data, even while reading is paused.

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import queue
 import resource
 import socket
 import threading
@@ -673,6 +674,26 @@ def test_early_response_to_expect() -> None:
         answer = client.read_response()
         assert (answer.status, answer.header("connection")) == (417, "close")
         assert client.closed()
+
+
+def test_a_collected_body_reaches_an_app_that_has_responded_early() -> None:
+    size = 15 << 20  # more than the sockets can buffer
+    has_response = threading.Event()
+
+    def script(connection: Connection) -> None:
+        request = connection.head()
+        connection.reply(b"", "202 Accepted")
+        has_response.wait(WAIT_TIMEOUT)
+        connection.read_body(request)
+        received.put(len(request.body))
+
+    received = queue.SimpleQueue()
+    with app_with_sidecar(script) as (_, running), running.connect() as client:
+        client.send(b"PUT / HTTP/1.1\r\nHost: s\r\nContent-Length: %d\r\n\r\n" % size, bytes(size))
+        assert client.read_response().status == 202
+        assert_answers_challenge(client)
+        has_response.set()
+        assert received.get(timeout=WAIT_TIMEOUT) == size
 
 
 def test_response_before_the_request_is_complete() -> None:
