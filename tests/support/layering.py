@@ -105,7 +105,7 @@ PURE = _patterns("""
     smartgw.base.os: record_file
     smartgw.client: errors operator_proof suggest
     smartgw.control.api: models services
-    smartgw.features.certificates.data: probe_nonce records validity
+    smartgw.features.certificates.data: probe_nonce records source_plan validity
     smartgw.features.hosts.api: models
     smartgw.features.models.data: body_reader call call_reports caller_budgets cap_refusal
         decompression interruption json_strings key_mask ollama
