@@ -153,7 +153,7 @@ async def test_lookups_use_the_current_resolvers_and_ask_no_private_name_server(
 
 
 RESOLVE = "/api/v3/dns/resolve?name="
-MESSAGE = base64.urlsafe_b64encode(dns.message.make_query("a.example.org", "A").to_wire())
+MESSAGE = base64.urlsafe_b64encode(dns.message.make_query("a.example.org", "A", id=0).to_wire())
 COUNTERS = ("remaining", "reset", "ratelimit", "date")
 
 
