@@ -160,8 +160,7 @@ class UsageMeter:
             row.calls += 1
         if stream is not None:
             stream.is_counted = True
-            sent = max(stream.sent, _billable_bytes(exchange))
-            _add_new_bytes(row, stream, exchange.received, sent)
+            _add_new_bytes(row, stream, exchange.received, _billable_bytes(exchange))
         elif not is_forwarded:
             row.bytes_received += exchange.received
             row.bytes_sent += _billable_bytes(exchange)
@@ -193,7 +192,7 @@ class UsageMeter:
         if (is_model_call and exchange.relay is None) or _is_refused(exchange):
             return
         received = exchange.received
-        sent = max(stream.sent, _billable_bytes(exchange))
+        sent = _billable_bytes(exchange)
         if exchange.relay is not None:
             received += exchange.relay.bytes_received
             sent += exchange.relay.bytes_sent
@@ -259,6 +258,8 @@ def _billable_bytes(exchange: Exchange) -> int:
 
 def _add_new_bytes(row: _Row, stream: _Stream, received: int, sent: int) -> None:
     row.bytes_received += received - stream.received
-    row.bytes_sent += sent - stream.sent
     stream.received = received
-    stream.sent = sent
+    # An app's 5xx response that breaks off stops being billable, but nothing is refunded.
+    if sent > stream.sent:
+        row.bytes_sent += sent - stream.sent
+        stream.sent = sent

@@ -1,6 +1,8 @@
 """What the usage meter counts, and under which labels."""
 
+import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +14,8 @@ from smartgw.routing.access_config import UnitBudgets
 from smartgw.routing.snapshot import Snapshot
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.timeouts import DeadlineChecker
+from smartgw.transport.upgrade import UpgradeRelay
 from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer, key_id_of
 
 SHOP = UsageKey("shop", ANONYMOUS, tenant="acme", hostname="shop.apps.example")
@@ -120,6 +124,24 @@ async def test_a_stream_is_counted_as_it_flows() -> None:
     finish(gateway, exchange, sent=3)
     assert take(gateway) == {SHOP: UsageSums(bytes_received=2, bytes_sent=3)}
     assert not gateway.proxy.usage._streams
+
+
+async def test_each_byte_of_a_websocket_is_counted_once() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", "acme")
+    exchange = start(gateway)
+    exchange.begin_response(101)
+    loop = asyncio.get_running_loop()
+    checker = DeadlineChecker(loop, 1.0)
+    relay = UpgradeRelay(loop, checker, 1.0, (Mock(), Mock()), lambda _: None, websocket=True)
+    relay.bytes_received, relay.bytes_sent = 3, 100
+    exchange.relay = relay
+    gateway.proxy.usage.watch(exchange)
+    gateway.proxy.settle(exchange)
+    assert take(gateway) == {SHOP: UsageSums(calls=1, bytes_received=3, bytes_sent=100)}
+    assert take(gateway) == {}
+    relay.bytes_sent += 5
+    assert take(gateway) == {SHOP: UsageSums(bytes_sent=5)}
 
 
 async def test_a_valid_key_is_counted_and_limited_on_a_public_app() -> None:
