@@ -244,6 +244,7 @@ class CertificateList(TypedDict):
     automatic: bool
     accounts: dict[str, str]
     roots: dict[str, str]
+    roots_pending: bool
 
 class CertificateResource(TypedDict):
     renew: NotRequired[bool]

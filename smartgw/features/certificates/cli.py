@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import shlex
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -39,6 +40,8 @@ examples:
   smartgw certs root shop.example.com    its root for a custom domain
   smartgw certs account    account URLs for CAA records
 """
+_ROOT_SECONDS: Final = 20.0
+_ROOT_POLL_SECONDS: Final = 0.25
 _PATH: Final = "/api/v3/certificates"
 
 
@@ -104,18 +107,28 @@ def _ca_details(args: argparse.Namespace, **query: str) -> CertificateList:
 
 
 def _root(args: argparse.Namespace) -> int:
-    response = _ca_details(args, root_of=args.name) if args.name else _ca_details(args)
+    query = {"root_of": args.name} if args.name else {}
+    response = _ca_details(args, **query)
+    # Right after `init`, the gateway has yet to issue its first certificate.
+    deadline = time.monotonic() + _ROOT_SECONDS
+    while response.get("roots_pending") and time.monotonic() < deadline:
+        time.sleep(_ROOT_POLL_SECONDS)
+        response = _ca_details(args, **query)
     if response["roots"]:
         return print_result(args, response, "".join(response["roots"].values()).splitlines())
+    if response.get("roots_pending"):
+        raise CommandError(
+            "the private CA has not issued its first certificate yet, so it has no root "
+            "certificate; for the reason, see: smartgw certs"
+        )
     if args.name:
         raise CommandError(
             f"no private root certificate exists for {args.name}; see: smartgw certs"
         )
-    hint = (
-        "run `smartgw config set acme.directories=local`, or name a HOSTNAME. "
-        "If the gateway has only just started, try again in a few seconds"
+    raise CommandError(
+        "the base domains do not use the private CA, so clients need no root certificate from the "
+        "gateway; for a private hostname, run: smartgw certs root HOSTNAME"
     )
-    raise CommandError(f"the base domains have no private root certificate; {hint}")
 
 
 def _account(args: argparse.Namespace) -> int:

@@ -192,6 +192,10 @@ class CertificateList(StoredPage):
     roots: dict[str, str] = Field(
         description="The root certificates of the private CA in PEM format, keyed by domain."
     )
+    roots_pending: bool = Field(
+        examples=[False],
+        description="Whether the private CA is about to create one of the requested roots.",
+    )
 
 
 def certificate_resource(**fields: Any) -> dict[str, Any]:

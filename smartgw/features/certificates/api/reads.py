@@ -87,6 +87,7 @@ class CertificateReads(Endpoints, tag="certificates"):
             "automatic": orders is not None,
             "accounts": {},
             "roots": {},
+            "roots_pending": False,
             "age_seconds": round(age or 0.0, 3),
         }
         if (
@@ -96,6 +97,7 @@ class CertificateReads(Endpoints, tag="certificates"):
         ):
             body["accounts"] = dict(orders.runner.authorities.urls())
             body["roots"] = orders.runner.authorities.roots(root_of or None)
+            body["roots_pending"] = orders.runner.authorities.awaits_root(root_of or None)
         entries = chain(
             ()
             if query.renew is False
