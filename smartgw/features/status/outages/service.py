@@ -23,7 +23,13 @@ from smartgw.features.status.outages.downtime import (
     downtime,
     downtime_before_start,
 )
-from smartgw.features.status.outages.records import SUSPENSIONS, GatewayHistory, Outage, Selection
+from smartgw.features.status.outages.records import (
+    SUSPENSIONS,
+    GatewayHistory,
+    Outage,
+    OutageKey,
+    Selection,
+)
 from smartgw.features.status.outages.store import (
     FILE_NAME,
     Batch,
@@ -93,6 +99,7 @@ class OutageRecording:
         self._tracker: OutageTracker | None = None
         self._downtimes = Downtimes()
         self._startup: Outage | None = None
+        self._startup_key: OutageKey | None = None
         self._deferred: dict[Subject, Status | None] = {}
         """The latest statuses from while the gateway could not tell its own faults from others'."""
         self._has_run: dict[str, str] = {}
@@ -100,6 +107,7 @@ class OutageRecording:
         self._uncounted: deque[tuple[TrafficCounts, float]] = deque(maxlen=_MAX_UNCOUNTED)
         self._deleted_at: dict[str, float] = {}
         self._batch = Batch()
+        self._writing = asyncio.Lock()
         self._deletions = Deletions(context)
         self._last_alive = 0.0
         """When the previous process was last running."""
@@ -138,6 +146,7 @@ class OutageRecording:
             return None
         try:
             async with asyncio.timeout(_READ_SECONDS):
+                await self._store_own_downtime()
                 history = await self._in_thread(lambda: self._store.find(selection))
         except _STORE_ERRORS as error:
             _log.warning("cannot read the history of outages: %s", str(error) or "timed out")
@@ -148,15 +157,20 @@ class OutageRecording:
         ]
         return history.model_copy(update={"outages": outages})
 
+    async def _store_own_downtime(self) -> None:
+        """Store the end of the downtime before a start now, instead of within two seconds."""
+        if self._startup is not None:
+            self._update_downtimes(time.time())
+        if self._startup_key in self._batch.outages:
+            await self._write()
+
     def _latest_downtime(self, stored: Outage) -> Outage:
         """A gateway that answers is back, even if its downtime grows until it has its hosts."""
-        if stored.name != self._name or stored.end is not None:
-            return stored
         now = time.time()
-        own = self._downtimes.ongoing.get(self._name)
-        is_starting = self._startup is not None and now < self._resumed_at + STARTUP_SECONDS
-        is_over = own is None or own.key != stored.key or (is_starting and self._is_watching)
-        return stored._replace(end=max(stored.start, now)) if is_over else stored
+        is_startup = self._startup is not None and self._startup.key == stored.key
+        if is_startup and self._is_watching and now < self._resumed_at + STARTUP_SECONDS:
+            return stored._replace(end=max(stored.start, now))
+        return stored
 
     # ---- inputs ----
 
@@ -270,6 +284,7 @@ class OutageRecording:
         down = {name: item._replace(end=None) for name, item in down.items()}
         if self._startup is not None:
             down[self._name] = self._startup
+            self._startup_key = self._startup.key
         self._add(*self._downtimes.update(down, time.time()))
         self._add_events()
         events = evidence.decode_events(previous.events)
@@ -312,8 +327,7 @@ class OutageRecording:
         if paused >= _STALL_SECONDS:
             self._add(downtime(self._name, "gateway_stalled", now - paused + _TICK_SECONDS, now))
         await slices.run(self._catch_up(tracker))
-        down = {outage.name: outage for outage in self._gateways_down(now)}
-        self._add(*self._downtimes.update(down, now))
+        self._update_downtimes(now)
         async for outage in slices.sliced(tracker.changes(now, at_once=is_last)):
             if outage is not None and outage.start > self._deleted_at.get(outage.tenant, 0.0):
                 self._add(outage)
@@ -322,6 +336,10 @@ class OutageRecording:
         self._add_events()
         await self._forget_deleted()
         self._add_problems(is_last=is_last)
+
+    def _update_downtimes(self, now: float) -> None:
+        down = {outage.name: outage for outage in self._gateways_down(now)}
+        self._add(*self._downtimes.update(down, now))
 
     def _add_events(self) -> None:
         for event in self._context.changes.events.after(self._last_event):
@@ -384,6 +402,11 @@ class OutageRecording:
     # ---- the file ----
 
     async def _write(self) -> None:
+        # Reads also write, and an older batch must not overwrite a newer one.
+        async with self._writing:
+            await self._write_batch()
+
+    async def _write_batch(self) -> None:
         batch = self._batch
         self._batch = Batch()
         now = time.monotonic()

@@ -170,10 +170,12 @@ class OutageTracker:
                 self._changed[tracked] = None
 
     def latest(self, stored: Outage) -> Outage:
-        """Return a stored outage as it is now, because its count is stored only now and then."""
+        """Return a stored outage with its current count, which is stored only now and then."""
         app_id = stored.app_id
         tracked = self._ongoing.get(app_id, {}).get(stored.name) or self._just_ended.get(app_id)
-        return stored if tracked is None or tracked.outage.key != stored.key else tracked.outage
+        if tracked is None or tracked.outage.key != stored.key:
+            return stored
+        return stored._replace(failed=tracked.outage.failed)
 
     def forget(self, app_id: str, now: float) -> None:
         """End the outages of an app that was deleted, or that now belongs to another tenant."""
