@@ -14,6 +14,7 @@ from smartgw_hosts.http.syntax import is_token, normalize_header_name
 from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.addresses import Address, has_api_version
 from smartgw_hosts.protocol.headers import DEPLOYMENT_HEADER, SALT_LENGTH_HEADER
+from smartgw_hosts.protocol.model_calls import VERSION, is_versioned_model_call
 from smartgw_hosts.sidecar.loopback import LoopbackAddresses
 from smartgw_hosts.sidecar.options import AppAddress
 from smartgw_hosts.text import read_text, trusting
@@ -30,14 +31,6 @@ _PARENT_SEGMENT: Final = re.compile(
     rb"(/|\\|%2f|%5c)(?:\.|%2e){2}(?=[/\\;#]|%2f|%5c|%3b|%00|\Z)", re.IGNORECASE
 )
 """A `..` segment, in every spelling that some server resolves."""
-_MODEL_REQUEST: Final = re.compile(
-    rb"POST /v1/(?:chat/completions|completions|embeddings|responses|messages|messages/count_tokens"
-    rb"|moderations|rerank|audio/(?:speech|transcriptions|translations)"
-    rb"|images/(?:generations|edits|variations))[ ?]"
-    rb"|(?:GET|HEAD) /v1/models[ ?/]"
-    rb"|[A-Z]+ /v1/responses/resp_"
-)
-"""The start of a request line of OpenAI's or Anthropic's API."""
 
 _log = logging.getLogger(__name__)
 
@@ -262,11 +255,11 @@ def _without_version(request_line: bytes, headers: list[bytes]) -> bytes:
     let clients bypass the gateway's path rules.
     """
     method, _, rest = request_line.partition(b" ")
-    if rest.startswith(b"/v1/") and (
-        _MODEL_REQUEST.match(request_line)
+    if rest.startswith(VERSION + b"/") and (
+        is_versioned_model_call(method, rest.rpartition(b" ")[0])
         or any(line.partition(b":")[0].lower() == DEPLOYMENT_HEADER for line in headers)
     ):
-        return method + b" " + rest.removeprefix(b"/v1")
+        return method + b" " + rest.removeprefix(VERSION)
     return request_line
 
 

@@ -2,9 +2,11 @@
 
 A route's guards are written for the request that a client sends, but they protect what the server
 does with it. A request takes a detour if it reaches the same page through another route: by a
-rewritten path, a method override, a file extension, or a route of another app.
+rewritten path, a method override, a file extension, a model call's other spelling, or a route of
+another app.
 """
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import quote_from_bytes
@@ -23,6 +25,7 @@ from smartgw.routing.rules.document import (
 from smartgw.routing.rules.index import MATCH_BUDGET, RouteIndex
 from smartgw.routing.rules.paths import (
     VARIABLE,
+    PathPattern,
     Segments,
     folded,
     interpretations,
@@ -32,6 +35,7 @@ from smartgw.routing.rules.paths import (
 from smartgw.routing.rules.plugin_entry import NOBODY, PluginEntry
 from smartgw.routing.rules.relocation import Relocation, relocation_of
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
+from smartgw_hosts.protocol import model_calls
 
 Servers = frozenset[tuple[str, str] | UpstreamUrl]
 """What an upstream leads to: URLs, or an app's ID with the `group` of its hosts."""
@@ -40,6 +44,12 @@ _UNROUTED: Final = (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED)
 WRITE_METHODS: Final = frozenset((b"PUT", b"PATCH", b"DELETE"))
 _MAX_LOOKUPS: Final = 64
 """The number of other spellings and methods of one request that are matched against the routes."""
+_VERSION_SEGMENT: Final = model_calls.VERSION[1:]
+_CALL_STARTS: Final = {_VERSION_SEGMENT, *(segments_of(path)[0] for path in model_calls.PATHS)}
+_CALL_WORD: Final = re.compile(
+    b"|".join(segments_of(path)[-1] for path in model_calls.PATHS), re.IGNORECASE
+)
+"""Occurs in every ASCII spelling of a model call that has no escapes."""
 
 
 class Page(NamedTuple):
@@ -132,6 +142,9 @@ class Protection:
         for route in routes:
             if self._own[route.name] or route.name in self._closed:
                 self._locate(route)
+        self._guards_calls = not table.rules.literal_paths and (
+            bool(self._relocations) or any(map(_may_name_calls, paths))
+        )
 
     def describes(self, table: RouteTable) -> bool:
         """Return whether these are the guards of that very table."""
@@ -184,9 +197,11 @@ class Protection:
         path, _, query = target.partition(b"?")
         if self._table.restricts_methods and (query or method == b"POST"):
             return True
-        if not (self._stems or self._has_any_stem or self._relocations):
+        if not (self._stems or self._has_any_stem or self._relocations or self._guards_calls):
             return False
         if b"%" in path or not path.isascii():
+            return True
+        if self._guards_calls and _CALL_WORD.search(path):
             return True
         if self._relocations and any(map(path.lower().__contains__, self._relocations)):
             return True
@@ -219,19 +234,24 @@ class Protection:
             yield from self._guards_at(self._find(received._replace(method=method)))
         if not self._has_guards_for(servers):
             return
-        for moved in self._relocations_at(sent_target, (received.method, *overrides), servers):
-            own = relocation_of(found.route, found.match, self._table.rules.plugins)
-            if not moved.is_opened_by(own, has_guards=bool(self._own[found.route.name])):
-                yield from self._guards_of(moved.route, found)
-        aliases = self._without_extensions(received.target, found.match)
+        methods = (received.method, *overrides)
+        calls = self._same_calls(
+            sent_target, methods, servers, None if is_rewritten else found.match
+        )
+        for target in (sent_target, *calls):
+            for moved in self._relocations_at(target, methods, servers):
+                own = relocation_of(found.route, found.match, self._table.rules.plugins)
+                if not moved.is_opened_by(own, has_guards=bool(self._own[found.route.name])):
+                    yield from self._guards_of(moved.route, found)
+        aliases = calls + self._without_extensions(received.target, found.match)
         path = found.match.path
         is_one_page = path.exact and path.regex is None and not path.names
         if is_rewritten:
             aliases += [sent_target, *self._without_extensions(sent_target, None)]
-        if len(aliases) * (1 + len(overrides)) > _MAX_LOOKUPS:
+        if len(aliases) * len(methods) > _MAX_LOOKUPS:
             raise PageClosed(Reason.AMBIGUOUS_PATH)
         for target in aliases:
-            for method in (received.method, *overrides):
+            for method in methods:
                 other = self._find_for(received._replace(method=method, target=target), servers)
                 if other is None:
                     continue
@@ -344,6 +364,27 @@ class Protection:
                     return True
         return False
 
+    def _same_calls(
+        self, target: bytes, methods: Collection[bytes], servers: Servers, own: RouteMatch | None
+    ) -> list[bytes]:
+        """Return a model call's target without `/v1` if it has that prefix, and otherwise with it.
+
+        A call that the request's `own` match tells from the other spelling is another page.
+        """
+        if not self._guards_calls or all(isinstance(each, UpstreamUrl) for each in servers):
+            return []
+        if any(model_calls.is_versioned_model_call(method, target) for method in methods):
+            # A host removes the version only from this exact spelling.
+            others = [target.removeprefix(model_calls.VERSION)]
+        else:
+            _, separator, query = target.partition(b"?")
+            others = [
+                _escaped((_VERSION_SEGMENT, *path)) + separator + query
+                for path in _interpretations(target)
+                if any(model_calls.is_model_call(each, _escaped(folded(path))) for each in methods)
+            ]
+        return [other for other in others if own is None or _ignores_version(own.path, other)]
+
     def _without_extensions(self, target: bytes, own: RouteMatch | None) -> list[bytes]:
         """Return the guarded targets that a server may read this one as: `/a.json` as `/a`.
 
@@ -361,8 +402,7 @@ class Protection:
                 if own is not None and _names_extension(own, alias, index):
                     continue
                 for path in (alias, alias[: index + 1]):  # `/a.php/x` runs `/a.php`
-                    escaped = "/".join(quote_from_bytes(part, safe="") for part in path)
-                    aliases[b"/" + escaped.encode() + separator + query] = None
+                    aliases[_escaped(path) + separator + query] = None
                 if len(aliases) > _MAX_LOOKUPS:
                     raise PageClosed(Reason.AMBIGUOUS_PATH)
         return list(aliases)
@@ -412,6 +452,24 @@ def _interpretations(target: bytes) -> list[Segments]:
     if variants is None:
         raise PageClosed(Reason.AMBIGUOUS_PATH)
     return variants
+
+
+def _escaped(path: Segments) -> bytes:
+    return b"/" + "/".join(quote_from_bytes(part, safe="") for part in path).encode()
+
+
+def _may_name_calls(path: PathPattern) -> bool:
+    """Return whether a pattern may match only one of the two spellings of a model call."""
+    if path.regex is not None:
+        return True
+    return any(VARIABLE in start or start in _CALL_STARTS for start in folded(path.segments[:1]))
+
+
+def _ignores_version(path: PathPattern, other_target: bytes) -> bool:
+    """Return whether a pattern that matches a call says nothing about its `/v1`."""
+    if path.regex is not None:
+        return path.regex.matches(regex_input(segments_of(other_target.partition(b"?")[0])))
+    return not path.segments or VARIABLE in path.segments[0]
 
 
 def _stems_of(segments: Segments) -> Iterator[tuple[int, bytes]]:

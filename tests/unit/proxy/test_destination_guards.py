@@ -56,6 +56,8 @@ ADMIN = route("admin", {"prefix": "/admin"}, plugins=OFFICE)
 INTERNAL = guarded("/internal{rest}", prefix="/admin")
 V1 = route("v1", {"prefix": "/v1"}, strip_path=True)
 API = route("api", {"prefix": "/api"}, to="orders", strip_path=True)
+CALLS = route("calls", {"prefix": "/v1"}, plugins=OFFICE)
+MODELS = route("models", {"prefix": "/models"}, plugins=OFFICE)
 DELETES = route("deletes", {"prefix": "/posts", "methods": ["DELETE"]}, plugins=OFFICE)
 
 
@@ -160,6 +162,32 @@ async def outcome(
         ([ADMIN, route("css", {"path": "/admin.css"}), REST], "GET /admin.css", ADMITTED),
         ([ADMIN, route("css", {"regex": r".*\.css"}), REST], "GET /admin.css", ADMITTED),
         ([ADMIN | {"match": [{"regex": "/admin(/.*)?"}]}, REST], "GET /admin.xml", "ip_denied"),
+        ([CALLS, REST], "POST /chat/completions", "ip_denied"),
+        ([CALLS, REST], "POST //Chat/%63ompletions/?a=1", "ip_denied"),
+        ([CALLS, REST], "POST /EMBEDDINGS;a", "ip_denied"),
+        ([CALLS, REST], "DELETE /responses/resp_1", "ip_denied"),
+        ([CALLS, REST], "GET /messages", ADMITTED),
+        ([CALLS, REST], "POST /users", ADMITTED),
+        ([CALLS, REST | {"to": "legacy"}], "POST /embeddings", ADMITTED),
+        ([CALLS | {"to": "legacy"}, REST], "POST /embeddings", ADMITTED),
+        ([CALLS | {"to": "denied"}, REST], "POST /embeddings", "not_allowed"),
+        ([CALLS, route("page", {"path": "/models"}), REST], "GET /models", ADMITTED),
+        (
+            [CALLS | {"match": [{"regex": "/v1/.*"}]}, route("any", {"regex": "/.*"})],
+            "GET /models",
+            "ip_denied",
+        ),
+        ([CALLS, route("any", {"path": "/{page}"})], "GET /models", "ip_denied"),
+        ([CALLS, moved("{rest}", prefix="/ai")], "POST /ai/embeddings", "ip_denied"),
+        ([guarded("/v1{rest}", prefix="/ai"), REST], "POST /embeddings", "ip_denied"),
+        ([MODELS, REST], "GET /v1/models/7", "ip_denied"),
+        ([MODELS, REST], "POST /v1/models/7", ADMITTED),
+        ([MODELS, route("api", {"prefix": "/v1"}), REST], "GET /v1/models", ADMITTED),
+        (
+            [route("api", {"prefix": "/v1"}), REST | {"plugins": OFFICE}],
+            "GET /v1/models",
+            ADMITTED,
+        ),
         ([DELETES, REST], "POST /posts/1?_method=DELETE", "ip_denied"),
         ([DELETES, REST], "POST /posts/1?a=1&%5Fmethod=delet%65", "ip_denied"),
         ([DELETES, REST], "POST /posts/1?.method=DELETE", "ip_denied"),
@@ -192,6 +220,8 @@ async def test_a_detour_within_an_app(routes: list[Json], request_line: str, exp
         ({"rules": rules(ADMIN, REST)}, "GET /api/list", ADMITTED),
         ({"rules": rules(ADMIN, REST)}, "GET /api/admin", "ip_denied"),
         ({"rules": rules(ADMIN, REST)}, "GET /api/admin.json", "ip_denied"),
+        ({"rules": rules(CALLS, REST)}, "POST /api/embeddings", "ip_denied"),
+        ({"rules": rules(CALLS, REST, literal_paths=True)}, "POST /api/embeddings", ADMITTED),
         ({"rules": rules(ADMIN, REST)}, "GET /api/%41dmin", "ambiguous_path"),
         ({"rules": rules(ADMIN, REST), "exposure": "internal"}, "GET /api/admin", "ip_denied"),
         ({"rules": rules(ADMIN | {"to": "denied"}, REST)}, "GET /api/admin", "not_allowed"),
