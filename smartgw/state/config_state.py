@@ -411,7 +411,7 @@ class Draft:
             return False
         if entry.value is None:
             self._put(key, old, None)
-        elif full_sync is not None and isinstance(old, Stored) and _is_restored_copy(entry, old):
+        elif full_sync is not None and isinstance(old, Stored) and _can_renumber(entry, old):
             self._renumber(key, old, revision, digest_part_of(key, revision, entry.value))
         else:
             self._put(key, old, _decode_entry(key, entry.value, revision, entry.time))
@@ -667,6 +667,8 @@ class LinkedKind(Kind[T]):
         staging: None if changes always take effect immediately.
         remote_keys: Given a remote gateway's tenants, returns the keys to copy into its bundle,
             for records that do not belong to a single tenant.
+        is_revision_cached: Whether a feature keeps the revision outside the state. The diff of a
+            restore then includes even the records that have only got a new revision.
     """
 
     references: Callable[[ConfigState, T], Iterable[str]] = lambda *_: ()
@@ -676,6 +678,7 @@ class LinkedKind(Kind[T]):
     keep_closed: Callable[[GoingBack, str], Iterable[Kept]] | None = None
     staging: Staging | None = None
     remote_keys: Callable[[ConfigState, Collection[str]], Iterable[str]] | None = None
+    is_revision_cached: bool = False
 
 
 _UNLINKED: Final = LinkedKind(prefix="", model=object, key=str, read=dict, write=vars)
@@ -698,8 +701,10 @@ def _creators(kind: Kind[Any], record: Record | None) -> tuple[str, ...]:
     return (*found.creator.tokens, found.creator.name.lower())
 
 
-def _is_restored_copy(entry: KeyValueEntry, old: Stored) -> bool:
+def _can_renumber(entry: KeyValueEntry, old: Stored) -> bool:
     """Return whether an entry is the same write as `old`. A restore keeps its value and time."""
+    if links_at(entry.key).is_revision_cached:
+        return False
     digest_part = digest_part_of(entry.key, old.revision, entry.value or b"")
     return entry.time == old.time and digest_part == old.digest_part
 

@@ -156,6 +156,7 @@ KINDS: Final = (
         describe=_describe,
         index=_index_zone,
         path=_path,
+        is_revision_cached=True,  # a built zone keeps its head for the next write and its ETag
     ),
     LinkedKind(
         prefix=PARTS,

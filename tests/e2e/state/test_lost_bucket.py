@@ -166,3 +166,25 @@ def test_an_interrupted_repair_does_not_permit_an_older_source(
     finally:
         cluster.stop()
         nats.stop()
+
+
+def test_a_zone_can_be_edited_after_a_restore_that_has_not_changed_it(tmp_path: Path) -> None:
+    zone = "/api/v3/dns/zones/example.org."
+    record = f"{zone}/rrsets/www.example.org./A"
+    nats = Nats(jetstream=True).start()
+    cluster = Cluster("eu-1", nats)
+    try:
+        gateway = cluster.gateway()
+        body = {"nameservers": ["ns.example.com."]}
+        wait_until(lambda: gateway.internal(zone, "PUT", body)[0] < 300)
+        file = str(tmp_path / "backup")
+        assert main(["backup", "create", file, "--config", str(gateway.config)]) == 0
+        jetstream_request(nats, f"$JS.API.STREAM.DELETE.{jetstream.stream('smartgw')}")
+        wait_until(lambda: reports_loss(gateway), description=gateway.log)
+        assert main(["backup", "restore", file, "--config", str(gateway.config)]) == 0
+        wait_until(lambda: gateway.internal("/api/v3/apps/shop", "PUT", {})[0] < 300)
+        status, response = gateway.internal(record, "PUT", {"ttl": 60, "rdata": ["192.0.2.1"]})
+        assert status == 201, response
+    finally:
+        cluster.stop()
+        nats.stop()
