@@ -40,6 +40,8 @@ class UsageSpool:
         self._lock: int | None = None
         self._hashes: dict[str, int | None] = {}
         """The hash of each value that this process has saved, or None if that is uncertain."""
+        self._outdated: set[str] = set()
+        """The keys whose files must go, or the next process would store them over newer totals."""
         self._thread = ThreadPoolExecutor(1, "usage spool")  # one, so that writes keep their order
         self._log = RateLimitedLogger(600.0, _log)
 
@@ -53,6 +55,7 @@ class UsageSpool:
         self._hashes |= dict.fromkeys(unsaved)
         if await self._on_disk(lambda: self._write(unsaved)):
             self._hashes |= {key: hash(value) for key, value in unsaved.items()}
+            self._outdated.difference_update(unsaved)
 
     async def discard(self, keys: Iterable[str]) -> None:
         """Delete saved values of this process, because they or newer ones have been stored."""
@@ -60,10 +63,15 @@ class UsageSpool:
         for key in saved:
             del self._hashes[key]
         if saved:
-            await self._on_disk(lambda: self._remove(saved))
+            self._outdated.update(saved)
+            await self._remove_outdated()
 
     async def replay(self, store: Callable[[str, bytes], Awaitable[None]]) -> None:
-        """Pass what ended processes have left to `store`, until it raises an error."""
+        """Pass what ended processes have left to `store`, until it raises an error.
+
+        Call this regularly, because it also repeats a `discard` that has failed.
+        """
+        await self._remove_outdated()
         for file in await self._on_disk(self._left_behind) or ():
             if (value := await self._on_disk(file.read_bytes)) is not None:
                 await store(file.name.removesuffix(_SUFFIX), value)
@@ -71,9 +79,16 @@ class UsageSpool:
 
     async def close(self) -> None:
         """Leave the saved values to the next process."""
+        await self._remove_outdated()
         if self._lock is not None:
             await self._on_disk(self._unlock)
         self._thread.shutdown(wait=False)
+
+    async def _remove_outdated(self) -> None:
+        if not (keys := tuple(self._outdated)):
+            return
+        if await self._on_disk(lambda: self._remove(keys)):
+            self._outdated.difference_update(keys)
 
     async def _on_disk(self, work: Callable[[], T]) -> T | None:
         """Return the result of blocking work, or None if it has failed."""
@@ -95,9 +110,10 @@ class UsageSpool:
             write_atomic(self._own_folder / f"{key}{_SUFFIX}", value)
         return True
 
-    def _remove(self, keys: Iterable[str]) -> None:
+    def _remove(self, keys: Iterable[str]) -> bool:
         for key in keys:
             remove_file(self._own_folder / f"{key}{_SUFFIX}")
+        return True
 
     def _left_behind(self) -> list[Path]:
         files: list[Path] = []

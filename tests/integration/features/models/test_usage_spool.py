@@ -1,10 +1,11 @@
 """The unstored usage that one process of a gateway leaves to the next."""
 
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from smartgw.features.models import usage_spool
 from smartgw.features.models.usage import UsageUnavailable
 from smartgw.features.models.usage_spool import UsageSpool
 
@@ -39,3 +40,20 @@ async def test_a_disk_error_is_only_logged(
     await spool.save({"key": b"1"})
     await spool.close()
     assert "usage: cannot use" in caplog.text
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_outdated_totals_are_deleted_once_the_disk_works_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_crashed: bool
+) -> None:
+    """The next process would store them over all that was counted since."""
+    old = UsageSpool(tmp_path, "old")
+    await old.save({"stored": b"1", "unstored": b"1"})
+    with monkeypatch.context() as broken_disk:
+        broken_disk.setattr(usage_spool, "remove_file", Mock(side_effect=OSError))
+        await old.discard(["stored", "unstored"])
+    await old.save({"unstored": b"3"})
+    await (old.replay(AsyncMock()) if has_crashed else old.close())
+    assert not (tmp_path / "old/stored.usage").exists()
+    assert (tmp_path / "old/unstored.usage").exists()
+    await old.close()
