@@ -76,6 +76,7 @@ class CertificateResponse(_Message):
         certificates: The requested certificates that the gateway may have.
         revision: The revision of the certificate bucket that the index describes.
         plan: The certificates that the gateway can expect, including those not ordered yet.
+            A source that sends no plan promises none, so the gateway keeps serving plain HTTP.
     """
 
     gateway: str
@@ -86,7 +87,7 @@ class CertificateResponse(_Message):
     orders: dict[str, PendingOrder]
     certificates: tuple[SealedCertificate, ...]
     revision: int | None = None
-    plan: SourcePlan = SourcePlan()
+    plan: SourcePlan = SourcePlan(orders=False)
 
     def signed(self, identity: Identity) -> bytes:
         """Serialize and sign the response."""

@@ -70,3 +70,10 @@ def test_a_response_is_bound_to_its_signer_gateway_and_request() -> None:
         CertificateResponse.verified(
             response.signed(identity_of("forger")), keys, gateway="edge", nonce="1"
         )
+
+
+def test_a_source_of_version_0_1_promises_no_certificate() -> None:
+    """A redirect would lock out the hostnames for which it never sends one."""
+    fields = {"index_version": "", "index": {}, "orders_version": "", "orders": {}}
+    response = CertificateResponse(gateway="edge", nonce="1", certificates=(), **fields)
+    assert not response.plan.includes("acme", is_verified_domain=False)
