@@ -12,7 +12,7 @@ import pytest
 from smartgw.cli.main import main
 from tests.support.api import issuer
 from tests.support.browser import Chromium
-from tests.support.dashboard import PHONE_WIDTH, open_dashboard
+from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
 from tests.support.federation import Federation
 from tests.support.gateway import Gateway, wait_until
 from tests.support.rollout_gateways import call, register, wait_for_all_reports
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.slow
 
 DIALOG = "dialog[open]"
 RESULTS = "table[aria-label=Results]"
-SHOWS_SINCE = """import("/dashboard/core/format.js").then(({ dateTime }) =>
-  document.querySelector("main dd [title]").title === dateTime(%s))"""
+SHOWS_TIME = """import("/dashboard/core/format.js").then(({ dateTime }) =>
+  [...document.querySelectorAll("%s [title]")].some(({ title }) => title === dateTime(%s)))"""
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +47,15 @@ def run(gateway: Gateway, capsys: pytest.CaptureFixture[str], *arguments: str) -
 
 def tenant_token() -> str:
     return issuer.token(sub="ann", tenants=["acme"])
+
+
+async def shows_time(dashboard: Dashboard, selector: str, time: str) -> bool:
+    return bool(await dashboard.page.evaluate(SHOWS_TIME % (selector, json.dumps(time))))
+
+
+def unreachable_since(gateway: Gateway) -> list[str]:
+    problems = call(gateway, "GET", "problems")["problems"]
+    return [item["since"] for item in problems if item["id"] == "cluster_unreachable"]
 
 
 async def test_search_takes_what_was_pasted(
@@ -139,7 +148,7 @@ async def test_actions_say_what_they_will_do(
         await dashboard.wait_text("This host is drained")
         drained_since = gateway.host_record(host.host_id)["since"]
         assert drained_since > healthy_since
-        assert await dashboard.page.evaluate(SHOWS_SINCE % json.dumps(drained_since))
+        assert await shows_time(dashboard, "main dd", drained_since)
         await dashboard.go("")
         await dashboard.wait_text(f'The hosts of "{app}"')
         assert "Nothing is wrong" not in await dashboard.text()
@@ -196,7 +205,8 @@ async def test_the_last_minute_is_the_gateways_count(
 async def test_a_lost_cluster_is_unknown_also_after_a_restart(
     chromium: Chromium, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with Federation(tmp_path, ("c1", "c2"), settings=issuer.settings(tmp_path)) as federation:
+    settings = issuer.settings(tmp_path) | {"c1": {"state": {"dir": str(tmp_path / "state")}}}
+    with Federation(tmp_path, ("c1", "c2"), settings=settings) as federation:
         gateway, lost = federation.gateways.values()
         wait_for_all_reports([gateway, lost])
         app = federation.app("c2", tenant="acme")
@@ -227,6 +237,7 @@ async def test_a_lost_cluster_is_unknown_also_after_a_restart(
             await dashboard.wait_text(refusal, ".notice.tone-critical")
             assert refusal in run(gateway, capsys, "explain", hostname, "--method", "POST")
 
+        (since,) = unreachable_since(gateway)
         gateway.terminate()
         gateway.start()
         assert "Nothing is wrong" not in run(gateway, capsys, "status")
@@ -239,3 +250,8 @@ async def test_a_lost_cluster_is_unknown_also_after_a_restart(
             await dashboard.screenshot(tmp_path / "host.png", PHONE_WIDTH)
             await dashboard.assert_never_received("c1/gateway-", "c2/gateway-")
         assert f"{host.host_id} unknown" in run(gateway, capsys, "hosts")
+        async with open_dashboard(chromium, gateway) as dashboard:
+            await dashboard.wait_text("Cluster c2 is unreachable", "main", timeout=60)
+            assert unreachable_since(gateway) == [since]
+            assert await shows_time(dashboard, "main", since)
+            assert "may be older than they appear" not in await dashboard.text("main")
