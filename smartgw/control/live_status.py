@@ -203,8 +203,13 @@ class Statuses:
         """Return an entry for each app, of any tenant, whose requests avoid a host."""
         return ()
 
-    def resume_outages(self, starts: Mapping[str, float]) -> None:
-        """Date the status of apps that are still down from before the restart, in Unix seconds."""
+    def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
+        """Continue with what this gateway knew before its restart.
+
+        Args:
+            starts: When the outage began of each app that was down, in Unix seconds.
+            have_run: The tenant of each app that was past its setup.
+        """
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         """Call `listener` on every transition. Return a function that unsubscribes it."""

@@ -104,8 +104,8 @@ class StatusFeature(Feature, Statuses):
     def avoided_at_host(self, cluster: str, host_id: str) -> Sequence[AvoidedHost]:
         return self._avoided.by_host.get((cluster, host_id), ())
 
-    def resume_outages(self, starts: Mapping[str, float]) -> None:
-        self.apps.resume_outages(starts)
+    def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
+        self.apps.resume_outages(starts, have_run)
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)

@@ -1,7 +1,7 @@
 """Derives from the stored enrollments which apps should have a host."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -34,6 +34,11 @@ class EnrolledApps:
         self._wildcards: dict[str, Patterns] = {}
         self._continued: set[str] = set()
         """The apps that are down only because of `with_lost_hosts`."""
+        self._have_run: dict[str, str] = {}
+        """The tenants of the apps that ran before the restart, while their hosts reconnect."""
+        self._reconnect_deadline: float | None = None
+        self._not_reconnected: set[str] = set()
+        """Those of them whose hosts did not, until their next evaluation."""
 
     def apply(self, state: ConfigState, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
@@ -59,16 +64,46 @@ class EnrolledApps:
     def with_lost_hosts(self, app_id: str, status: Status, before: Status | None) -> Status:
         """Keep an app down if it has had hosts, and a wildcard enrollment still matches it.
 
-        No record says which apps such a host has served, so only the previous status can tell an
-        outage from a new app.
+        No record says which apps such a host has served, so only the previous status, or the
+        previous process, can tell an outage from a new app.
         """
         self._continued.discard(app_id)
-        if status.state is not LiveState.PENDING or before is None or not _has_had_hosts(before):
+        has_had_hosts = app_id in self._not_reconnected or _has_had_hosts(before)
+        self._not_reconnected.discard(app_id)
+        if status.state is not LiveState.PENDING or not has_had_hosts:
             return status
         if all(patterns.refused((app_id,)) for patterns in self._wildcards.values()):
             return status
         self._continued.add(app_id)
         return replace(status, state=LiveState.DOWN)
+
+    def resume(self, have_run: Mapping[str, str]) -> None:
+        """Take over the apps that had hosts before the restart, with their tenants."""
+        self._have_run = dict(have_run)
+        self._reconnect_deadline = None
+
+    def forget(self, app_id: str) -> None:
+        """Forget what the previous process knew of an app whose ID has been reassigned."""
+        self._have_run.pop(app_id, None)
+        self._not_reconnected.discard(app_id)
+
+    async def find_lost_hosts(
+        self, now: float, waiting_tenant: Callable[[str], str | None]
+    ) -> None:
+        """Start or end the wait for the apps from `resume`. Call this only once hosts can connect.
+
+        Args:
+            waiting_tenant: Returns the tenant of an app that has no host, and otherwise None.
+        """
+        if self._reconnect_deadline is None:
+            self._reconnect_deadline = now + CONNECT_SECONDS
+        if now < self._reconnect_deadline:
+            return
+        async for app_id in slices.sliced(list(self._have_run)):
+            tenant = self._have_run.pop(app_id, None)
+            if tenant is not None and waiting_tenant(app_id) == tenant:
+                self._not_reconnected.add(app_id)
+                self._on_change(app_id)
 
     def _set_wildcards(self, key: str, apps: tuple[str, ...]) -> None:
         if self._wildcards.pop(key, None) is not None:
@@ -90,8 +125,10 @@ class EnrolledApps:
                 self._on_change(app_id)
 
 
-def _has_had_hosts(status: Status) -> bool:
-    return status.state is not LiveState.PENDING and status.reason in (None, *HOST_REASONS)
+def _has_had_hosts(status: Status | None) -> bool:
+    if status is None or status.state is LiveState.PENDING:
+        return False
+    return status.reason in (None, *HOST_REASONS)
 
 
 def _enrollment(record: object) -> Enrollment | None:

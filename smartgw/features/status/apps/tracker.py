@@ -143,16 +143,18 @@ class AppStatuses(BackgroundService):
         for app_id in former:
             self._outcomes.forget(app_id)
             self._down_since.pop(app_id, None)
+            self._enrolled.forget(app_id)
         for app_id in changed_apps(diff) if diff.of(POLICIES) else ():
             self._set_routing(app_id, None)
         for app_id in self._dependents.keys() & changed_apps(diff):
             self.invalidate(app_id)
 
-    def resume_outages(self, starts: Mapping[str, float]) -> None:
+    def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
         """See `Statuses.resume_outages`."""
         self._down_since = dict(starts)
         self._resume_until = time.time() + _RESUME_SECONDS
         self._stale.update(starts)
+        self._enrolled.resume(have_run)
 
     def invalidate(self, name: str) -> None:
         """Schedule the evaluation of an app, and of the apps that route to this app or URL key."""
@@ -263,6 +265,7 @@ class AppStatuses(BackgroundService):
         has_started = context.readiness.discovery_complete and context.shared.known
         if has_started:
             await self._enrolled.refresh(time.monotonic())
+            await self._enrolled.find_lost_hosts(time.monotonic(), self._waiting_tenant)
         lost_quorum = context.lost_quorum()
         self._has_quorum = lost_quorum is None
         outages = context.heartbeat.outages
@@ -300,6 +303,12 @@ class AppStatuses(BackgroundService):
                 lost_quorum,
                 is_unchanged=is_unchanged,
             )
+
+    def _waiting_tenant(self, app_id: str) -> str | None:
+        """Return an app's tenant, unless the app is known not to be waiting for a host."""
+        status = self._routable.get(app_id)
+        is_waiting = status is None or status.state is LiveState.PENDING
+        return self._context.apps.tenant(app_id) if is_waiting else None
 
     async def _find_lost_apps(self) -> None:
         """Update `lost`, and then the advice for those apps if their target has changed."""

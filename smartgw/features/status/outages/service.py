@@ -297,7 +297,7 @@ class OutageRecording:
             self._context.monitor.history.restore(problems, self._resumed_at)
         whole = (item for item in previous.interrupted if item.app_id and not item.name)
         self._context.extensions.statuses.resume_outages(
-            {item.app_id: item.start for item in whole}
+            {item.app_id: item.start for item in whole}, previous.apps
         )
 
     async def _forget_deleted(self) -> None:

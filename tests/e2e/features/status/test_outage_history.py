@@ -129,6 +129,23 @@ def test_two_gateways_report_one_outage_to_the_tenant_that_had_it(platform: Plat
 
 
 @pytest.mark.slow
+def test_an_app_whose_wildcard_host_is_gone_stays_down_after_a_restart(platform: Platform) -> None:
+    def state(app: str) -> str:
+        return str(platform.call_ok("GET", f"apps/{app}")["status"]["state"])
+
+    platform.call_ok("PUT", "apps/new?wait=30", {"tenant": "acme"})
+    start_shop(platform).stop()
+    expect(platform, ("no_hosts", 0, False))
+    platform.gateway.terminate()
+    for host in platform.cluster.hosts:
+        platform.cluster.unenroll(host.host_id)  # so that the gateway does not remember the host
+    platform.cluster.enroll("another")
+    platform.gateway.start()
+    wait_until(lambda: state("shop") == "down", timeout=40)
+    assert state("new") == "pending"
+
+
+@pytest.mark.slow
 def test_an_outage_is_recorded_while_nats_is_away(platform: Platform) -> None:
     host = start_shop(platform)
     platform.cluster.nats.freeze()

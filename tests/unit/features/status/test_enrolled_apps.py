@@ -62,3 +62,23 @@ def test_an_app_that_has_lost_a_wildcard_host_is_down_until_the_host_is_revoked(
     apps.apply(*state.with_change({key: None}))
     assert changed == ["blog-1"]
     assert apps.with_lost_hosts("blog-1", pending, down) == pending
+
+
+async def test_an_app_that_ran_before_a_restart_is_down_once_its_host_is_overdue() -> None:
+    changed: list[str] = []
+    apps = EnrolledApps(changed.append)
+    record = {enrollment_key("east", "h1"): Enrollment("h1", KEY, "east", ("blog-*",))}
+    apps.apply(*ConfigState().with_change(record))
+    pending = fault("no_hosts", "blog-1", LiveState.PENDING, where="", option="")
+    apps.resume(dict.fromkeys(("blog-1", "blog-back", "blog-moved", "blog-reused"), "acme"))
+    apps.forget("blog-reused")
+    waiting = {"blog-1": "acme", "blog-new": "acme", "blog-moved": "rival", "blog-reused": "acme"}
+
+    def down() -> list[str]:
+        return [app for app in waiting if apps.with_lost_hosts(app, pending, pending) != pending]
+
+    await apps.find_lost_hosts(0, waiting.get)
+    await apps.find_lost_hosts(CONNECT_SECONDS - 1, waiting.get)
+    assert changed == down() == []
+    await apps.find_lost_hosts(CONNECT_SECONDS, waiting.get)
+    assert changed == down() == ["blog-1"]
