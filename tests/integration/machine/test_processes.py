@@ -100,7 +100,7 @@ token = pathlib.Path(sys.argv[1])
 token.write_text(json.dumps({"pid": os.getpid(), "endpoint": "127.0.0.1:1", "token": "t"}))
 notify.send("READY=1")
 signal.sigwait([signal.SIGTERM])
-token.unlink()
+token.unlink(missing_ok=True)
 signal.pause()
 """
 
