@@ -523,7 +523,7 @@ async def test_an_id_is_looked_up(run: Run, gateway: Gateway) -> None:
     """The ID of a host, cluster, gateway or failed request is recognized."""
     gateway.explained = {**REJECTED_EXPLANATION, "reason": "unknown_host", "app_id": None}
     code, out, _ = await run("explain", "h2")
-    assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: host h2 is unhealthy: left")
+    assert (code, out.splitlines()[0]) == (0, "g1 of cluster east: host h2 is stopped: left")
     assert await run("explain", "east") == (0, "g1 of cluster east is ready\n", "")
     for ago in (9, 8):
         gateway.monitor.history.update(root_causes([NATS_FINDING], GATEWAY), time.time() - ago)
