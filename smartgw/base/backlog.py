@@ -72,7 +72,8 @@ class Backlog:
                 (handle, key), _ = self._due.popitem()
                 handle(key)
         finally:
-            self._paused_at, self._cpu_at_pause = time.monotonic(), time.thread_time()
+            self._paused_at = time.monotonic()
+            self._cpu_at_pause = time.thread_time()
             self._next = self._loop.call_later(self._pause, self._run_slice) if self._due else None
             if not self._due:
                 self._on_done()

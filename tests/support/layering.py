@@ -36,6 +36,7 @@ DOES_IO = _patterns("""
         settings staleness status workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
     smartgw.control.sync: acks applier
+    smartgw.features: kinds
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: loading mistakes monitor preparation
@@ -63,10 +64,10 @@ DOES_IO = _patterns("""
     smartgw.features.models: balances_api remote_api spending uploader usage_callers usage_report
         usage_spool
     smartgw.features.remote: source
-    smartgw.features.sign_in: failures form logins
+    smartgw.features.sign_in: failures form logins records
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence store
-    smartgw.features.tenants: admission deletion memory names_api records
+    smartgw.features.tenants: admission deletion former memory names_api overview_api records
     smartgw.features.traffic: collector inventory lost_hosts messages models peers verdict
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records

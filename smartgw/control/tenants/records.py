@@ -1,4 +1,4 @@
-"""The record of a tenant."""
+"""The record of a tenant, and the marker of a deleted one."""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +14,7 @@ from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.config_state import ConfigState
 
 TENANTS: Final = "tenants"
+DELETED_TENANTS: Final = "deleted_tenants"
 MAX_NETWORKS: Final = 64
 _MAX_PLUGINS: Final = 100
 
@@ -142,3 +143,22 @@ def tenant_key(tenant: str) -> str:
 def tenant_in(desired: ConfigState, name: str) -> Tenant:
     """Return the record of a tenant, or the defaults if it has none."""
     return desired.get(tenant_key(name), Tenant) or Tenant(name)
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedTenant:
+    """Keeps JWTs and sign-in grants from acting for a tenant until it is created or resumed.
+
+    A missing record cannot say this, because tenants do not need one.
+    """
+
+    tenant: Id
+
+    @property
+    def key(self) -> str:
+        return f"{DELETED_TENANTS}.{self.tenant}"
+
+
+def is_tenant_deleted(state: ConfigState, tenant: str) -> bool:
+    """Return whether a tenant has a deletion marker, even an unreadable one."""
+    return DeletedTenant(tenant).key in state.records

@@ -13,7 +13,7 @@ from typing import Final, Literal
 from smartgw.base.permissions import UNRESTRICTED, Permissions
 from smartgw.control.health.changes import MAX_OWNERS, ReportedChange
 from smartgw.control.health.heartbeat import MAX_BYTES
-from smartgw.control.tenants.records import TENANTS
+from smartgw.control.tenants.records import DELETED_TENANTS, TENANTS
 from smartgw.features.apps.queries import apps_with_policies, get_app
 from smartgw.features.apps.records import (
     POLICIES,
@@ -29,7 +29,6 @@ from smartgw.features.domains.shared_target import SHARED_TARGETS
 from smartgw.features.hosts.former_hosts import lost_grant
 from smartgw.features.hosts.records import TOKENS
 from smartgw.features.rollouts.records import RolloutState, rollout_in
-from smartgw.features.tenants.records import DELETED_TENANTS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import (
     MAX_CHANGE,

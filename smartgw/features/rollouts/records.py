@@ -21,12 +21,11 @@ from pydantic import (
 from smartgw.base.codec import Base64
 from smartgw.base.permissions import Permissions
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.control.tenants.records import TENANTS
+from smartgw.control.tenants.records import TENANTS, DeletedTenant, is_tenant_deleted
 from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import apps_with_policies, referenced_apps
 from smartgw.features.apps.records import app_of_key, app_of_rules_key
 from smartgw.features.rollouts.strategy import ALL, MAX_WAVES, RolloutValue, Strategy
-from smartgw.features.tenants.records import DeletedTenant, is_tenant_deleted
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
 from smartgw.state.kinds import Record, claims_of, decode, encode, key_of, kind_of
 from smartgw.state.parts import split_content

@@ -3,8 +3,7 @@
 import time
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.control.tenants.records import Tenant, tenant_key
-from smartgw.features.tenants.records import DeletedTenant, is_tenant_deleted
+from smartgw.control.tenants.records import DeletedTenant, Tenant, is_tenant_deleted, tenant_key
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import credential_of, find_credentials
 from smartgw.state.interface import ChangeRefused

@@ -12,7 +12,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.tenants.quotas import Quota
-from smartgw.control.tenants.records import tenant_in
+from smartgw.control.tenants.records import is_tenant_deleted, tenant_in
 from smartgw.features.apps.preparation import needs_preparation
 from smartgw.features.apps.queries import app_tenant, apps_of_keys
 from smartgw.features.hosts.container_table import Tenancy
@@ -30,7 +30,6 @@ from smartgw.features.tenants.memory import Capacity, MemoryBudget, size_finding
 from smartgw.features.tenants.names_api import NamesApi
 from smartgw.features.tenants.overview_api import TenantOverviewApi
 from smartgw.features.tenants.problems import CONFIG_LARGE
-from smartgw.features.tenants.records import is_tenant_deleted
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff

@@ -9,10 +9,9 @@ import contextlib
 from typing import Final, NamedTuple
 
 from smartgw.control.context import Context
-from smartgw.control.tenants.records import TENANTS
+from smartgw.control.tenants.records import DELETED_TENANTS, TENANTS, DeletedTenant
 from smartgw.features.apps.deleted import DELETED_APPS, DeletedApp
 from smartgw.features.apps.queries import REASSIGNED, get_app
-from smartgw.features.tenants.records import DELETED_TENANTS, DeletedTenant
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import StateStore, StateUnavailable
 

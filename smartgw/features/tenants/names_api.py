@@ -13,9 +13,8 @@ from smartgw.control.api.models import Model
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
 from smartgw.control.api.resources import loaded_store
 from smartgw.control.context import Context
-from smartgw.control.tenants.records import tenant_key
+from smartgw.control.tenants.records import is_tenant_deleted, tenant_key
 from smartgw.features.apps.records import APPS, App, app_key, app_of_key
-from smartgw.features.tenants.records import is_tenant_deleted
 from smartgw.state.config_state import ConfigState
 from smartgw.state.lookups import BY_TENANT
 

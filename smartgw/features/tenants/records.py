@@ -1,7 +1,7 @@
 """Tenant and secret records."""
 
 from collections.abc import Iterator, Set
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from operator import attrgetter
 from typing import Annotated, Final
 
@@ -14,7 +14,9 @@ from smartgw.base.secrets import SECRETS, Secret, check_secret_name
 from smartgw.control.api.models import Id, checked_by
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import (
+    DELETED_TENANTS,
     TENANTS,
+    DeletedTenant,
     Tenant,
     tenant_key,
 )
@@ -40,28 +42,6 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.effects import Effect, name_some
 from smartgw.state.lookups import BY_TENANT
-
-DELETED_TENANTS: Final = "deleted_tenants"
-
-
-@dataclass(frozen=True, slots=True)
-class DeletedTenant:
-    """Keeps JWTs and sign-in grants from acting for a tenant until it is created or resumed.
-
-    A missing record cannot say this, because tenants do not need one.
-    """
-
-    tenant: Id
-
-    @property
-    def key(self) -> str:
-        return f"{DELETED_TENANTS}.{self.tenant}"
-
-
-def is_tenant_deleted(state: ConfigState, tenant: str) -> bool:
-    """Return whether a tenant has a deletion marker, even an unreadable one."""
-    return DeletedTenant(tenant).key in state.records
-
 
 TENANT_CODEC: Final = Codec(Tenant)
 _SECRET: Final = Codec(

@@ -144,9 +144,9 @@ class _Container:
 
     def __init__(self) -> None:
         self.names: set[str] = set()
-        self.open(PLAIN, is_object=False, is_part=False)
+        self.reset(PLAIN, is_object=False, is_part=False)
 
-    def open(self, layout: BodyLayout, *, is_object: bool, is_part: bool) -> None:
+    def reset(self, layout: BodyLayout, *, is_object: bool, is_part: bool) -> None:
         self.layout = layout
         self.is_object = is_object
         self.is_part = is_part
@@ -393,7 +393,7 @@ class BodyReader:
         if self._depth == len(self._containers):
             self._containers.append(_Container())
         inner = self._inner = self._containers[self._depth]
-        inner.open(outer.child, is_object=is_object, is_part=outer.lists_parts)
+        inner.reset(outer.child, is_object=is_object, is_part=outer.lists_parts)
         if is_object:
             self._objects += 1
         elif self._objects == 2:

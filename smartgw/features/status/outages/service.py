@@ -15,6 +15,7 @@ from smartgw.base import slices
 from smartgw.base.errors import Reason
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
+from smartgw.control.tenants.records import DELETED_TENANTS
 from smartgw.features.apps.queries import REASSIGNED
 from smartgw.features.status.outages import evidence
 from smartgw.features.status.outages.downtime import (
@@ -44,7 +45,6 @@ from smartgw.features.status.outages.tracker import (
     Subject,
 )
 from smartgw.features.tenants.former import Deletions
-from smartgw.features.tenants.records import DELETED_TENANTS
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts
