@@ -245,6 +245,9 @@ def _is_refused(exchange: Exchange) -> bool:
     if not 400 <= exchange.status < 500:
         return exchange.status == 503 and exchange.reason in _SWITCHED_OFF
     if exchange.reason is None:
+        # The rules have answered instead of the app, for example with a login service's denial.
+        if exchange.routed is not None and exchange.routed.answer is not None:
+            return True
         return exchange.attempts is not None and exchange.attempts.rejected_by_peer
     # An upload that breaks off gets a 4xx too, but only after it has used the app. A model call may
     # have been sent to servers that declined it.

@@ -94,6 +94,17 @@ async def test_refusals_have_no_bytes_and_unknown_hosts_no_row() -> None:
     assert take(gateway) == {SHOP._replace(caller=UNKNOWN): UsageSums(refusals=1)}
 
 
+@pytest.mark.parametrize(("status", "refusals"), [(200, 0), (401, 1), (403, 1)])
+async def test_a_plugins_own_4xx_is_a_refusal(status: int, refusals: int) -> None:
+    """A login service's denial is such a response too, and has no gateway error reason."""
+    gateway = InProcessProxy()
+    gateway.put_app("shop", "acme", {"plugins": [{"respond": {"status": status, "body": "text"}}]})
+    exchange = start(gateway)
+    assert exchange.status == status
+    billed = UsageSums(calls=1, bytes_sent=exchange.sent_bytes)
+    assert take(gateway) == {SHOP: UsageSums(refusals=1) if refusals else billed}
+
+
 @pytest.mark.parametrize("body", [False, True])
 async def test_the_gateways_error_page_is_not_billed(body: bool) -> None:
     gateway = InProcessProxy()
