@@ -273,4 +273,5 @@ def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:
     lines = [_with_gateway_etag(line, coding) for line in response.lines]
     etag = first_value(lines, b"etag")
     if etag is not None and etag.removeprefix(b"W/") in if_none_match:
-        response.lines = lines
+        # A cache replaces its copy's Vary with this one (RFC 9111 3.2).
+        response.lines = _with_vary(lines) if _SUFFIX in etag else lines

@@ -124,6 +124,7 @@ def test_head_and_revalidation(fetch: Callable[..., RawResponse]) -> None:
     for etag in ('W/"a-smartgw-zstd"', '"a"'):
         answer = fetch("text.html", BROWSER_ENCODINGS, f"If-None-Match: {etag}")
         assert (answer.status, answer.header("etag")) == (304, etag)
+        assert answer.header_values("vary") == ([] if etag == '"a"' else [b"Accept-Encoding"])
 
 
 @pytest.mark.parametrize(
