@@ -8,8 +8,9 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from smartgw_hosts.deploy.verdict import NO_RESPONSE, STREAM_RESET, Answer
 from smartgw_hosts.http.heads import RequestHead, ResponseHead, parse_request
+from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS
 from smartgw_hosts.sidecar.provider import Provider
-from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS, AppPool
+from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import wait_at_most
 
 _MAX_REDIRECTS: Final = 3

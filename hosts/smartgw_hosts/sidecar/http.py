@@ -36,6 +36,13 @@ from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
+from smartgw_hosts.sidecar.app_connection import (
+    BOUNDS,
+    SIDECAR_HEADERS,
+    AppConnection,
+    body_parser,
+    forwardable_trailers,
+)
 from smartgw_hosts.sidecar.drain import request_seconds
 from smartgw_hosts.sidecar.replies import (
     answer_challenge,
@@ -44,15 +51,7 @@ from smartgw_hosts.sidecar.replies import (
     local_reply,
 )
 from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
-from smartgw_hosts.sidecar.upstream import (
-    BOUNDS,
-    BUFFER_BYTES,
-    SIDECAR_HEADERS,
-    AppConnection,
-    AppPool,
-    body_parser,
-    forwardable_trailers,
-)
+from smartgw_hosts.sidecar.upstream import BUFFER_BYTES, AppPool
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
 
 IDLE_TIMEOUT: Final = 90.0

@@ -12,6 +12,7 @@ from smartgw_hosts.http.heads import HeadLimits, MessageRefused, RequestHead, pa
 from smartgw_hosts.http.relay import join, reset
 from smartgw_hosts.http.writer import half_close
 from smartgw_hosts.protocol import challenge
+from smartgw_hosts.sidecar.app_connection import SIDECAR_HEADERS
 from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS
 from smartgw_hosts.sidecar.http import (
     HEAD_TIMEOUT,
@@ -21,7 +22,7 @@ from smartgw_hosts.sidecar.http import (
     SidecarConnection,
 )
 from smartgw_hosts.sidecar.replies import answer_challenge, error_headers, local_reply
-from smartgw_hosts.sidecar.upstream import BUFFER_BYTES, SIDECAR_HEADERS
+from smartgw_hosts.sidecar.upstream import BUFFER_BYTES
 
 _CHALLENGE_REQUEST_LINE: Final = b"POST " + challenge.PATH + b" HTTP/1.1\r\n"
 _BOUNDS: Final = HeadLimits(head=8_192)

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Final
 
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppConnection, AppPool
+from smartgw_hosts.sidecar.app_connection import AppConnection
+from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppPool
 
 MAX_UPLOAD_BYTES: Final = 16 << 20
 BUDGET_BYTES: Final = 64 << 20

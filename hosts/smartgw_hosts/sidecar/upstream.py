@@ -1,48 +1,26 @@
-"""The sidecar's keep-alive connections to the app.
-
-A request is never sent twice.
-"""
+"""The sidecar's pool of keep-alive connections to the app, which also tracks the app's state."""
 
 import asyncio
 import contextlib
 import errno
 import logging
 import math
-import re
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, TypeVar
 
 from smartgw_hosts import system
-from smartgw_hosts.http.buffer_budget import BufferBudget
-from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
-from smartgw_hosts.http.connection_auth import authenticates_connection
 from smartgw_hosts.http.heads import (
-    CHUNKED,
-    DROP,
-    HTTP_11,
-    PASS,
-    UNTIL_CLOSE,
-    HeaderClassifier,
-    HeadLimits,
-    MessageRefused,
     RequestHead,
-    ResponseHead,
-    parse_response,
 )
-from smartgw_hosts.http.reader import SizedReader
-from smartgw_hosts.http.syntax import repair_headers
-from smartgw_hosts.http.tls import TlsLayer
-from smartgw_hosts.http.writer import UNBUFFERED, unread
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
-from smartgw_hosts.protocol.headers import OWNER_HEADER, OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, APP_UNRESPONSIVE
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.sidecar.app_connection import AppConnection
 from smartgw_hosts.sidecar.checks import (
-    HOST_REJECTIONS,
     AppFailure,
     KeyMismatch,
     connect_failure,
@@ -51,10 +29,8 @@ from smartgw_hosts.sidecar.checks import (
 )
 from smartgw_hosts.sidecar.loopback import LOCALHOST, LoopbackAddresses
 from smartgw_hosts.sidecar.options import format_pinned_key
-from smartgw_hosts.sidecar.provider import Provider, blank_out
-from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
+from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.tasks import wait_at_most
-from smartgw_hosts.write_guard import SAFE_METHODS
 
 CONNECT_TIMEOUT: Final = 5.0
 """Timeout for connecting to the app."""
@@ -81,394 +57,17 @@ RESTART_SECONDS: Final = 30.0
 """For this long after the app closes its port, health checks are frequent and one pass suffices."""
 PROBE_INTERVAL: Final = 60.0
 """Minimum seconds between two tests of whether the app rejects a Host header."""
-MAX_HEADS_PER_ITERATION: Final = 16
-"""Maximum number of 1xx heads that are processed at once."""
 BUFFER_BYTES: Final = 65_536
 """Write buffer size at which reading from the other side pauses."""
-
-_EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", re.IGNORECASE)
-
-BOUNDS: Final = HeadLimits(head=65_536, fields=200, field_line=32_768, target=16_384)
-"""Twice the gateway's limits, because the gateway adds its own headers to each request."""
 
 _log = logging.getLogger(__name__)
 _log_limited = RateLimitedLogger(60.0, _log)
 _P = TypeVar("_P", bound=asyncio.Protocol)
 
-_DROPPED = frozenset(
-    (b"keep-alive", b"proxy-connection", OWNER_HEADER, OWNER_UNKNOWN_HEADER[0], LOCAL_REPLY_HEADER)
-)
-_READS = frozenset(method.encode() for method in SAFE_METHODS)
 # Local resource exhaustion errors, which say nothing about the app's health.
 _LOCAL_ERRNOS = frozenset(
     (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
 )
-
-
-SIDECAR_HEADERS: Final = HeaderClassifier(
-    lambda name: DROP if name in _DROPPED else PASS,
-    volatile=(b"ETag", b"Set-Cookie", b"X-Request-Id"),
-)
-"""The sidecar forwards all headers except hop-by-hop headers (RFC 9110 7.6.1) and the write guard's
-headers.
-"""
-
-
-def forwardable_trailers(lines: list[bytes]) -> list[bytes]:
-    """Filter out trailers that affect framing, routing or the connection (RFC 9110 6.5.1)."""
-    return [line for line in lines if SIDECAR_HEADERS[line.partition(b":")[0]] == PASS]
-
-
-class CountedBody:
-    """A body of known length, or with `UNTIL_CLOSE` one that ends with the connection."""
-
-    __slots__ = ("_remaining", "done", "trailers")
-
-    def __init__(self, length: int) -> None:
-        self._remaining = length
-        self.done = length == 0
-        self.trailers: list[bytes] = []
-
-    def feed_batch(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
-        """Return the payload from `start`, and the index after it."""
-        if self._remaining == UNTIL_CLOSE:
-            return data[start:], len(data)
-        payload = data[start : start + self._remaining]
-        self._remaining -= len(payload)
-        self.done = self._remaining == 0
-        return payload, start + len(payload)
-
-
-def body_parser(length: int) -> ChunkedBody | CountedBody:
-    """Return the parser for a body with this `length` of a request or response head."""
-    return ChunkedBody(BOUNDS) if length == CHUNKED else CountedBody(length)
-
-
-class Client(Protocol):
-    """The receiver of a response."""
-
-    def on_head(self, raw: bytes, response: ResponseHead) -> None: ...
-    def on_body(self, payload: bytes) -> None: ...
-    def on_end(self, trailers: list[bytes]) -> None: ...
-    def on_switch(self, raw: bytes, response: ResponseHead, early: bytes) -> None: ...
-    def on_error(self, error: str, detail: str, *, sent: bool = True) -> None: ...
-    def on_app_full(self, full: bool) -> None: ...
-
-
-class AppConnection(asyncio.Protocol):
-    """A connection to the app. It serves one client between `send_request` and `release`.
-
-    Attributes:
-        reusable: whether the last response is complete, with no extra data.
-        idle_since: monotonic seconds.
-    """
-
-    transport: asyncio.Transport
-
-    def __init__(self, pool: "AppPool") -> None:
-        self._pool = pool
-        self._client: Client | None = None
-        self._request: RequestHead | None = None
-        self._number = 0  # the position of the request among those of the pool
-        self._head = b""
-        self._input = b""
-        self._offset = 0  # offset of the unprocessed input
-        self._read_scheduled = False  # reading continues in the next loop iteration
-        self._paused = False  # the client is applying back-pressure
-        self._body: ChunkedBody | CountedBody | None = None
-        self._until_close = False
-        self._keep_alive = False
-        self._private = False  # the app may have authenticated this connection for one client
-        self._salt = range(0)  # the positions in the request body to overwrite
-        self._body_sent = 0
-        self._received_data = False  # data has arrived since the last request
-        self.reusable = False
-        self.idle_since = 0.0
-        self._fd = -1
-        self._budgeted = False
-        self._is_readable: Callable[[], object] | None = None
-        self._on_lost: tuple[Callable[[], None], ...] = ()
-
-    @property
-    def alive(self) -> bool:
-        """Return whether an idle connection is still open.
-
-        The app may have closed it, with the FIN still unread. A request on it would be lost.
-        """
-        if self.transport.is_closing():
-            return False
-        if self._is_readable is None:
-            self._is_readable = system.readable_check(self._fd)
-        return not self._is_readable()
-
-    def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
-        """Send a request head. The response goes to `client`."""
-        self._client = client
-        self._request = request
-        self._number = self._pool.last_sent = self._pool.last_sent + 1
-        self._head = head
-        self._body = None
-        self._until_close = False
-        self._received_data = False
-        self.reusable = False
-        self._private = authenticates_connection(head)
-        provider = self._pool.provider
-        self._salt = range(0) if provider is None else provider.omitted_salt(request)
-        self._body_sent = 0
-        self._write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
-
-    def send_body(self, payload: bytes) -> None:
-        """Send a part of the request body."""
-        if payload and self._request is not None:
-            if self._body_sent < self._salt.stop:
-                payload = blank_out(payload, self._body_sent, self._salt)
-                self._body_sent += len(payload)
-            chunked = self._request.length == CHUNKED
-            self._write(chunk(payload) if chunked else payload)
-
-    def send_end(self, trailers: list[bytes]) -> None:
-        """End the request body."""
-        if self._request is not None and self._request.length == CHUNKED:
-            self._write(last_chunk(forwardable_trailers(trailers)))
-
-    def _write(self, data: bytes) -> None:
-        # uvloop raises on a write to a closed connection, and asyncio logs a warning.
-        if not self.transport.is_closing():
-            self.transport.write(data)
-
-    def release(self, *, clean: bool) -> None:
-        """Detach the client, and pool the connection if the exchange was `clean` and complete."""
-        self._client = None
-        flushed = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
-        if clean and self.reusable and flushed and not self._private:
-            if self._paused:
-                self.hold(False)
-            self._pool.keep(self)
-        else:
-            self.transport.abort()
-
-    @property
-    def has_unsent_data(self) -> bool:
-        """Whether a part of the request is still waiting for the app to read it."""
-        return not self.transport.is_closing() and self.transport.get_write_buffer_size() > 0
-
-    def close_when_sent(self, timeout: float, on_closed: Callable[[], None]) -> None:
-        """Detach the client, and give the app `timeout` seconds to read the rest of the request."""
-        self._client = None
-        timer = asyncio.get_running_loop().call_later(timeout, self.transport.abort)
-        self._on_lost = (timer.cancel, on_closed)
-        self.transport.close()
-
-    def limit_reads(self, budget: BufferBudget) -> None:
-        """Read in small parts whenever `budget` is tight. Call this before `send_request`."""
-        if self._budgeted or self.transport.is_closing():
-            return
-        self._budgeted = True
-        transport: asyncio.Transport | TlsLayer = self.transport
-        buffer = budget.read_buffer()
-        # uvloop notices a different kind of protocol only when it starts to read.
-        transport.pause_reading()
-        if isinstance(transport, TlsLayer):
-            transport.transport.set_protocol(SizedReader(transport, buffer, budget.read_size))
-        else:
-            transport.set_protocol(SizedReader(self, buffer, budget.read_size))
-        transport.resume_reading()
-
-    def set_protocol(self, protocol: asyncio.Protocol) -> None:
-        """Give the connection to another protocol, which keeps the limit on reads."""
-        if self._budgeted and self._pool.tls is None:
-            cast("SizedReader", self.transport.get_protocol()).protocol = protocol
-        else:
-            self.transport.set_protocol(protocol)
-
-    def become_relay(self) -> None:
-        """Leave the pool, because bytes are relayed from now on."""
-        self._pool.lost(self)
-
-    def hold(self, held: bool) -> None:
-        """Pause or resume reading the response."""
-        self._paused = held
-        if held or self._read_scheduled:
-            self.transport.pause_reading()
-        else:
-            self.transport.resume_reading()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
-        self._fd = transport.get_extra_info("socket").fileno()
-        # A tunnel accounts for buffered data only while its sender is paused.
-        self.transport.set_write_buffer_limits(high=UNBUFFERED)
-        self._pool.opened(self)
-
-    def data_received(self, data: bytes) -> None:
-        if self._client is None or self.reusable:
-            # An unsolicited response would be mistaken for the response to the next request.
-            self.reusable = False
-            if self._client is None:
-                self.transport.abort()
-            return
-        self._received_data = True
-        # Concatenating also converts the bytearray of the default event loop on Windows.
-        self._input = self._input[self._offset :] + data
-        self._offset = 0
-        if not self._read_scheduled:
-            self._read()
-
-    def _read(self) -> None:
-        """Process received data, but only a limited part in each event loop iteration."""
-        heads = 0
-        try:
-            while self._input and self._client is not None and not self.reusable:
-                if heads == MAX_HEADS_PER_ITERATION or (
-                    self._body is not None and not self._read_body()
-                ):
-                    self._read_scheduled = True
-                    self.hold(self._paused)
-                    asyncio.get_running_loop().call_soon(self._resume_read)
-                    break
-                if self._body is None:
-                    heads += 1
-                    if not self._read_head():
-                        break
-        except MessageRefused as refused:
-            detail = f"invalid response from the app: {refused.reason}"
-            # The gateway replaces our error page, so only this log has the reason.
-            _log_limited(logging.WARNING, "app_malformed", detail)
-            self._fail("app_malformed", detail)
-        if self.reusable and self._input:
-            self.reusable = False
-            self._consume(len(self._input))
-
-    def _resume_read(self) -> None:
-        if self._read_scheduled:
-            self._read_scheduled = False
-            if self._client is not None:
-                self.hold(self._paused)
-                self._read()
-
-    def _consume(self, end: int) -> None:
-        """Drop the processed data up to `end`."""
-        self._offset = end
-        if end == len(self._input):
-            self._input = b""
-            self._offset = 0
-
-    def _read_head(self) -> bool:
-        end = self._input.find(b"\r\n\r\n", self._offset)
-        if (end if end >= 0 else len(self._input)) - self._offset > BOUNDS.head:
-            raise MessageRefused(502, f"the head is longer than {BOUNDS.head} bytes")
-        if end < 0:
-            if not b"HTTP/1.".startswith(self._input[self._offset : self._offset + 7]):
-                raise MessageRefused(502, "the response does not start with HTTP/1")
-            return False
-        assert self._client is not None
-        assert self._request is not None
-        raw = self._input[self._offset : end]
-        self._consume(end + 4)
-        response = parse_response(raw, SIDECAR_HEADERS, BOUNDS, self._request.method)
-        if response.repaired:
-            raw = repair_headers(raw) or raw
-        if 200 <= response.status < 300 or response.status == 304:
-            self._pool.served_host = self._request.authority
-            if self._pool.on_served is not None:
-                self._pool.on_served(self._request, self._head)
-        if response.status == 101:
-            if not self._request.upgrade or not response.upgrade:
-                raise MessageRefused(502, "the app switched protocols without an upgrade request")
-            client, self._client = self._client, None
-            client.on_switch(raw, response, self._input[self._offset :])
-            return False
-        if response.status in HOST_REJECTIONS:
-            self._pool.suspect_host_header(self._request.authority.decode("latin-1"))
-        if response.status >= 200:
-            self._pool.last_answered = self._number
-            self._body = body_parser(response.length)
-            self._until_close = response.length == UNTIL_CLOSE
-            self._keep_alive = response.keep_alive and self._request.version == HTTP_11
-            # llama-server closes the connection after an event stream without announcing it, which
-            # would fail a request that is sent at that moment.
-            if response.length == CHUNKED and _EVENT_STREAM.search(raw) is not None:
-                self._keep_alive = False
-        self._client.on_head(raw, response)
-        if self._client is not None and self._body is not None and self._body.done:
-            self._end()
-        return True
-
-    def _read_body(self) -> bool:
-        assert self._client is not None
-        assert self._body is not None
-        body = self._body
-        payload, end = body.feed_batch(self._input, self._offset)
-        self._consume(end)
-        if payload:
-            self._client.on_body(payload)
-        if body.done:
-            self._end()
-        return body.done or not self._input
-
-    def _end(self) -> None:
-        assert self._client is not None
-        assert self._body is not None
-        self.reusable = self._keep_alive and not self._input
-        client = self._client
-        if not self.reusable:
-            self._client = None  # ignore any further data from the app
-        client.on_end(self._body.trailers)
-
-    def _fail(self, error: str, detail: str) -> None:
-        client, self._client = self._client, None
-        self.reusable = False
-        self.transport.abort()
-        if client is not None:
-            client.on_error(error, detail)
-
-    def eof_received(self) -> None:
-        self._closed(None, at_eof=True)
-        self.transport.abort()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        # After a failed write, an early response such as a 413 may still be unread. With
-        # TLS, `TlsClient` has already delivered it.
-        readable = exc is not None and self._pool.tls is None
-        if readable and self._client is not None and (leftover := unread(self._fd)):
-            self.data_received(leftover)
-        self._closed(exc, at_eof=False)
-        self._pool.lost(self)
-        for callback in self._on_lost:
-            callback()
-
-    def _closed(self, exc: Exception | None, *, at_eof: bool) -> None:
-        # TLS reports close_notify together with the last data, even while reading is paused.
-        while self._read_scheduled:
-            self._resume_read()
-        client, self._client = self._client, None
-        self.reusable = False
-        if client is None:
-            return
-        # An abort, for example after a forged TLS record, has no exception either.
-        if self._until_close and at_eof:
-            client.on_end([])
-            return
-        detail = "the app closed the connection before completing its response"
-        client.on_error("app_closed", detail, sent=not self._left_unread(exc))
-
-    def _left_unread(self, exc: Exception | None) -> bool:
-        """Return whether the app appears to have closed the connection with the request unread.
-
-        The kernel sends a reset in that case. An app can also reset a connection after processing
-        the request, so this evidence is too weak to justify retrying a write.
-        """
-        request = self._request
-        is_read = request is not None and request.method in _READS and request.length == 0
-        return is_read and isinstance(exc, ConnectionResetError) and not self._received_data
-
-    def pause_writing(self) -> None:
-        if self._client is not None:
-            self._client.on_app_full(True)
-
-    def resume_writing(self) -> None:
-        if self._client is not None:
-            self._client.on_app_full(False)
 
 
 async def speaks_http2(reader: asyncio.StreamReader, transport: asyncio.WriteTransport) -> bool:

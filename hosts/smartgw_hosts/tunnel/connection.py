@@ -27,16 +27,16 @@ from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
-from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS, request_seconds, stream_seconds
-from smartgw_hosts.sidecar.replies import error_headers
-from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
-from smartgw_hosts.sidecar.upstream import (
+from smartgw_hosts.sidecar.app_connection import (
     BOUNDS,
     SIDECAR_HEADERS,
     AppConnection,
-    AppPool,
     forwardable_trailers,
 )
+from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS, request_seconds, stream_seconds
+from smartgw_hosts.sidecar.replies import error_headers
+from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
+from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tunnel.headers import (
     SWITCHED_HEADER,
     RequestConverter,

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 from collections.abc import Iterable
+from typing import Final
 
 from smartgw_hosts.http.heads import (
     DROP,
@@ -21,20 +22,20 @@ from smartgw_hosts.http.heads import (
 
 HeaderPairs = Iterable[tuple[bytes, bytes]]
 
-METHOD_HEADER = b"x-smartgw-method"
+METHOD_HEADER: Final = b"x-smartgw-method"
 """Carries the client's method in a CONNECT request for a non-WebSocket upgrade."""
-SWITCHED_HEADER = b"x-smartgw-switched"
+SWITCHED_HEADER: Final = b"x-smartgw-switched"
 """Set on the response to a non-WebSocket upgrade if the app replied with 101."""
 
 # RFC 6455 1.3.
-_WEBSOCKET_GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+_WEBSOCKET_GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 
-_CONTROL_DATA = frozenset(
+_CONTROL_DATA: Final = frozenset(
     (b":method", b":scheme", b":authority", b":path", b":protocol", METHOD_HEADER)
 )
-_MAX_CACHED_NAMES = 1_024
-_MAX_CACHED_NAME_BYTES = 64
-_join_pair = b": ".join
+_MAX_CACHED_NAMES: Final = 1_024
+_MAX_CACHED_NAME_BYTES: Final = 64
+_join_pair: Final = b": ".join
 
 
 class RequestConverter:

@@ -9,7 +9,8 @@ from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import DROP, RequestHead
 from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, Http2ClientSession, Pairs
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
-from smartgw_hosts.sidecar.upstream import BOUNDS, CONNECT_TIMEOUT, SIDECAR_HEADERS, AppPool, Client
+from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS, Client
+from smartgw_hosts.sidecar.upstream import CONNECT_TIMEOUT, AppPool
 from smartgw_hosts.tunnel.windows import (
     GROWTH_BUDGET_BYTES,
     INITIAL_WINDOW_BYTES,

@@ -11,6 +11,7 @@ import pytest
 from smartgw.features.models.data.salts import with_salt
 from smartgw_hosts.http.heads import parse_request
 from smartgw_hosts.protocol.addresses import parse_address
+from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS
 from smartgw_hosts.sidecar.provider import (
     RELOAD_SECONDS,
     HeaderFile,
@@ -18,7 +19,6 @@ from smartgw_hosts.sidecar.provider import (
     blank_out,
     parse_header_file,
 )
-from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
 
 
 @pytest.mark.parametrize("is_sent", [True, False])

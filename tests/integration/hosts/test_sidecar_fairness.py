@@ -14,7 +14,7 @@ from smartgw_hosts.http import heads
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.protocol import challenge
-from smartgw_hosts.sidecar import http, replies, upstream
+from smartgw_hosts.sidecar import app_connection, http, replies
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
 from tests.support.upstreams import Connection, Upstream, per_request, serve
@@ -135,14 +135,14 @@ def test_many_interim_responses(monkeypatch: pytest.MonkeyPatch) -> None:
 
     with instrumented_sidecar(Upstream(script)) as (running, iterations):
         counted = iterations.counting(heads.parse_response)
-        monkeypatch.setattr("smartgw_hosts.sidecar.upstream.parse_response", counted)
+        monkeypatch.setattr("smartgw_hosts.sidecar.app_connection.parse_response", counted)
         with running.connect() as client:
             client.send(GET)
             answer = client.read_response()
             assert (answer.status, answer.body) == (200, b"ok")
             assert len(answer.interim) == count
     assert iterations.work.total() == count + 1
-    assert max(iterations.work.values()) <= upstream.MAX_HEADS_PER_ITERATION
+    assert max(iterations.work.values()) <= app_connection.MAX_HEADS_PER_ITERATION
 
 
 def test_a_flood_before_close_is_fully_relayed() -> None:

@@ -207,7 +207,7 @@ def test_a_pooled_connection_that_the_app_closed_is_not_used() -> None:
 def test_an_invalid_response_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smartgw_hosts.sidecar.upstream._log_limited._kinds", {})
+    monkeypatch.setattr("smartgw_hosts.sidecar.app_connection._log_limited._kinds", {})
     head = b"HTTP/1.1 200 OK\r\n" + b"Transfer-Encoding: chunked\r\n" * 2
     app = Upstream(respond_raw(head + b"\r\n0\r\n\r\n"))
     with sidecar(app.port) as running:

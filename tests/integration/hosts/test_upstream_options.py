@@ -23,7 +23,7 @@ from smartgw_certs.local import new_local_ca
 from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget
 from smartgw_hosts.http.heads import parse_request
-from smartgw_hosts.sidecar import upstream
+from smartgw_hosts.sidecar import app_connection, upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider
 from smartgw_hosts.tasks import cancel_and_wait
@@ -450,8 +450,8 @@ def test_an_early_response_survives_a_failed_upload(
         pool = upstream.AppPool(address.host, port, provider=provider)
         connection = await pool.connect()
         head = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000"
-        request = parse_request(head, upstream.SIDECAR_HEADERS, upstream.BOUNDS)
-        client = Mock(upstream.Client)
+        request = parse_request(head, app_connection.SIDECAR_HEADERS, app_connection.BOUNDS)
+        client = Mock(app_connection.Client)
         client.on_end.side_effect = lambda _: connection.release(clean=False)
         connection.hold(True)
         connection.send_request(client, request, head + b"\r\n\r\n")
@@ -495,8 +495,8 @@ def test_only_an_intact_tls_response_is_complete(tls_app: TlsServer, ending: str
         pool = upstream.AppPool(address.host, port, provider=provider)
         connection = await pool.connect()
         head = b"GET / HTTP/1.1\r\nHost: a"
-        request = parse_request(head, upstream.SIDECAR_HEADERS, upstream.BOUNDS)
-        client = Mock(upstream.Client)
+        request = parse_request(head, app_connection.SIDECAR_HEADERS, app_connection.BOUNDS)
+        client = Mock(app_connection.Client)
         client.on_end.side_effect = lambda _: connection.release(clean=False)
         connection.hold(True)
         connection.send_request(client, request, head + b"\r\n\r\n")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from smartgw_hosts.sidecar import checks, http, upstream
+from smartgw_hosts.sidecar import app_connection, checks, http, upstream
 from smartgw_hosts.sidecar import raw as raw_module
 from smartgw_hosts.sidecar import server as sidecar_module
 from smartgw_hosts.sidecar.provider import Provider
@@ -133,7 +133,7 @@ def sidecar(
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))
     with pytest.MonkeyPatch.context() as patch:
-        for module in (sidecar_module, upstream, checks, http, raw_module):
+        for module in (sidecar_module, upstream, app_connection, checks, http, raw_module):
             patch.setattr(module, "time", clock)
         thread.start()
         assert ready.wait(WAIT_TIMEOUT)

@@ -4,7 +4,7 @@ import pytest
 
 from smartgw_hosts.deploy.comparison import may_repeat
 from smartgw_hosts.http.heads import parse_request
-from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
+from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS
 
 
 @pytest.mark.parametrize(

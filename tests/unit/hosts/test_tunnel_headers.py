@@ -6,7 +6,7 @@ import pytest
 
 from smartgw_hosts.http.heads import CHUNKED, MessageRefused, parse_request
 from smartgw_hosts.protocol.headers import OWNER_HEADER
-from smartgw_hosts.sidecar.upstream import BOUNDS, SIDECAR_HEADERS
+from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS
 from smartgw_hosts.tunnel.headers import RequestConverter
 
 Headers = list[tuple[bytes, bytes]]
