@@ -246,6 +246,16 @@ async def test_a_narrow_token_cannot_query(
     assert (is_direct, response.status) == (False, 403)
 
 
+async def test_a_revoked_token_cannot_query(gateway: InProcessGateway) -> None:
+    created = await gateway.ok("POST tokens", {"name": "revoked"})
+    query = partial(query_both_ways, gateway, f"{RESOLVE}a", created["token"], {})
+    is_direct, response = await query()
+    assert (is_direct, response.status) == (True, 200)
+    await gateway.ok("DELETE tokens/revoked")
+    is_direct, response = await query()
+    assert (is_direct, response.status) == (False, 401)
+
+
 async def test_a_stale_gateway_answers_no_query_in_the_process(
     gateway: InProcessGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
