@@ -73,6 +73,12 @@ class Clause(NamedTuple):
 
 def summarize(change: ReportedChange, records: RecordVersions) -> str:
     """Return a sentence about a change, given the records that it wrote if they are known."""
+    if change.action == "tenant.delete":
+        # A suspended tenant leaves a record behind, which keeps others from acting for it.
+        records = {
+            key: (before, None if kind_of(key) == TENANTS else after)
+            for key, (before, after) in records.items()
+        }
     done = _join(records, change.tenants or None, is_past=True)
     rollout = f"rollout {change.rollout}"
     match change.action:
@@ -87,6 +93,9 @@ def summarize(change: ReportedChange, records: RecordVersions) -> str:
             failure = _values(change).get("failure")
             heading = f"Rolled back {rollout}" + (f" automatically ({failure})" if failure else "")
             heading += ", and kept its guards" if change.generation else ""
+        case "join_token.create" if done:
+            # An invitation registers its apps, and a rollback of it deletes them.
+            return _sentence(f"{done}; {_describe_action(change)}")
         case action if done and action not in _PHRASES and _noun(action) in _RECORD_NOUNS:
             return _sentence(done)
         case _:
