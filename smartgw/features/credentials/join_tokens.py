@@ -239,7 +239,7 @@ class JoinTokenQuery(Page):
     """Selects a page of join tokens."""
 
     app: AppId | None = Field(
-        default=None, examples=["shop"], description="Only tokens that belong to this app."
+        default=None, examples=["shop"], description="Only tokens for this app alone."
     )
     cluster: Id | None = Field(
         default=None, examples=["eu-1"], description="Only tokens of this cluster."

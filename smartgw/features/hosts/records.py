@@ -70,8 +70,9 @@ def tokens_naming(state: ConfigState, app_id: str) -> Iterator[EnrollmentToken]:
 
 
 def tokens_of_app(state: ConfigState, app_id: str) -> Iterator[EnrollmentToken]:
-    """Yield an app's own join tokens, except for suspended ones."""
-    return (token for token in tokens_naming(state, app_id) if token.app_id)
+    """Yield the join tokens that are for one app alone, except for suspended ones."""
+    tokens = tokens_naming(state, app_id)
+    return (token for token in tokens if token.app_id or token.apps == (app_id,))
 
 
 def tokens_of_tenant(state: ConfigState, tenant: str) -> Iterator[EnrollmentToken]:
