@@ -313,7 +313,11 @@ class ExplainApi(Endpoints, tag="gateway"):
             result = dict(reply.body)
         else:
             result = await self._explain_for_tenant(call)
-        return Reply({"verdict": (await self._verdict(result, query)).model_dump(), **result})
+        verdict = await self._verdict(result, query)
+        if not call.can_access(None) and result["reason"] == Reason.UNKNOWN_HOST:
+            # Another tenant's app may serve it, so the message does not say what visitors get.
+            verdict = verdict.model_copy(update={"message": "None of your apps has this hostname."})
+        return Reply({"verdict": verdict.model_dump(), **result})
 
     def _resolved(self, call: ApiRequest) -> Any:
         """Return the query with `host` in the place of `url`. Raises ApiError."""

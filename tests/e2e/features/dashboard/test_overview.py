@@ -321,7 +321,7 @@ async def test_an_app_page_explains_failed_requests(
         await dashboard.click("Explain a URL")
         await dashboard.fill("URL", "https://nothing.invalid/a b")
         await dashboard.click("Explain")
-        await dashboard.wait_text("404 unknown_host")
+        await dashboard.wait_text("404 unknown_host" if user == "operator" else "None of your apps")
         await assert_accessible(dashboard)
         await dashboard.go("")
         await dashboard.wait_text("Busiest apps")

@@ -41,6 +41,7 @@ async def test_a_tenant_cannot_resolve_another_tenants_app(gateway):
         for name in ("front", "nothing")
     ]
     assert known == unknown
+    assert known["verdict"]["message"] == "None of your apps has this hostname."
 
 
 @pytest.mark.parametrize("text", ["front", f"https://Front.{BASE_DOMAIN}/cart"])
