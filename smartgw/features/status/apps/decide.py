@@ -71,7 +71,10 @@ _FAILURES: Final = {
     Reason.UPSTREAM_RESET.value: "the connection to the app closed before a complete response",
 }
 _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
-    "tenant_suspended": ('Tenant "{tenant}" is suspended.', "Ask the operator to resume it."),
+    "tenant_suspended": (
+        'Tenant "{tenant}" is suspended.',
+        "The operator can resume it: smartgw tenants resume {tenant}",
+    ),
     "app_suspended": ('App "{app}" is suspended.', "Run: smartgw apps resume {quoted}"),
     "app_retired": ('App "{app}" is retired.', "Run: smartgw apps resume {quoted}"),
     "app_moving": (

@@ -36,6 +36,7 @@ const COMBINED = {
  * @property {string} unit "/s" or "ms".
  * @property {number[]} times Unix seconds.
  * @property {Line[]} series The first line is solid and filled, and the others are dashed.
+ * @property {string} [empty] Shown if there is nothing to draw.
  * @property {Marker[]} [markers]
  */
 
@@ -132,7 +133,7 @@ class TimeChart extends HTMLElement {
   }
 
   #drawFrame() {
-    const { title, series } = this.#options;
+    const { title, series, empty = "No requests in this period" } = this.#options;
     const isEmpty = !series.some((line) => line.values.some(Boolean));
     const isOpen = this.querySelector("details")?.open;
     const frame = html`<section class="panel chart">
@@ -140,7 +141,7 @@ class TimeChart extends HTMLElement {
       <div class="chart-markers"></div>
       <div class="chart-area">
         <div class="chart-plot" aria-hidden="true"></div>
-        ${isEmpty ? html`<p class="chart-empty">No requests in this period</p>` : nothing}
+        ${isEmpty ? html`<p class="chart-empty">${empty}</p>` : nothing}
       </div>
       <details @toggle=${() => this.#drawFrame()}>
         <summary>Show as a table<span>Times are in UTC</span></summary>

@@ -38,8 +38,12 @@ export function copyable(text) {
  * @param {string} text
  */
 export function cli(text) {
+  // A line must not break inside an option, as it otherwise does after its dashes.
+  const parts = text
+    .split(/(?<=\s)(--[\w-]+)/)
+    .map((part, index) => (index % 2 ? html`<span class="text-nowrap">${part}</span>` : part));
   return html`<div class="cli">
-    ${icon("terminal")}<code>${text}</code>${copyButton("Copy command")}
+    ${icon("terminal")}<code>${parts}</code>${copyButton("Copy command")}
   </div>`;
 }
 

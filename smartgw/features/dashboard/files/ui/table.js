@@ -179,11 +179,13 @@ function cursorPager(options) {
   const pageAt = (list) => ({ cursor: list.at(-1) ?? "", trail: list.slice(0, -1).join(" ") });
   const { rows, found, pageSize = PAGE_SIZE } = options;
   const offset = cursors.length * pageSize;
+  // Until a page has loaded, the previous one is still shown, and a second click must not count.
+  const following = (/** @type {string} */ next) => pageAt([...new Set([...cursors, next])]);
   return pager(options, {
     offset,
     end: options.nextCursor ? offset + pageSize : (found ?? offset + rows.length),
     previous: cursor ? pageAt(cursors.slice(0, -1)) : null,
-    next: options.nextCursor ? pageAt([...cursors, options.nextCursor]) : null,
+    next: options.nextCursor ? following(options.nextCursor) : null,
   });
 }
 
@@ -201,7 +203,11 @@ function offsetPager(options) {
 }
 
 /** @param {TableOptions} options */
-function placeholder({ search, empty }) {
+function placeholder({ search, empty, found }) {
+  if (found && (offsetOf(route) || route.query.cursor)) {
+    const action = button({ label: "Go to the first page", onClick: () => setQuery(FIRST_PAGE) });
+    return emptyState({ title: "The list ends before this page", action });
+  }
   if (search && route.query.match) {
     return emptyState({
       icon: "search",

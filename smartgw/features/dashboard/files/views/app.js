@@ -21,7 +21,7 @@ import { certificatesCard, domainsCard, keysCard, routesCard, usageCard } from "
 import { budgetsCard, loadBudgets, loadModels, modelsCard } from "./app/models.js";
 import { loadOutages, outagesCard } from "./app/outages.js";
 import { hostColumns, hostKey, hostsStat } from "./hosts/columns.js";
-import { optional, unsorted, viewAll } from "./shared/common.js";
+import { labelList, optional, tenantLink, unsorted, viewAll } from "./shared/common.js";
 import { loadProblems, problemList, statusNotice } from "./shared/problems.js";
 import { requestTable } from "./shared/request-table.js";
 import { loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
@@ -138,7 +138,8 @@ function detailsCard(app, record) {
         "Owner cluster",
         record?.moving_to ? `${app.owner}, moving to ${record.moving_to}` : app.owner,
       ],
-      ["Tenant", app.tenant],
+      ["Tenant", app.tenant && tenantLink(app.tenant)],
+      ["Labels", labelList(record?.labels)],
       ["Hostnames", record?.served.length > 1 && record.served.join(", ")],
       ["Listener", record?.listener],
       ["Rate limit", record?.limit && `${count(record.limit)} requests per caller per minute`],

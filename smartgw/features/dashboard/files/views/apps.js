@@ -4,6 +4,7 @@ import { plural } from "../core/format.js";
 import { coverageNote, emptyState, html, listQuery, nothing, page, table } from "../ui/index.js";
 import { appColumns } from "./apps/columns.js";
 import { addAppButton } from "./shared/common.js";
+import { filterChips } from "./shared/filters.js";
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -11,13 +12,13 @@ export default {
 
   load(route) {
     const { offset, ...query } = listQuery(route);
-    return get("traffic/apps", { ...query, cursor: offset });
+    return get("traffic/apps", { ...query, cursor: offset, tenant: route.query.tenant });
   },
 
-  render({ apps, found, total, coverage }) {
+  render({ apps, found, total, coverage }, { query }) {
     const empty = emptyState({
       icon: "box",
-      title: "No apps yet",
+      title: query.tenant ? `Tenant ${query.tenant} has no apps` : "No apps yet",
       text: "An app gets its own URL, and is served by the hosts that you connect to it.",
       action: addAppButton(),
     });
@@ -37,6 +38,7 @@ export default {
         key: (app) => app.app_id,
         found,
         search: total > 0 && "Search apps",
+        toolbar: query.tenant && filterChips({ tenant: "Tenant" }),
         empty,
       })}`,
     );

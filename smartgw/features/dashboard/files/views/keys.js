@@ -15,15 +15,8 @@ import {
   table,
   time,
 } from "../ui/index.js";
-import {
-  createKey,
-  DEFAULT_TENANT,
-  keyName,
-  requireKey,
-  revokeKey,
-  rotateKey,
-} from "./keys/dialogs.js";
-import { optional } from "./shared/common.js";
+import { createKey, keyName, requireKey, revokeKey, rotateKey } from "./keys/dialogs.js";
+import { DEFAULT_TENANT, optional } from "./shared/common.js";
 
 const MAX_APPS_SHOWN = 3;
 

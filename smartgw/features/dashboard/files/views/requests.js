@@ -25,8 +25,8 @@ const KINDS = [
   { value: "", label: "All", filter: {} },
   { value: "failed", label: "Failed", filter: { failed: "true" } },
   { value: "2xx", label: "2xx", filter: { status: "2xx" } },
-  { value: "5xx", label: "5xx", filter: { status: "5xx" } },
   { value: "4xx", label: "4xx", filter: { status: "4xx" } },
+  { value: "5xx", label: "5xx", filter: { status: "5xx" } },
   { value: "slow", label: "Slow", filter: { reason: "slow" } },
 ];
 

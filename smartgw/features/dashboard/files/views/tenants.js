@@ -1,6 +1,6 @@
 // Tenants and their entitlements. Only operators can change them.
 import { get, getOrNull, path, previewDeletion, send } from "../core/api.js";
-import { count } from "../core/format.js";
+import { count, plural } from "../core/format.js";
 import { href } from "../core/router.js";
 import { can, isOperator } from "../core/session.js";
 import {
@@ -144,6 +144,12 @@ function actionsCell(row) {
     ${action("Delete", { kind: "danger", unavailable: inUse, onClick: () => deleteTenant(row) })}`;
 }
 
+/** @param {any} row */
+function appsCell({ tenant, app_count }) {
+  if (!app_count) return count(app_count);
+  return html`<a href=${href("apps", { tenant })}>${plural(app_count, "app")}</a>`;
+}
+
 /** @type {import("../ui/table.js").Column[]} */
 const COLUMNS = [
   {
@@ -155,7 +161,7 @@ const COLUMNS = [
     title: "Status",
     cell: (row) => (row.suspended ? badge("warning", "Suspended") : badge("ok", "Active")),
   },
-  { title: "Apps", sort: "app_count", numeric: true, cell: (row) => count(row.app_count) },
+  { title: "Apps", sort: "app_count", numeric: true, cell: appsCell },
   ...SETTINGS.map((setting) => ({
     title: setting.label,
     cell: (/** @type {any} */ row) => settingText(setting, row),

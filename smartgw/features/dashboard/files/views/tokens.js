@@ -1,6 +1,5 @@
 // Lists, creates and revokes API tokens, which requires the admin permission.
 import { get, path, previewDeletion, send } from "../core/api.js";
-import { count } from "../core/format.js";
 import { can, isOperator, session } from "../core/session.js";
 import {
   badge,
@@ -13,6 +12,7 @@ import {
   emptyState,
   field,
   html,
+  listQuery,
   namesOf,
   nothing,
   notice,
@@ -23,10 +23,11 @@ import {
   warningNotices,
 } from "../ui/index.js";
 import { options, splitList } from "./keys/dialogs.js";
+import { unsorted } from "./shared/common.js";
 
 const DAY_SECONDS = 86_400;
 // The browser sorts the tokens, because the API lists them only in one order.
-const MAX_LOADED = 1000;
+const MAX_SORTED = 1000;
 const ACCESS_LEVELS = [
   { value: "read", label: "Read-only" },
   { value: "domains", label: "Custom domains only" },
@@ -174,12 +175,15 @@ function accessHelp() {
 export default {
   title: "API tokens",
 
-  async load({ query }) {
+  async load(route) {
     if (!isOperator() || !can("admin")) return {};
-    return get("tokens", { match: query.match, limit: MAX_LOADED, count: true });
+    const { match, cursor, limit } = listQuery(route);
+    const listing = await get("tokens", { match, cursor, limit, count: true });
+    if (cursor || !listing.next_cursor || listing.found > MAX_SORTED) return listing;
+    return get("tokens", { match, limit: MAX_SORTED, count: true });
   },
 
-  render({ tokens, found }, route) {
+  render({ tokens, found, next_cursor }, route) {
     const heading = {
       title: "API tokens",
       subtitle: "Tokens give access to the management API, the CLI and this dashboard.",
@@ -191,19 +195,21 @@ export default {
       kind: "primary",
       onClick: createToken,
     });
-    const omitted = `Showing ${count(tokens.length)} of ${count(found)} tokens. Search to find the others.`;
+    // The API searches, but lists only by name. Sorting a part of the tokens would mislead.
+    const rows =
+      tokens.length === found
+        ? paginate(tokens, { ...route, query: { ...route.query, match: "" } })
+        : { rows: tokens, found, nextCursor: next_cursor, columns: unsorted(COLUMNS) };
     return page(
       { ...heading, actions },
-      html`${found > tokens.length ? notice("info", omitted) : nothing}
-      ${table({
+      table({
         label: "API tokens",
         columns: COLUMNS,
-        // The API has already searched.
-        ...paginate(tokens, { ...route, query: { ...route.query, match: "" } }),
+        ...rows,
         key: (token) => token.id,
         search: "Search tokens",
         empty: emptyState({ icon: "lock", title: "No API tokens yet" }),
-      })}`,
+      }),
     );
   },
 };

@@ -18,6 +18,7 @@ import {
 } from "../../ui/index.js";
 import { hostLink } from "../shared/common.js";
 import { inlineMarkdown, loadHelp } from "../shared/help.js";
+import { statusNotice } from "../shared/problems.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
 import { policyOptions } from "./people.js";
@@ -237,9 +238,11 @@ export default {
       },
       arrivalStep(app, host, help, Boolean(invitation.token)),
     ]);
+    // Connecting a host does not end a suspension.
+    const obstacle = app.status.reason?.endsWith("_suspended") ? statusNotice(app.status) : nothing;
     return page(
       { title: "Connect a host" },
-      html`<div class="wizard stack">${card({}, progress)}${joinTokensCard(tokens)}</div>`,
+      html`<div class="wizard stack">${obstacle}${card({}, progress)}${joinTokensCard(tokens)}</div>`,
     );
   },
 };

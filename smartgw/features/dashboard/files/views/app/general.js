@@ -2,8 +2,8 @@
 import { get, path, send } from "../../core/api.js";
 import { isOperator } from "../../core/session.js";
 import { namesOf } from "../../ui/index.js";
-import { callerArgument, DEFAULT_TENANT } from "../keys/dialogs.js";
-import { optional } from "../shared/common.js";
+import { callerArgument } from "../keys/dialogs.js";
+import { DEFAULT_TENANT, optional } from "../shared/common.js";
 import { editSettings } from "../shared/settings-form.js";
 import { policyOptions } from "./people.js";
 

@@ -13,8 +13,7 @@ import {
   nothing,
   table,
 } from "../../ui/index.js";
-import { DEFAULT_TENANT } from "../keys/dialogs.js";
-import { optional } from "../shared/common.js";
+import { DEFAULT_TENANT, optional } from "../shared/common.js";
 
 /** @typedef {Record<string, string>} Users The password hashes, by username. */
 /** @typedef {{name: string, tenant: string, etag: string, plugins: any[], used_by: string[]}} Policy */

@@ -18,6 +18,7 @@ import {
   time,
   warningNotices,
 } from "../../ui/index.js";
+import { labelList } from "../shared/common.js";
 import { settingText } from "../shared/settings-form.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { APP_SETTINGS, editApp } from "./general.js";
@@ -82,6 +83,7 @@ function generalCard(app) {
       ["Access", html`${accessBadge(app.access)} ${app.access.message}`],
       ["Served at", app.served.join(", ") || "None"],
       ...settings.map((setting) => [setting.label, settingText(setting, app)]),
+      ["Labels", labelList(app.labels)],
       ["Updated", time(app.updated_at)],
     ]),
   );

@@ -2,7 +2,13 @@
 import { humanize } from "../../core/format.js";
 import { isOperator } from "../../core/session.js";
 import { accessBadge, html, statusBadge } from "../../ui/index.js";
-import { appLink, healthyOfTotal, TRAFFIC_COLUMNS, unsorted } from "../shared/common.js";
+import {
+  appLink,
+  healthyOfTotal,
+  TRAFFIC_COLUMNS,
+  tenantLink,
+  unsorted,
+} from "../shared/common.js";
 
 /** @import { Column } from "../../ui/table.js" */
 /** @import { App } from "../shared/types.js" */
@@ -27,7 +33,7 @@ function statusCell({ status }) {
 /** @returns {Column[]} */
 export function appColumns() {
   /** @type {Column} */
-  const tenant = { title: "Tenant", cell: (app) => app.tenant ?? "–" };
+  const tenant = { title: "Tenant", cell: (app) => (app.tenant ? tenantLink(app.tenant) : "–") };
   return [
     { title: "App", sort: "app_id", cell: nameCell },
     { title: "Status", cell: statusCell },

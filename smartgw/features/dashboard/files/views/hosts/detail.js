@@ -1,6 +1,6 @@
 // One host: its state and the reason for it, its traffic, its tunnels and its failed requests.
 import { get, path } from "../../core/api.js";
-import { humanize, millis } from "../../core/format.js";
+import { humanize, millis, plural } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import {
   button,
@@ -32,6 +32,14 @@ import { revokeButton } from "./revoke.js";
 
 const MAX_ROWS = 200;
 const MAX_REQUESTS = 10;
+const MAX_UNFOLDED_APPS = 20;
+
+/** @param {string[]} apps */
+function appList(apps) {
+  const links = apps.map((app, index) => [index ? ", " : "", appLink(app)]);
+  if (apps.length <= MAX_UNFOLDED_APPS) return links;
+  return html`<details><summary>${plural(apps.length, "app")}</summary>${links}</details>`;
+}
 
 /** @type {import("../../ui/table.js").Column[]} */
 const TUNNEL_COLUMNS = [
@@ -114,10 +122,7 @@ function properties(host, record) {
     ["Avoided for", avoided],
     ["Cluster", host.cluster],
     ["Connection", connection(host)],
-    [
-      "Apps",
-      host.apps.length > 0 && host.apps.map((app, index) => [index ? ", " : "", appLink(app)]),
-    ],
+    ["Apps", host.apps.length > 0 && appList(host.apps)],
     ["Rejected apps", rejected.map(({ app_id, reason }) => `${app_id} (${reason})`).join(", ")],
     ["Version", host.version],
     ["Region", record?.region],

@@ -17,7 +17,6 @@ import {
 import { warningNotices } from "../../ui/warnings.js";
 
 const DAY_MS = 86_400_000;
-export const DEFAULT_TENANT = "default";
 const LIFETIMES = [
   { value: "", label: "Never" },
   { value: "7", label: "In 7 days" },

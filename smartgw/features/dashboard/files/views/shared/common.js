@@ -9,6 +9,9 @@ import { button, html, loadStyles } from "../../ui/index.js";
 
 loadStyles(new URL("./status.css", import.meta.url));
 
+/** The platform's own tenant. */
+export const DEFAULT_TENANT = "default";
+
 /**
  * Resolves to null if the API responds with an error. A view must still show its problems while
  * the shared state is unavailable, or when the installation has none.
@@ -27,6 +30,22 @@ export async function optional(response) {
 /** @param {string} appId */
 export function appLink(appId) {
   return html`<a href=${href("apps", appId)}>${appId}</a>`;
+}
+
+/**
+ * Links to the row of a tenant, which comes first among those that match its name.
+ * @param {string} tenant
+ */
+export function tenantLink(tenant) {
+  if (tenant === DEFAULT_TENANT) return tenant;
+  return html`<a href=${href("tenants", { match: tenant })}>${tenant}</a>`;
+}
+
+/** @param {Record<string, string>} [labels] */
+export function labelList(labels = {}) {
+  return Object.entries(labels)
+    .map((pair) => pair.join("="))
+    .join(", ");
 }
 
 /**

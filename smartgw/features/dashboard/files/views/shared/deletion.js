@@ -6,9 +6,8 @@ import { optional } from "./common.js";
 import { rollbackButton, rollbackNote } from "./rollback.js";
 
 const MAX_CHANGES = 50;
-/** Later changes, such as revoking a key, can still name the app. */
-const DELETING_ACTIONS =
-  /^(app\.delete|tenant\.delete|change\.(apply|rollback)|rollout\.complete)$/;
+/** Later changes, such as revoking a key or deleting the tenant, can still name the app. */
+const DELETING_ACTIONS = /^(app\.delete|change\.(apply|rollback)|rollout\.complete)$/;
 
 /**
  * Returns a notice about the change that deleted an app, or null if the history has none.

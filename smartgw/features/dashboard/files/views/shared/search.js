@@ -1,6 +1,6 @@
-// Finds requests, apps, domains, keys and hosts. The API interprets the text.
+// Finds requests, apps, domains, keys, hosts and tenants. The API interprets the text.
 import { ApiError, errorMessage, get } from "../../core/api.js";
-import { count } from "../../core/format.js";
+import { count, plural } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { coverageNote, html, nothing, notice, statusBadge, table } from "../../ui/index.js";
 import { domainHref, domainStatus } from "../domains/actions.js";
@@ -77,6 +77,17 @@ const KINDS = [
       name: host.host_id,
       target: href("hosts", host.host_id, { cluster: host.cluster }),
       detail: html`${hostBadge(host)} in ${host.cluster}`,
+    }),
+  },
+  {
+    label: "Tenant",
+    resource: "tenant-overview",
+    list: "tenants",
+    query: (match) => ({ match }),
+    result: ({ tenant, app_count, record }) => ({
+      name: tenant,
+      target: href("tenants", { match: tenant }),
+      detail: `${record?.suspended ? "Suspended" : "Active"}, with ${plural(app_count, "app")}`,
     }),
   },
 ];

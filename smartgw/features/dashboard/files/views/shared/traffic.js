@@ -47,7 +47,7 @@ export function trafficStats(stats) {
     stat({
       label: "Latency (p95)",
       value: millis(stats.p95_ms),
-      hint: stats.p50_ms === null ? "No recent requests" : `Median ${millis(stats.p50_ms)}`,
+      hint: stats.p50_ms === null ? "No responses from apps" : `Median ${millis(stats.p50_ms)}`,
     }),
   ];
 }
@@ -68,11 +68,13 @@ export function trafficCharts({ series, changes }) {
     { label: "p95", values: series.p95_ms },
     { label: "Median", values: series.p50_ms },
   ];
+  // Requests that a gateway answers by itself are counted, but not timed.
+  const empty = "No responses from apps in this period";
   const partial =
     "Part of this history is missing, because gateways keep it only for their busiest apps.";
   return html`<div class="two-columns">
       ${chart({ title: "Requests per second", unit: "/s", times: series.times, series: requests, markers })}
-      ${chart({ title: "Latency", unit: "ms", times: series.times, series: latency, markers })}
+      ${chart({ title: "Latency", unit: "ms", times: series.times, series: latency, markers, empty })}
     </div>
     ${series.partial ? notice("info", partial) : nothing}`;
 }

@@ -21,7 +21,7 @@ import {
   table,
   unknownName,
 } from "../../ui/index.js";
-import { meter } from "../shared/common.js";
+import { DEFAULT_TENANT, meter } from "../shared/common.js";
 import { saveTenant } from "../tenants.js";
 import { sectionSwitch } from "./sections.js";
 
@@ -31,7 +31,6 @@ loadStyles(new URL("./usage.css", import.meta.url));
 /** @typedef {{name: string, counts: string, limit: number, usage: number, is_default: boolean}} Quota */
 /** @typedef {{tenant: string, quotas: Quota[], error?: string}} Data */
 
-const DEFAULT_TENANT = "default";
 const NEAR_LIMIT = 0.8;
 const BYTE_UNITS = [
   { name: "GiB", bytes: 2 ** 30 },
