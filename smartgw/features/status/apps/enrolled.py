@@ -61,17 +61,25 @@ class EnrolledApps:
                 self.expected.discard(app_id)
                 self._on_change(app_id)
 
-    def with_lost_hosts(self, app_id: str, status: Status, before: Status | None) -> Status:
+    def with_lost_hosts(
+        self, app_id: str, status: Status, before: Status | None, *, was_down: bool = False
+    ) -> Status:
         """Keep an app down if it has had hosts, and a wildcard enrollment still matches it.
 
         No record says which apps such a host has served, so only the previous status, or the
         previous process, can tell an outage from a new app.
+
+        Args:
+            was_down: Whether the app has been down since before this process started. Its hosts
+                then get no time to connect.
         """
         self._continued.discard(app_id)
-        has_had_hosts = app_id in self._not_reconnected or _has_had_hosts(before)
+        has_had_hosts = was_down or app_id in self._not_reconnected or _has_had_hosts(before)
         self._not_reconnected.discard(app_id)
         if status.state is not LiveState.PENDING or not has_had_hosts:
             return status
+        if was_down and app_id in self._deadlines:
+            return replace(status, state=LiveState.DOWN)
         if all(patterns.refused((app_id,)) for patterns in self._wildcards.values()):
             return status
         self._continued.add(app_id)

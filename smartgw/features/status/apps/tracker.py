@@ -122,6 +122,8 @@ class AppStatuses(BackgroundService):
         self._has_checked_all = False
         self._down_since: dict[str, float] = {}
         """When the outages began that the previous process left."""
+        self._still_down: dict[str, float] = {}
+        """Like `_down_since`, until the router can serve the app."""
         self._resume_until = 0.0
         context.monitor.app_checks.append(self.impaired)
 
@@ -143,6 +145,7 @@ class AppStatuses(BackgroundService):
         for app_id in former:
             self._outcomes.forget(app_id)
             self._down_since.pop(app_id, None)
+            self._still_down.pop(app_id, None)
             self._enrolled.forget(app_id)
         for app_id in changed_apps(diff) if diff.of(POLICIES) else ():
             self._set_routing(app_id, None)
@@ -152,6 +155,7 @@ class AppStatuses(BackgroundService):
     def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
         """See `Statuses.resume_outages`."""
         self._down_since = dict(starts)
+        self._still_down = dict(starts)
         self._resume_until = time.time() + _RESUME_SECONDS
         self._stale.update(starts)
         self._enrolled.resume(have_run)
@@ -258,8 +262,9 @@ class AppStatuses(BackgroundService):
     async def _refresh(self) -> None:
         context = self._context
         await pacing.after_start()
-        if self._down_since and time.time() > self._resume_until:
-            self._down_since = {}
+        if time.time() > self._resume_until:
+            self._down_since.clear()
+            self._still_down.clear()
         await self._upstreams.refresh(has_urls=bool(self._dependents))
         # A gateway that starts without a quorum serves its saved state for as long as that lasts.
         has_started = context.readiness.discovery_complete and context.shared.known
@@ -354,6 +359,10 @@ class AppStatuses(BackgroundService):
         else:
             status = self._evaluate(app)
             routable = _dated(_for_hostnames(app_id, status), self._routable.get(app_id))
+            if routable.reason is None:
+                self._still_down.pop(app_id, None)
+            elif status.is_outage and app_id in self._still_down:
+                routable = replace(routable, since=self._still_down[app_id])
             self._routable[app_id] = routable
             if status.is_outage:
                 self._down[app_id] = routable
@@ -396,7 +405,8 @@ class AppStatuses(BackgroundService):
         routing = self._routing.get(app.app_id)
         found = destinations(app, None) if routing is None else routing.destinations
         status = decide.serving_status(app, found, self._facts())
-        return self._enrolled.with_lost_hosts(app.app_id, status, self._routable.get(app.app_id))
+        before, was_down = self._routable.get(app.app_id), app.app_id in self._still_down
+        return self._enrolled.with_lost_hosts(app.app_id, status, before, was_down=was_down)
 
     def _facts(self) -> decide.Facts:
         return decide.Facts(

@@ -182,6 +182,8 @@ async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
         ]
     # A gateway that waits for its hosts is not ready for a few seconds.
     monkeypatch.setattr(ReadinessTracker, "ready", False)
+    # An app that was down gets no time to connect its hosts, unlike a new one.
+    monkeypatch.setattr(enrolled, "CONNECT_SECONDS", 3_600.0)
     async with started(nats, tmp_path) as gateway:
         assert await age(gateway) == (since, None)
         assert (await gateway.ok("GET apps/shop"))["status"]["since"] <= outage["start"]

@@ -82,3 +82,14 @@ async def test_an_app_that_ran_before_a_restart_is_down_once_its_host_is_overdue
     assert changed == down() == []
     await apps.find_lost_hosts(CONNECT_SECONDS, waiting.get)
     assert changed == down() == ["blog-1"]
+
+
+def test_an_app_that_was_down_before_a_restart_stays_down_while_it_has_an_enrollment() -> None:
+    apps = EnrolledApps(lambda _: None)
+    record = {enrollment_key("east", "h1"): Enrollment("h1", KEY, "east", ("shop", "blog-*"))}
+    apps.apply(*ConfigState().with_change(record))
+    pending = fault("no_hosts", "shop", LiveState.PENDING, where="", option="")
+    names = ("shop", "blog-1", "revoked")
+    states = [apps.with_lost_hosts(name, pending, None, was_down=True).state for name in names]
+    assert states == [LiveState.DOWN, LiveState.DOWN, LiveState.PENDING]
+    assert apps.with_lost_hosts("shop", pending, None) == pending
