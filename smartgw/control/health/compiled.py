@@ -65,6 +65,8 @@ def compilation_findings(
         return
     if disabled:
         fix = "Remove SMARTGW_NATIVE=off from the gateway's environment"
+    elif checkout:  # the supervisor compiles only releases
+        fix = f"Run `{build_tools_command()}`, and `./run smartgw compile` in the checkout"
     else:
         fix = f"Run `{build_tools_command()}` (in a manual setup, also `smartgw compile`)"
     yield Finding(NOT_COMPILED, {"fix": fix})

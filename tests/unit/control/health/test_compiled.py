@@ -56,6 +56,8 @@ def test_the_fix_matches_the_cause() -> None:
     assert "smartgw compile" in missing.next
     assert "SMARTGW_NATIVE=off" in disabled.next
     assert "smartgw compile" not in disabled.next
+    assert "`./run smartgw compile` in the checkout" in missing.next
+    assert "in a manual setup, also `smartgw compile`" in problems(PUBLIC, checkout=False)[0].next
 
 
 def test_a_running_build_is_named_instead_of_the_compiler(
