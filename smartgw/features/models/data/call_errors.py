@@ -54,8 +54,7 @@ def over_budget_detail(call: MeteredCall, limit: int) -> str:
     else:
         text += f", so this model's maximum context length is {max_tokens} tokens"
     if planned.cap is not None:
-        text += (
-            f"; shorten the prompt (estimated at {planned.prompt:,} tokens)"
-            f" or lower the output limit ({planned.cap:,} tokens)"
-        )
+        text += f"; shorten the prompt (estimated at {planned.prompt:,} tokens)"
+        if planned.cap > 1:
+            text += f" or lower the output limit ({planned.cap:,} tokens)"
     return text

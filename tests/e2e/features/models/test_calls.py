@@ -131,6 +131,7 @@ def test_a_call_that_can_never_fit_gets_a_context_overflow_error(
     assert (response.status, error["reason"]) == (400, "over_budget")
     assert error["code"] == "context_length_exceeded"
     assert re.search(wording, error["message"])
+    assert "output limit" not in error["message"], "the caller has set none"
     assert received_requests(host) == []
 
 
