@@ -17,6 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from smartgw.base.build import native
 from smartgw.cli.demo.layout import PortAllocator
 from smartgw.features.hosts.records import enrollment_key
 from smartgw_hosts import keyfile
@@ -337,6 +338,9 @@ class Rig:
         base_env = {
             k: v for k, v in os.environ.items() if not k.startswith("SMARTGW_")
         } | DEFAULT_OPENSSL_ENV
+        # A gateway that cannot find the build runs interpreted, but is reported as compiled.
+        if os.path.isabs(builds := os.environ.get(native.VARIABLE, "")):
+            base_env[native.VARIABLE] = builds
         paths = (str(ROOT), base_env.get("PYTHONPATH", ""))
         base_env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         proxy = core == self._cores.proxy
