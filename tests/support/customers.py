@@ -26,6 +26,7 @@ from smartgw.features.certificates.data.records import CertificateRecord, certif
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw.features.domains.records import ClusterCheck, DomainClaim
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.kinds import load_kinds
 from smartgw.proxy.auth.api_keys import ApiKey
@@ -36,7 +37,11 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.nats_connection import create_nats_client
 from smartgw_certs.identifier import identifier
 from smartgw_certs.local import key_to_pem, new_local_ca
+from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.messages import Description, Message, MessageKind
+from smartgw_hosts.tunnel.handshake import TunnelHandshake
+from tests.support.features import find_feature
 from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway
 from tests.support.servers import WAIT_TIMEOUT
 from tests.support.state_stores import until
@@ -231,6 +236,19 @@ async def store_entries(settings: Settings, bucket: str, entries: Entries) -> in
         return revision
     finally:
         await client.stop()
+
+
+def connect_hosts(gateway: InProcessGateway, numbers: Iterable[int]) -> None:
+    """Tell the control plane that each customer's host has opened a tunnel."""
+    hosts = find_feature(gateway.core.features, HostsFeature)
+    for customer in map(Customer, numbers):
+        key, apps = customer.identity.public_key, (customer.app,)
+        description = Description("https://gw.example", apps, key, 100, "", "")
+        claims = Message(MessageKind.ANNOUNCE, customer.host_id, 1, 1, 0, description)
+        handshake = TunnelHandshake(claims, description, "east", "", None, 0, b"", b"")
+        grant = Enrollment(customer.host_id, key, "east", apps)
+        hosts.dialed.add_tunnel(("absent", customer.number), handshake, grant, time.monotonic())
+    hosts.known.apply_tunneled(*hosts.dialed.changes())
 
 
 async def add_customers(gateway: InProcessGateway, numbers: Iterable[int]) -> None:

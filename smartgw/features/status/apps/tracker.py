@@ -1,6 +1,7 @@
 """Keeps the status of every app up to date, by reevaluating only the apps that a change affects."""
 
 import asyncio
+import contextlib
 import logging
 import shlex
 import time
@@ -103,6 +104,7 @@ class AppStatuses(BackgroundService):
         self._context = context
         self._publish = publish
         self._upstreams = Upstreams(context, hosts, self.invalidate)
+        self._upstreams_due = 0.0
         self._enrolled = EnrolledApps(self.invalidate)
         self._outcomes = RecentOutcomes(context)
         self._routable: dict[str, Status] = {}
@@ -191,9 +193,12 @@ class AppStatuses(BackgroundService):
         for app_id in list(self._stale) if is_current else ():
             self._update(app_id)
         by_problem = defaultdict[str, list[str]](list)
+        # After a start, an app may be pending only because its host has not been noticed yet.
+        is_settled = is_current or self._has_checked_all
+        listed = [state for state in _WORST_FIRST if is_settled or state is not LiveState.PENDING]
         if tenants is None:
-            total = sum(map(len, self._impaired.values()))
-            by_state = (self._impaired[state].items() for state in _WORST_FIRST)
+            total = sum(len(self._impaired[state]) for state in listed)
+            by_state = (self._impaired[state].items() for state in listed)
             found = list(islice(chain.from_iterable(by_state), _MAX_IMPAIRED))
         else:
             state = self._context.state
@@ -202,6 +207,7 @@ class AppStatuses(BackgroundService):
                 for tenant in tenants
                 for app in state.find(App, BY_TENANT, tenant)
                 if (status := self._statuses.get(app.app_id)) and _is_impaired(app, status)
+                if status.state in listed
             ]
             total = len(found)
             for app_id, status in found:
@@ -261,11 +267,17 @@ class AppStatuses(BackgroundService):
 
     async def _refresh(self) -> None:
         context = self._context
-        await pacing.after_start()
+        # Callers evaluate the apps that they ask about, so the hosts must be current even while
+        # the other apps wait for the start to end, or for their turn.
+        while pacing.is_starting():
+            await self._read_upstreams()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_REFRESH_SECONDS):
+                    await pacing.after_start()
         if time.time() > self._resume_until:
             self._down_since.clear()
             self._still_down.clear()
-        await self._upstreams.refresh(has_urls=bool(self._dependents))
+        await self._read_upstreams()
         # A gateway that starts without a quorum serves its saved state for as long as that lasts.
         has_started = context.readiness.discovery_complete and context.shared.known
         if has_started:
@@ -283,6 +295,8 @@ class AppStatuses(BackgroundService):
         await self._outcomes.refresh(time.monotonic())
         self._stale.update(self._failing, self._outcomes.failing)
         async for app_id in slices.sliced(list(self._stale)):
+            if time.monotonic() >= self._upstreams_due:
+                await self._read_upstreams()
             state = context.state
             if (app := get_app(state, app_id)) is not None and not self._load_routing(app):
                 document = effective_rules(state, app_id)
@@ -297,7 +311,8 @@ class AppStatuses(BackgroundService):
             self._update(app_id)
         await self._find_lost_apps()
         if has_started:
-            self._has_checked_all = True
+            # Hosts that have connected in the meantime may have outdated many results.
+            self._has_checked_all |= len(self._stale) <= _MAX_INLINE_UPDATES
             is_unchanged = not self._have_problems_changed
             self._have_problems_changed = False
             self.findings = await self._problems.findings(
@@ -314,6 +329,10 @@ class AppStatuses(BackgroundService):
         status = self._routable.get(app_id)
         is_waiting = status is None or status.state is LiveState.PENDING
         return self._context.apps.tenant(app_id) if is_waiting else None
+
+    async def _read_upstreams(self) -> None:
+        await self._upstreams.refresh(has_urls=bool(self._dependents))
+        self._upstreams_due = time.monotonic() + _REFRESH_SECONDS
 
     async def _find_lost_apps(self) -> None:
         """Update `lost`, and then the advice for those apps if their target has changed."""

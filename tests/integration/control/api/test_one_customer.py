@@ -5,7 +5,6 @@ A function that visits every customer runs at least one more line for each custo
 """
 
 import re
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
@@ -16,15 +15,16 @@ from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.api.operations import Operation, OperationScope
 from smartgw.features.apps.records import Policy
 from smartgw.features.credentials.tokens.records import ApiToken
-from smartgw.features.hosts.feature import HostsFeature
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.kinds import encode, key_of
-from smartgw_hosts.protocol.enrollment import Enrollment
-from smartgw_hosts.protocol.messages import Description, Message, MessageKind
-from smartgw_hosts.tunnel.handshake import TunnelHandshake
-from tests.support.customers import Customer, add_customers, certificate_entries, store_entries
-from tests.support.features import find_feature
+from tests.support.customers import (
+    Customer,
+    add_customers,
+    certificate_entries,
+    connect_hosts,
+    store_entries,
+)
 from tests.support.gateway import seed_file
 from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 from tests.support.line_counts import LineCounter
@@ -140,19 +140,6 @@ def other_records(gateway: InProcessGateway, numbers: Iterable[int]) -> Iterator
             ),
         ):
             yield key_of(record), encode(record)
-
-
-def connect_hosts(gateway: InProcessGateway, numbers: Iterable[int]) -> None:
-    """Tell the control plane that each customer's host has opened a tunnel."""
-    hosts = find_feature(gateway.core.features, HostsFeature)
-    for customer in map(Customer, numbers):
-        key, apps = customer.identity.public_key, (customer.app,)
-        description = Description("https://gw.example", apps, key, 100, "", "")
-        claims = Message(MessageKind.ANNOUNCE, customer.host_id, 1, 1, 0, description)
-        handshake = TunnelHandshake(claims, description, "east", "", None, 0, b"", b"")
-        grant = Enrollment(customer.host_id, key, "east", apps)
-        hosts.dialed.add_tunnel(("absent", customer.number), handshake, grant, time.monotonic())
-    hosts.known.apply_tunneled(*hosts.dialed.changes())
 
 
 async def grow(gateway: InProcessGateway, numbers: range) -> None:
