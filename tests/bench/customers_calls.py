@@ -184,7 +184,8 @@ _APP_PAGE = (
 )
 _SEARCH = (
     "requests?id={text}&limit=10 traffic/apps?match={text}&limit=10 hosts?match={text}&limit=10 "
-    "domains?match={text}&count=true&limit=10 keys?match={text}&count=true&limit=10"
+    "domains?match={text}&count=true&limit=10 keys?match={text}&count=true&limit=10 "
+    "tenant-overview?match={text}&limit=10"
 )
 PAGES = {
     "overview": "problems traffic traffic/history changes?limit=50 gateways rollouts "
@@ -209,7 +210,7 @@ PAGES = {
     "rollouts": "rollouts",
     "changes": "changes?limit=50&rollback=true",
     "tenants": "tenant-overview?limit=50",
-    "tokens": "tokens?limit=1000&count=true",
+    "tokens": "tokens?limit=50&count=true",
     "search for one app": _SEARCH.format(text="{app_id}"),
     "search that most records match": _SEARCH.format(text="app"),
 }
