@@ -32,5 +32,5 @@ repos:
         name: Biome and TypeScript
         entry: ./run lint-js
         language: system
-        files: ^(smartgw/features/dashboard/files|infra/dashboard)/
+        files: ^(smartgw/features/dashboard/files|infra/dashboard|infra/site)/
         pass_filenames: false

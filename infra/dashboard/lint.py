@@ -1,4 +1,4 @@
-"""Lints and type-checks the dashboard's JavaScript and CSS: `./run lint-js [--fix]`.
+"""Lints and type-checks the dashboard and the docs site's search: `./run lint-js [--fix]`.
 
 The tools are installed with npm on first use, and again whenever package.json changes.
 """
@@ -12,6 +12,7 @@ from pathlib import Path
 TOOLS = Path(__file__).parent
 MODULES = TOOLS / "node_modules"
 SOURCES = TOOLS.parents[1] / "smartgw/features/dashboard/files"
+SITE = TOOLS.parent / "site"
 
 
 def install() -> None:
@@ -47,7 +48,7 @@ def main() -> int:
     if args.fix:
         biome.append("--write")
     programs = [
-        [*biome, str(SOURCES), str(TOOLS / "vendor.js")],
+        [*biome, str(SOURCES), str(SITE), str(TOOLS / "vendor.js")],
         [str(MODULES / ".bin/tsc"), "--project", str(TOOLS)],
     ]
     results = [subprocess.run(program, cwd=TOOLS, check=False) for program in programs]

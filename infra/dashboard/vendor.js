@@ -1,4 +1,4 @@
-// Copies the libraries in package.json into the dashboard, and records their checksums.
+// Copies the libraries in package.json into the dashboard, with checksums, and into the docs site.
 // After changing a version or the list of icons, run: ./run lint-js && node infra/dashboard/vendor.js
 import { createHash } from "node:crypto";
 import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
@@ -90,3 +90,17 @@ ${packageRows.join("\n")}
 ${checksumRows.join("\n")}
 `,
 );
+
+const SEARCH_VENDOR = new URL("../site/assets/search/vendor/", import.meta.url);
+const SEARCH_LIBRARIES = {
+  minisearch: ["dist/es/index.js", "LICENSE.txt"],
+  stemmer: ["index.js", "license"],
+};
+for (const [name, [code, license]] of Object.entries(SEARCH_LIBRARIES)) {
+  const folder = new URL(`${name}/`, SEARCH_VENDOR);
+  const { version } = JSON.parse(read(`${name}/package.json`));
+  const head = `// @ts-nocheck\n// ${name} ${version} from npm, copied by infra/dashboard/vendor.js.\n`;
+  mkdirSync(folder, { recursive: true });
+  writeFileSync(new URL("index.js", folder), head + read(`${name}/${code}`));
+  writeFileSync(new URL("LICENSE", folder), read(`${name}/${license}`));
+}

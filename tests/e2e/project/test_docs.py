@@ -428,23 +428,6 @@ def test_product_code_does_not_cite_paragraph_numbers() -> None:
     assert citing == []
 
 
-@pytest.mark.parametrize(
-    ("query", "words"),
-    [
-        ("How do I upgrade?", "upgrade"),
-        ("why am I getting 429", "429"),
-        ("where is my domain's A record", "domain's A record"),
-        ("can't GET an index", "can't GET index"),
-        ("limits.memory_mib in 0.2", "limits memory mib 0.2"),
-    ],
-)
-def test_search_ignores_the_filler_words_of_a_question(query: str, words: str) -> None:
-    """The site's search finds only sections that contain every remaining word."""
-    site = tomllib.loads((REPO / "zensical.toml").read_text())["project"]
-    separator = site["plugins"]["search"]["separator"]
-    assert [word for word in re.split(separator, query) if word] == words.split()
-
-
 # ---- names in the docs match the code ----
 
 

@@ -1,0 +1,62 @@
+"""The documentation site's search, used by keyboard in a real browser."""
+
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from tests.support.browser import Chromium
+from tests.support.paths import REPO
+
+pytestmark = pytest.mark.needs("chromium")
+
+DIALOG = "[...document.body.children].find(child => child.shadowRoot).shadowRoot"
+STATUS = f"{DIALOG}.querySelector('[role=status]').textContent"
+LINKS = f"[...{DIALOG}.querySelectorAll('[role=option]')].map(link => link.href)"
+
+ANSWERS = {
+    "How do I redirect my visitors from HTTP to HTTPS?": "features/tls/#redirect-http-to-https",
+    "can I use my own ssl certificate": "features/certificates/#use-your-own-certificates",
+    "blocking <b>IP</b> addresses": "features/plugins/#block-an-address",
+    "stiky sessions": "features/hosts/#sticky-sessions",
+    "max_staleness": "reference/settings/#accessmax_staleness",
+    "--shutdown-timeout": "guides/deploy-without-downtime/",
+}
+
+
+@pytest.fixture
+def build(tmp_path: Path) -> Path:
+    """The folder of a fresh build of the site."""
+    for folder in ("docs", "infra/site"):
+        shutil.copytree(REPO / folder, tmp_path / folder)
+    shutil.copy(REPO / "zensical.toml", tmp_path)
+    subprocess.run([sys.executable, "-m", "zensical", "build"], cwd=tmp_path, check=True)
+    return tmp_path / "site"
+
+
+@pytest.fixture
+async def site(build: Path) -> AsyncIterator[str]:
+    """The site's URL, which has a path as on GitHub Pages."""
+    app = web.Application()
+    app.router.add_static("/manual", build)
+    async with TestServer(app) as server:
+        yield str(server.make_url("/manual/"))
+
+
+async def test_search_answers_questions_and_finds_names(site: str, chromium: Chromium) -> None:
+    for question, answer in ANSWERS.items():
+        async with chromium.page(f"{site}features/routes/index.html") as page:
+            await page.wait_for(f"{STATUS} == ''")
+            await page.press("/")
+            await page.wait_for(f"{DIALOG}.activeElement?.name == 'search'")
+            await page.command("Input.insertText", text=question)
+            await page.wait_for(f"{LINKS}.length")
+            links = (await page.evaluate(LINKS))[:3]
+            assert any(link.startswith(site + answer) for link in links), (question, links)
+            await page.press("Enter")
+            await page.wait_for(f"location.href == {links[0]!r}")
