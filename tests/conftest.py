@@ -17,16 +17,16 @@ isolation.isolate()
 pytest_plugins = [
     "pytester",
     "tests.support.cases.plugin",
-    "tests.support.tiers",
-    "tests.support.ordering",
-    "tests.support.skips",
-    "tests.support.results",
-    "tests.support.fixtures",
-    "tests.support.missing_programs",
-    "tests.support.searches",
-    "tests.support.shared_collection",
-    "tests.support.timeouts",
-    "tests.support.tracebacks",
+    "tests.support.plugins.tiers",
+    "tests.support.plugins.ordering",
+    "tests.support.plugins.skips",
+    "tests.support.plugins.results",
+    "tests.support.plugins.fixtures",
+    "tests.support.plugins.missing_programs",
+    "tests.support.plugins.searches",
+    "tests.support.plugins.shared_collection",
+    "tests.support.plugins.timeouts",
+    "tests.support.plugins.tracebacks",
 ]
 
 WORKERS_PER_CORE = 3
@@ -58,7 +58,9 @@ def pytest_configure(config: pytest.Config) -> None:
     patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
     config.add_cleanup(patch.undo)
     if config.getoption("cov_source"):
-        from tests.support import nursery  # records the environment, so it comes after isolate()
+        from tests.support.processes import (
+            nursery,  # records the environment, so it comes after isolate()
+        )
 
         # Coverage cannot trace compiled modules.
         nursery.disable_compiled_modules()
@@ -68,7 +70,9 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Run individually named files in this process, and anything larger in parallel."""
     if all(argument.partition("::")[0].endswith(".py") for argument in config.args):
         return 0
-    from tests.support.tiers import selected_tiers  # pytest must be the first to import a plugin
+    from tests.support.plugins.tiers import (
+        selected_tiers,  # pytest must be the first to import a plugin
+    )
 
     has_slow_tests = bool(selected_tiers(config) & {"slow", "external"})
     per_core = SLOW_WORKERS_PER_CORE if has_slow_tests else WORKERS_PER_CORE

@@ -24,8 +24,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.support.browser import Chromium
-from tests.support.dashboard import (
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import (
     DESKTOP_WIDTH,
     PHONE_WIDTH,
     THEMES,
@@ -33,12 +33,12 @@ from tests.support.dashboard import (
     open_dashboard,
     open_url,
 )
-from tests.support.demo import Demo, demo_request
-from tests.support.demo_faults import RunningDemo, add_unverified_domain, unverified_host
-from tests.support.gateway import Cluster, wait_until
-from tests.support.installation import InstalledMachine, static_site
-from tests.support.programs import run
-from tests.support.servers import Nats
+from tests.support.demo.demo_faults import RunningDemo, add_unverified_domain, unverified_host
+from tests.support.demo.running_demo import Demo, demo_request
+from tests.support.gateways.gateway import Cluster, wait_until
+from tests.support.machines.installation import InstalledMachine, static_site
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Nats
 
 DOCS = Path(__file__).parents[2] / "docs/assets"
 STATES = ("healthy", "fault", "empty")

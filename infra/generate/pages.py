@@ -25,8 +25,8 @@ from smartgw_hosts.protocol.challenge import (
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, decode, encode
-from tests.support.exposition import exposition
-from tests.support.framework_apps import APPS, FOLDER
+from tests.support.apps.framework_apps import APPS, FOLDER
+from tests.support.gateways.exposition import exposition
 
 DOCS = REPO / "docs"
 LANGUAGES = {".py": "python", ".js": "js", ".conf": "nginx"}

@@ -48,7 +48,7 @@ from tests.bench.proxies import (
 )
 from tests.bench.rig import Cores, Rig
 from tests.bench.stats import Row
-from tests.support.children import ChildFailed, ProcessGuard
+from tests.support.processes.children import ChildFailed, ProcessGuard
 
 FULL = Pace(rounds=7, seconds=2, quiet_timeout=2.5)
 QUICK = Pace(rounds=3, seconds=1, quiet_timeout=0.2)

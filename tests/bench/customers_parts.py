@@ -39,7 +39,7 @@ from tests.bench.customers_report import (
     Timed,
 )
 from tests.bench.customers_stage import Platform, peak_mib, process_cpu, wait_for
-from tests.support.customers import Customer, customers_state
+from tests.support.samples.customers import Customer, customers_state
 
 CUSTOMER = Customer(7)
 """The customer that the calls are about, and whose token makes a tenant's calls."""

@@ -43,15 +43,15 @@ from smartgw.state.buckets import BucketKind
 from tests.bench import installation, proc
 from tests.bench.fleet import Fleet
 from tests.bench.stall_meter import StallMeter
-from tests.support.customers import (
+from tests.support.machines.networks import Machine
+from tests.support.processes.resources import raise_file_limit
+from tests.support.samples.customers import (
     ZONE,
     Customer,
     certificate_entries,
     state_entries,
     store_entries,
 )
-from tests.support.networks import Machine
-from tests.support.resources import raise_file_limit
 
 ADDRESS = "10.18.0.1"
 BASE_DOMAIN = "apps.example.com"

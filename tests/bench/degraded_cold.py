@@ -22,7 +22,7 @@ from tests.bench.failover_stage import DOMAIN
 from tests.bench.publish import RECOVERY_PAGE
 from tests.bench.stats import Spread
 from tests.chaos.installation import retry
-from tests.support.internet import Internet, run_internet
+from tests.support.machines.internet import Internet, run_internet
 from tests.support.workload.client import CLIENT_ERRORS, HTTP1, Client
 
 SECONDS = 55

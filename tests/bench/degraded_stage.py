@@ -14,7 +14,7 @@ from tests.bench.degraded_app import HEALTH_PATH, PORT
 from tests.bench.failover_stage import DOMAIN
 from tests.bench.plot import OURS
 from tests.chaos.installation import find_token, retry
-from tests.support.internet import Internet
+from tests.support.machines.internet import Internet
 from tests.support.paths import REPO
 
 FAULTS = {

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from tests.bench.failover_impact import SLOW_SECONDS, Request
-from tests.support.gateway import wait_until
-from tests.support.networks import Machine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.networks import Machine
 from tests.support.workload.traffic import Result, Workload
 
 RATE = 20

@@ -16,8 +16,13 @@ import dns.query
 
 from tests.bench.failover_load import RATE, TIMEOUT, AddressCache, Load, in_background
 from tests.chaos.installation import find_token, retry
-from tests.support.gateway import wait_until
-from tests.support.internet import COMMAND_TIMEOUT, Internet, LinuxMachine, can_create_namespaces
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import (
+    COMMAND_TIMEOUT,
+    Internet,
+    LinuxMachine,
+    can_create_namespaces,
+)
 from tests.support.paths import REPO
 from tests.support.workload.app import PREFIX
 from tests.support.workload.traffic import Workload

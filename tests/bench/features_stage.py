@@ -31,7 +31,7 @@ from tests.bench.proxies import nginx_command
 from tests.bench.rig import Cores, batch_scheduling, on_core
 from tests.bench.site import Launch
 from tests.support.dns.servers import Nsd
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 
 _LIMITS = ("requests", "api_requests", "dns_queries", "dns_queries_per_day")
 _DNS_PORT = 53

@@ -18,7 +18,7 @@ from tests.bench.growth_table import Figure, Results, table
 from tests.bench.load import ROOT
 from tests.bench.stats import Spread
 from tests.chaos.installation import find_processes, find_token, retry, signal_all
-from tests.support.internet import Internet, LinuxMachine, run_internet
+from tests.support.machines.internet import Internet, LinuxMachine, run_internet
 
 SIZES = (1, 3, 8, 16)
 PAGE = "docs/concepts/scaling.md"

@@ -20,7 +20,7 @@ from smartgw.base.os.parent import die_with
 from smartgw.machine.cli.options import DEFAULT_PORTS
 from tests.bench.cases import APP, BASE_DOMAIN
 from tests.bench.site import Launch, Site
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 _SMARTGW = (sys.executable, "-m", "smartgw")
 _ROLES = {"serve": "gateway", "worker": "worker", "host": "host"}

@@ -19,11 +19,17 @@ from pathlib import Path
 from smartgw_certs.local import new_local_ca
 from tests.bench.installation import invite
 from tests.bench.ssh import reverse_tunnel
-from tests.support.children import Child, ChildFailed, ProcessGuard, stop_children, wait_for
-from tests.support.installation import DOMAIN
-from tests.support.networks import Machine
-from tests.support.programs import SMARTGW
-from tests.support.slow_link import FAR_ADDRESS, NEAR_ADDRESS, SlowLink
+from tests.support.machines.installation import DOMAIN
+from tests.support.machines.networks import Machine
+from tests.support.machines.slow_link import FAR_ADDRESS, NEAR_ADDRESS, SlowLink
+from tests.support.processes.children import (
+    Child,
+    ChildFailed,
+    ProcessGuard,
+    stop_children,
+    wait_for,
+)
+from tests.support.processes.programs import SMARTGW
 
 PROGRAMS = ("ip", "nginx", "curl", "h2load", "ssh", "sshd")
 ASSETS = 40

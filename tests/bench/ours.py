@@ -16,9 +16,9 @@ from smartgw_hosts.ownership.clusters import owner
 from tests.bench.cases import APP, BASE_DOMAIN, LOAD_ADDRESS
 from tests.bench.site import Launch, Site
 from tests.bench.together import together
-from tests.support.gateway import toml
-from tests.support.servers import free_port
-from tests.support.shared_state import write_records
+from tests.support.gateways.gateway import toml
+from tests.support.processes.servers import free_port
+from tests.support.state.shared_state import write_records
 
 Sections = Mapping[str, Mapping[str, object]]
 

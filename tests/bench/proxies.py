@@ -38,7 +38,7 @@ from tests.bench.site import Launch, Site, write_certificate
 from tests.bench.ssh import reverse_tunnel
 from tests.bench.together import together
 from tests.bench.traefik import write_traefik_config
-from tests.support.servers import find_binary
+from tests.support.processes.servers import find_binary
 
 CONNECTIONS = 16_384
 UPSTREAM_KEEPALIVE = 512  # idle connections to the upstream

@@ -41,8 +41,14 @@ from tests.bench.load import DEFAULT_OPENSSL_ENV, ROOT
 from tests.bench.proxies import MissingDependency, Proxy, nginx_command, wheel_program
 from tests.bench.signer import AnnouncedHost, HostGroupPlan, group_enrollments
 from tests.bench.site import Site, write_certificate
-from tests.support.children import Child, ChildFailed, ProcessGuard, stop_children, wait_for
-from tests.support.shared_state import write_records
+from tests.support.processes.children import (
+    Child,
+    ChildFailed,
+    ProcessGuard,
+    stop_children,
+    wait_for,
+)
+from tests.support.state.shared_state import write_records
 
 STARTUP_TIMEOUT = 60.0
 INSTALLATION_TIMEOUT = 240.0

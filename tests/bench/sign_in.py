@@ -15,7 +15,7 @@ from tests.bench.load import case_script
 from tests.bench.ours import with_settings
 from tests.bench.rig import RunningProxy
 from tests.bench.site import Launch, Site
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 
 _VISITORS = 100
 _KEY_FILE = "encryption.seed"

@@ -17,9 +17,9 @@ from smartgw.base.os.parent import die_with
 from tests.chaos import checker, planted, runner, schedule, timeline
 from tests.chaos.history import History
 from tests.chaos.topology import SPARE
-from tests.support.disk_guard import start_guard
-from tests.support.disks import can_create_disks
-from tests.support.internet import can_create_namespaces
+from tests.support.machines.disk_guard import start_guard
+from tests.support.machines.disks import can_create_disks
+from tests.support.machines.internet import can_create_namespaces
 from tests.support.paths import REPO
 
 _PROGRAMS = ("ip", "tc", "nft", "unshare", "nsenter", "named", "pebble")

@@ -18,10 +18,10 @@ from typing import TypeVar
 from smartgw.features.gateways.local.directory import MachineDirectory
 from tests.chaos import topology
 from tests.chaos.topology import BASE_DOMAIN, CLONE, CUSTOM_DOMAIN, GATEWAYS, HOSTS, MEMBERS
-from tests.support.disks import Disk, can_create_disks
-from tests.support.gateway import wait_until
-from tests.support.guides import TOKEN
-from tests.support.internet import Internet, LinuxMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import TOKEN
+from tests.support.machines.disks import Disk, can_create_disks
+from tests.support.machines.internet import Internet, LinuxMachine
 from tests.support.paths import REPO
 
 T = TypeVar("T")

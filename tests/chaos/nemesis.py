@@ -32,7 +32,7 @@ from tests.chaos.topology import (
     MEMBERS,
     MOVED_APPS,
 )
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 
 _SMALL_MTU = 1_280
 _DEFAULT_GSO_SEGMENTS = 65_535

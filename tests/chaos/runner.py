@@ -25,8 +25,8 @@ from tests.chaos.topology import (
     HOSTS,
     MOVED_APPS,
 )
-from tests.support.internet import run_internet
-from tests.support.process_logs import find_tracebacks
+from tests.support.machines.internet import run_internet
+from tests.support.processes.process_logs import find_tracebacks
 from tests.support.workload.client import CLIENT_ERRORS
 from tests.support.workload.traffic import Workload
 

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway
-from tests.support.tunnel_hosts import (
+from tests.support.apps.upstreams import Script, serve
+from tests.support.gateways.gateway import Cluster, Gateway
+from tests.support.hosts.tunnel_hosts import (
     AnyHost,
     MakeAnyHost,
     StartAnyHost,
     TunneledHost,
     invited_host,
 )
-from tests.support.upstreams import Script, serve
 
 
 @pytest.fixture

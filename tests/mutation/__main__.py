@@ -40,7 +40,7 @@ def prepare(folder: Path, area: Area) -> None:
         "pytest_add_cli_args": [
             *("-n0", "--tb=no", "-p", "no:cacheprovider"),
             # mutmut runs the fastest tests first, and this plugin would reorder them.
-            *("-p", "no:tests.support.ordering"),
+            *("-p", "no:tests.support.plugins.ordering"),
             *("-p", "tests.mutation.plugin"),
             *("-m", "not extended"),
             *("-k", " and ".join(f"not {name}" for name in SLOW_TESTS)),

@@ -11,9 +11,9 @@ from tests.chaos.topology import BASE_DOMAIN, CERTIFICATE_SECONDS
 from tests.soak import usage
 from tests.soak.installation import Installation
 from tests.soak.workload import Workload, report
-from tests.support.guide_packages import download_dependencies
-from tests.support.internet import can_create_namespaces, run_internet
-from tests.support.process_logs import find_tracebacks
+from tests.support.guides.guide_packages import download_dependencies
+from tests.support.machines.internet import can_create_namespaces, run_internet
+from tests.support.processes.process_logs import find_tracebacks
 
 _SAMPLE_SECONDS = 15
 

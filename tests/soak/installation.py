@@ -8,9 +8,9 @@ from pathlib import Path
 from smartgw.base.build import native
 from tests.chaos.installation import find_token, retry
 from tests.chaos.topology import BASE_DOMAIN, MEMBERS
-from tests.support.guide_packages import add_clone, add_package_index
-from tests.support.guides import Command, Operator
-from tests.support.internet import Internet, SystemdMachine
+from tests.support.guides.guide_packages import add_clone, add_package_index
+from tests.support.guides.reader import Command, Operator
+from tests.support.machines.internet import Internet, SystemdMachine
 from tests.support.paths import REPO
 
 _INSTALL_SECONDS = 900

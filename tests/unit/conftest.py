@@ -7,7 +7,7 @@ from typing import NoReturn
 
 import pytest
 
-from tests.support.nursery import ForkServer
+from tests.support.processes.nursery import ForkServer
 
 
 def _reject(*_args: object, **_kwargs: object) -> NoReturn:

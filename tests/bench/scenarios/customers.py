@@ -22,7 +22,7 @@ from tests.bench import customers_parts as parts
 from tests.bench.customers_report import Costs, Readings, Results, every_call, summarize
 from tests.bench.customers_stage import Platform, own_network, start_name_server
 from tests.bench.load import ROOT
-from tests.support.baseline import check_out_baseline
+from tests.support.release.baseline import check_out_baseline
 
 _PARTS = {
     "start": "the first start",

@@ -23,7 +23,7 @@ from tests.bench.failover_stage import DOMAIN, PROGRAMS
 from tests.bench.load import ROOT
 from tests.bench.publish import RECOVERY_PAGE
 from tests.bench.stats import Spread
-from tests.support.internet import can_create_namespaces, run_internet
+from tests.support.machines.internet import can_create_namespaces, run_internet
 
 _CHART = "docs/assets/degraded.svg"
 _FAULT_PROGRAMS = ("nft", "envoy", "haproxy")

@@ -29,7 +29,7 @@ from tests.bench.failover_stage import DOMAIN, EAST, GATEWAYS, Stage, require_si
 from tests.bench.load import ROOT
 from tests.bench.publish import RECOVERY_PAGE
 from tests.bench.stats import Spread
-from tests.support.internet import run_internet
+from tests.support.machines.internet import run_internet
 
 _MAX_WAIT_SECONDS = 120.0
 _COLUMNS = ("Event", "Normal after, s", "Failed reads", "Failed writes", "Slowest success, s")

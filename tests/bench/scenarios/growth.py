@@ -35,8 +35,8 @@ from tests.bench.cases import APP, BASE_DOMAIN
 from tests.bench.fleet import Fleet, host_id
 from tests.bench.growth_table import Figure, Results, table
 from tests.bench.load import ROOT
-from tests.support.resources import raise_file_limit
-from tests.support.servers import free_port
+from tests.support.processes.resources import raise_file_limit
+from tests.support.processes.servers import free_port
 
 _HEADING = "Tunneled hosts, each with its own app"
 _SIZES = (100, 1_000, 10_000)

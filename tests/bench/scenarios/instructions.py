@@ -23,7 +23,7 @@ from tests.bench.load import Load, LoadFailed
 from tests.bench.proxies import PROXIES, Proxy
 from tests.bench.rig import Cores, Rig, RunningProxy
 from tests.bench.site import Launch, Site
-from tests.support.children import ProcessGuard
+from tests.support.processes.children import ProcessGuard
 
 _CONNECT_SECONDS = 8
 _WARMUP_SECONDS = 4

@@ -30,7 +30,7 @@ from smartgw.cli.demo import model
 from tests.bench import installation, proc
 from tests.bench.cases import APP, BASE_DOMAIN
 from tests.bench.rig import Cores, batch_scheduling, on_core
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 _CATALOG = "models"
 _HOSTNAME = f"{_CATALOG}.{BASE_DOMAIN}"

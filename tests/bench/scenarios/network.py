@@ -21,8 +21,8 @@ from smartgw.base.os.parent import die_with
 from tests.bench import compare, plot, report, rounds
 from tests.bench.network_stage import PAGE_TIMEOUT, PROGRAMS, Figures, Site, Stage
 from tests.bench.stats import Spread
-from tests.support.children import ProcessGuard
-from tests.support.slow_link import Conditions, SlowLink
+from tests.support.machines.slow_link import Conditions, SlowLink
+from tests.support.processes.children import ProcessGuard
 
 _LINKS = {
     "distant": Conditions(megabits=100, round_trip=0.08, queue=0.08),

@@ -23,7 +23,7 @@ from tests.bench.load import Result
 from tests.bench.proxies import PROXIES
 from tests.bench.rig import Cores, Rig
 from tests.bench.stats import Spread
-from tests.support.children import ProcessGuard
+from tests.support.processes.children import ProcessGuard
 
 _SECONDS = {32: 3, 128: 3, 400: 4, 900: 6, 4_000: 15}
 """The length of a run by its connections, which must leave time for their handshakes."""

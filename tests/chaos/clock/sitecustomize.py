@@ -2,6 +2,6 @@
 
 import os
 
-from tests.support.stepped_clock import install
+from tests.support.clocks.stepped_clock import install
 
 install(os.environ["CHAOS_CLOCK"])

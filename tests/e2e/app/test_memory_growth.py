@@ -31,7 +31,7 @@ from tests.support.growth.site import (
     Site,
     running_site,
 )
-from tests.support.resources import MIB
+from tests.support.processes.resources import MIB
 
 EVENTS_PER_ROUND = 100
 MIN_ROUNDS = 2

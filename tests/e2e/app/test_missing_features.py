@@ -7,8 +7,8 @@ import pytest
 
 from smartgw.app import FEATURES
 from smartgw.cli.main import main
-from tests.support.features import CORE_FEATURES
-from tests.support.gateway import Cluster, Gateway
+from tests.support.gateways.features import CORE_FEATURES
+from tests.support.gateways.gateway import Cluster, Gateway
 
 OPTIONAL = [cls.__name__ for cls in FEATURES if cls.__name__ not in CORE_FEATURES]
 NEEDED_BY_OTHERS = ("CertificatesFeature", "ProbesFeature")
@@ -27,7 +27,7 @@ class ReducedGateway(Gateway):
 
     def command(self) -> list[str]:
         arguments = [self._removed, "serve", "--config", str(self.config)]
-        return [sys.executable, "-m", "tests.support.reduced_gateway", *arguments]
+        return [sys.executable, "-m", "tests.support.gateways.reduced_gateway", *arguments]
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from smartgw.base.build import compiler, native
 from smartgw.cli.main import main
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor.native import native_environment
-from tests.support.gateway import Cluster, wait_until
-from tests.support.servers import free_port
+from tests.support.gateways.gateway import Cluster, wait_until
+from tests.support.processes.servers import free_port
 
 needs_compiler = pytest.mark.needs("cc")
 # Compiling takes over a minute, unless `smartgw compile` has already run, as it has in CI.

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.os.scratch import PREFIX, ScratchFolder
-from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
 
 _CREATE_FOLDER_SCRIPT = """
 import sys

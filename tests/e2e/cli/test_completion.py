@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli import completion
-from tests.support.gateway import Gateway, MakeHost
-from tests.support.servers import WAIT_TIMEOUT, find_binary
-from tests.support.upstreams import serve
+from tests.support.apps.upstreams import serve
+from tests.support.gateways.gateway import Gateway, MakeHost
+from tests.support.processes.servers import WAIT_TIMEOUT, find_binary
 
 TAB = """
 COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))

@@ -14,9 +14,9 @@ import pytest
 from smartgw.base.os.scratch import ENDPOINT_FILE, folders_in_use
 from smartgw.cli.main import main
 from tests.support.api import issuer
-from tests.support.federation import Federation
-from tests.support.gateway import Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import Valkey, free_port
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Cluster, Gateway, seed_file, wait_until
+from tests.support.processes.servers import Valkey, free_port
 
 Run = Callable[..., tuple[int, str]]
 

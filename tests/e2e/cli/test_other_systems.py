@@ -14,13 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import tls_tunnel_settings
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import tls_tunnel_settings
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET
 
 SYSTEMS = {
-    name: [sys.executable, "-m", "tests.support.other_system", name] for name in ("darwin", "win32")
+    name: [sys.executable, "-m", "tests.support.processes.other_system", name]
+    for name in ("darwin", "win32")
 }
 if windows_python := os.environ.get("WINDOWS_PYTHON"):
     SYSTEMS["wine"] = [*shlex.split(windows_python), "-m", "smartgw"]

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.certificates.data.probe_nonce import PATH, make_nonce
-from tests.support.gateway import (
+from tests.support.apps.upstreams import Connection, Upstream, serve
+from tests.support.clients.tls import https_settings, write_certificate
+from tests.support.gateways.gateway import (
     BROWSER_DOMAIN,
     Cluster,
     Gateway,
@@ -18,11 +20,9 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.programs import run
-from tests.support.rollout_gateways import call, gateway_name, wait_for_all_reports
-from tests.support.servers import Nats, free_port
-from tests.support.tls import https_settings, write_certificate
-from tests.support.upstreams import Connection, Upstream, serve
+from tests.support.gateways.rollout_gateways import call, gateway_name, wait_for_all_reports
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Nats, free_port
 
 SHOP = "shop.smart-app.test"
 API = "api.smart-app.test"

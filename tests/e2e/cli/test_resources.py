@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.stdin import piped
+from tests.support.cli.stdin import piped
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 Cli = Callable[..., str]
 

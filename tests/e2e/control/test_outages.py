@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import Cluster, Gateway, Host, Publisher, wait_until
-from tests.support.servers import Nats
-from tests.support.stepped_gateway import SteppedGateway
+from tests.support.gateways.gateway import Cluster, Gateway, Host, Publisher, wait_until
+from tests.support.gateways.stepped_gateway import SteppedGateway
+from tests.support.processes.servers import Nats
 
 SLOW_CONSUMERS = 'write_deadline: "200ms"\nmax_pending: 1048576\n'
 CLIENTS = 4

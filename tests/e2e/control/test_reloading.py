@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import (
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.generations import (
     SocketActivatedGateway,
     clean_up_gateways,
     signal_and_wait,
     status,
 )
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 
 @pytest.fixture(scope="module")

@@ -17,20 +17,7 @@ import pytest
 from smartgw.client.tables import hosts_table
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.transport.websocket import GOING_AWAY
-from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, wait_until
-from tests.support.generations import (
-    FAST_SHUTDOWN,
-    clean_up_gateways,
-    drain,
-    exit_code,
-    signal_and_wait,
-    status,
-)
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import client_context, https_get, https_settings
-from tests.support.tunnel_hosts import AnyHost, StartAnyHost
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -39,6 +26,19 @@ from tests.support.upstreams import (
     per_request,
     serve,
 )
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import client_context, https_get, https_settings
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Config, Gateway, wait_until
+from tests.support.gateways.generations import (
+    FAST_SHUTDOWN,
+    clean_up_gateways,
+    drain,
+    exit_code,
+    signal_and_wait,
+    status,
+)
+from tests.support.hosts.tunnel_hosts import AnyHost, StartAnyHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 Connect = Callable[[Gateway], Downstream]
 SLOW_SHUTDOWN: Config = {"processes": {"shutdown_delay": 3.0, "drain_timeout": 2 * WAIT_TIMEOUT}}

@@ -4,11 +4,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import metric
-from tests.support.raw_tunnel_host import PING, WINDOW_UPDATE, RawHost, frame
-from tests.support.tunnel_hosts import MakeAnyHost, TunnelHostProcess
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.raw_tunnel_host import PING, WINDOW_UPDATE, RawHost, frame
+from tests.support.hosts.tunnel_hosts import MakeAnyHost, TunnelHostProcess
 
 
 def test_a_host_loses_its_traffic_when_its_enrollment_expires(

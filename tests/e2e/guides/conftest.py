@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guides import Operator, new_operator
+from tests.support.guides.reader import Operator, new_operator
 
 
 @pytest.fixture

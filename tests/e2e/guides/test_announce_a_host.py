@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
-from tests.support.internet import COMMAND_TIMEOUT, Job
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import COMMAND_TIMEOUT, Job
 
 pytestmark = [*MARKS, pytest.mark.needs("node")]
 

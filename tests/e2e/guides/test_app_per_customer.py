@@ -7,14 +7,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.deploys import add_deploy_files, add_release, install_django
-from tests.support.gateway import wait_until
-from tests.support.guide_packages import without_systemd
-from tests.support.guide_shell import fill, run_failing
-from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
-from tests.support.internet import Job
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.deploys import add_deploy_files, add_release, install_django
+from tests.support.guides.guide_packages import without_systemd
+from tests.support.guides.guide_shell import fill, run_failing
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import Job
 from tests.support.paths import REPO
-from tests.support.third_party import install_in_venv
+from tests.support.processes.third_party import install_in_venv
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.markdown import blocks
 from tests.support.paths import REPO
+from tests.support.project.markdown import blocks
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(1800), pytest.mark.needs("git")]
 

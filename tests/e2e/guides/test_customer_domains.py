@@ -5,8 +5,8 @@ import re
 from dataclasses import replace
 from typing import Any
 
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 
 pytestmark = MARKS
 ZONE = "example.org"

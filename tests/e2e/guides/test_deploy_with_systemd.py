@@ -11,7 +11,7 @@ from typing import get_args
 
 import pytest
 
-from tests.support.deploys import (
+from tests.support.guides.deploys import (
     PAGE,
     DeployCommands,
     Fault,
@@ -21,9 +21,9 @@ from tests.support.deploys import (
     install_django,
     install_express,
 )
-from tests.support.guide_shell import fill, run_failing
-from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, new_operator
-from tests.support.internet import COMMAND_TIMEOUT, SystemdMachine
+from tests.support.guides.guide_shell import fill, run_failing
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, new_operator
+from tests.support.machines.internet import COMMAND_TIMEOUT, SystemdMachine
 from tests.support.workload.traffic import Workload
 from tests.support.workload.unruly import KINDS
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from tests.support.deploys import DeployCommands
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
-from tests.support.internet import Job
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.deploys import DeployCommands
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import Job
 
 pytestmark = MARKS
 

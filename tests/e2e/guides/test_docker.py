@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.docker_engine import APP_IMAGE, Engine, install_compose
-from tests.support.gateway import wait_until
-from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
-from tests.support.image import IMAGE, image_archive
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, follow
 from tests.support.paths import REPO
+from tests.support.release.image import IMAGE, image_archive
+from tests.support.services.docker_engine import APP_IMAGE, Engine, install_compose
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("crun", "busybox", "iptables", "dpkg")]
 

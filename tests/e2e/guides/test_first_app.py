@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.guides import MARKS, Operator, follow
-from tests.support.visitors import browse, visit
+from tests.support.browsers.visitors import browse, visit
+from tests.support.guides.reader import MARKS, Operator, follow
 
 pytestmark = [*MARKS, pytest.mark.needs("chromium")]
 PAGE = "Hello from my first app"

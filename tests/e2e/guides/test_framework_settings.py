@@ -18,17 +18,17 @@ from smartgw_certs.local import new_local_ca
 from smartgw_hosts.deploy.app_check import check_app
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
-from tests.support.api_keys import register
-from tests.support.federation import Federation
-from tests.support.framework_apps import APPS, CLIENT, FOLDER, AppEndpoint
-from tests.support.gateway import BROWSER_DOMAIN, Sidecar
-from tests.support.relays import Relay
-from tests.support.servers import find_binary
-from tests.support.third_party import (
+from tests.support.api.api_keys import register
+from tests.support.apps.framework_apps import APPS, CLIENT, FOLDER, AppEndpoint
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Sidecar
+from tests.support.processes.servers import find_binary
+from tests.support.processes.third_party import (
     CommandServer,
     install,
     npm_install,
 )
+from tests.support.services.relays import Relay
 
 pytestmark = [pytest.mark.external, pytest.mark.needs("nginx", "node", "npm", "git")]
 

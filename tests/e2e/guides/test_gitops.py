@@ -5,8 +5,8 @@ import re
 import pytest
 import yaml
 
-from tests.support.guide_shell import export, fill, run_failing
-from tests.support.guides import MARKS, Command, Operator, follow
+from tests.support.guides.guide_shell import export, fill, run_failing
+from tests.support.guides.reader import MARKS, Command, Operator, follow
 from tests.support.paths import REPO
 
 pytestmark = [*MARKS, pytest.mark.needs("git")]

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Operator, follow
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import MARKS, Operator, follow
 
 pytestmark = [*MARKS, pytest.mark.needs("tinyproxy")]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.guides import documented_commands, follow
+from tests.support.guides.reader import documented_commands, follow
+from tests.support.guides.walkthroughs import section
 from tests.support.kubernetes.cloud import LOAD_BALANCER, run_cloud
-from tests.support.walkthroughs import section
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900), pytest.mark.needs("pebble")]
 

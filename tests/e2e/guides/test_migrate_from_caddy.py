@@ -9,10 +9,10 @@ import pytest
 
 from smartgw_certs.local import new_local_ca
 from tests.support.domains import visitor
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
-from tests.support.internet import Job
-from tests.support.servers import find_binary
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import Job
+from tests.support.processes.servers import find_binary
 
 pytestmark = [*MARKS, pytest.mark.needs("caddy")]
 

@@ -7,7 +7,7 @@ import yaml
 
 from smartgw.kubernetes.load_balancers import service_name
 from smartgw_certs.local import new_local_ca
-from tests.support.guides import Command, follow
+from tests.support.guides.reader import Command, follow
 from tests.support.kubernetes.cloud import LOAD_BALANCER, Cloud, run_cloud
 from tests.support.kubernetes.objects import deployment, namespace, service
 

@@ -8,12 +8,12 @@ import pytest
 
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import parse_address
-from tests.support import echo_backend
-from tests.support.gateway import wait_until
-from tests.support.guide_shell import run_failing
-from tests.support.guides import MARKS, Command, Guide, Operator, documented_commands, follow
-from tests.support.internet import Job
-from tests.support.servers import find_binary
+from tests.support.apps import echo_backend
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_shell import run_failing
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, documented_commands, follow
+from tests.support.machines.internet import Job
+from tests.support.processes.servers import find_binary
 
 pytestmark = MARKS
 

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from smartgw.machine.supervisor.processes import MAX_LOG_BYTES
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 from tests.support.paths import REPO
 
 pytestmark = [*MARKS, pytest.mark.needs("prometheus", "promtool")]

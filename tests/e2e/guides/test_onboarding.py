@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.domains.platform import BASE_DOMAIN, run_platform
-from tests.support.gateway import wait_until
-from tests.support.third_party import install_in_venv
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.third_party import install_in_venv
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(1800)]
 

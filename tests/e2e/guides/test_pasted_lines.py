@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.build.record import ROOT
-from tests.support.gateway import wait_until
-from tests.support.guide_packages import add_clone, add_package_index, download_dependencies
-from tests.support.guides import EXTERNAL_MARKS, Command, Operator
-from tests.support.internet import INSTALL_TIMEOUT, SystemdMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_packages import add_clone, add_package_index, download_dependencies
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Operator
+from tests.support.machines.internet import INSTALL_TIMEOUT, SystemdMachine
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze", "git")]
 

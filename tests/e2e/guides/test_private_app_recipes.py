@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import git_server
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
+from tests.support.services import git_server
 
 pytestmark = [*MARKS, pytest.mark.needs("git", "rclone")]
 

@@ -19,11 +19,11 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.credentials import NatsCredentials
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Operator, new_operator
-from tests.support.internet import COMMAND_TIMEOUT, LinuxMachine
-from tests.support.port_floods import exposed_ports
-from tests.support.production_guide import follow_production_guide, retry
+from tests.support.clients.port_floods import exposed_ports
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.production_guide import follow_production_guide, retry
+from tests.support.guides.reader import MARKS, Operator, new_operator
+from tests.support.machines.internet import COMMAND_TIMEOUT, LinuxMachine
 
 pytestmark = MARKS
 

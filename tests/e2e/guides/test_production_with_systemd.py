@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guide_packages import install_package
-from tests.support.guides import EXTERNAL_MARKS, Operator
-from tests.support.internet import COMMAND_TIMEOUT
-from tests.support.production_guide import follow_production_guide, retry
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_packages import install_package
+from tests.support.guides.production_guide import follow_production_guide, retry
+from tests.support.guides.reader import EXTERNAL_MARKS, Operator
+from tests.support.machines.internet import COMMAND_TIMEOUT
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.dashboard import Dashboard
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
-from tests.support.visitors import browse, visit
+from tests.support.browsers.dashboard import Dashboard
+from tests.support.browsers.visitors import browse, visit
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 
 pytestmark = MARKS
 

@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guide_packages import without_systemd
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
-from tests.support.internet import COMMAND_TIMEOUT
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_packages import without_systemd
+from tests.support.guides.production_guide import retry
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import COMMAND_TIMEOUT
 from tests.support.postgres.machines import (
     allow_ssh,
     create_table,
@@ -27,8 +28,7 @@ from tests.support.postgres.machines import (
     set_up_replica,
     start_app,
 )
-from tests.support.production_guide import retry
-from tests.support.suggested_commands import suggestions
+from tests.support.project.suggested_commands import suggestions
 
 pytestmark = [*MARKS, pytest.mark.needs("pg_ctlcluster", "sshd", "openssl", "dig")]
 

@@ -8,13 +8,13 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.support.api import issuer
-from tests.support.dashboard import Dashboard
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Command, Operator, follow
-from tests.support.internet import COMMAND_TIMEOUT
-from tests.support.markdown import blocks
+from tests.support.browsers.dashboard import Dashboard
+from tests.support.browsers.visitors import PROVIDER, browse, visit
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import MARKS, Command, Operator, follow
+from tests.support.machines.internet import COMMAND_TIMEOUT
 from tests.support.paths import REPO
-from tests.support.visitors import PROVIDER, browse, visit
+from tests.support.project.markdown import blocks
 
 pytestmark = MARKS
 

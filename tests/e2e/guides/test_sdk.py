@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from tests.support.guides import MARKS, Operator, follow
+from tests.support.guides.reader import MARKS, Operator, follow
 
 pytestmark = MARKS
 

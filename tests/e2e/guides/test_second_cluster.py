@@ -10,10 +10,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guide_packages import without_systemd
-from tests.support.guide_shell import fill, run_failing
-from tests.support.guides import MARKS, Command, Operator, follow
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_packages import without_systemd
+from tests.support.guides.guide_shell import fill, run_failing
+from tests.support.guides.production_guide import retry
+from tests.support.guides.reader import MARKS, Command, Operator, follow
 from tests.support.postgres.machines import (
     PEERS,
     allow_ssh,
@@ -25,7 +26,6 @@ from tests.support.postgres.machines import (
     start_app,
 )
 from tests.support.postgres.writers import Writer
-from tests.support.production_guide import retry
 from tests.support.workload.traffic import WRITE_BODY, Workload
 
 pytestmark = [*MARKS, pytest.mark.alone, pytest.mark.needs("pg_ctlcluster", "sshd", "openssl")]

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guide_packages import without_systemd
-from tests.support.guide_shell import export, fill, run_failing
-from tests.support.guides import (
+from tests.support.guides.guide_packages import without_systemd
+from tests.support.guides.guide_shell import export, fill, run_failing
+from tests.support.guides.reader import (
     EXTERNAL_MARKS,
     Command,
     Guide,
@@ -18,9 +18,9 @@ from tests.support.guides import (
     documented_commands,
     follow,
 )
-from tests.support.markdown import blocks
 from tests.support.paths import DATA_DIR, REPO
-from tests.support.third_party import GGUF, OPENAI, install, npm_install
+from tests.support.processes.third_party import GGUF, OPENAI, install, npm_install
+from tests.support.project.markdown import blocks
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("llama-server", "node", "npm")]
 

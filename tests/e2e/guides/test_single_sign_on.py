@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.support import echo_backend
-from tests.support.dashboard import Dashboard, sign_in_at_provider
-from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
-from tests.support.internet import Job
-from tests.support.oidc import CLIENT_SECRET
-from tests.support.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
+from tests.support.apps import echo_backend
+from tests.support.browsers.dashboard import Dashboard, sign_in_at_provider
+from tests.support.browsers.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import Job
+from tests.support.services.oidc import CLIENT_SECRET
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("chromium", "node", "npm")]
 

@@ -2,8 +2,8 @@
 
 import re
 
-from tests.support.guide_shell import counts, fill, run_failing
-from tests.support.guides import MARKS, Guide, Operator, follow
+from tests.support.guides.guide_shell import counts, fill, run_failing
+from tests.support.guides.reader import MARKS, Guide, Operator, follow
 
 pytestmark = MARKS
 

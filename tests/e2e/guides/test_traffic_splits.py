@@ -1,8 +1,8 @@
 """Follows the guide to traffic splits."""
 
-from tests.support.guide_packages import without_systemd
-from tests.support.guide_shell import counts
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides.guide_packages import without_systemd
+from tests.support.guides.guide_shell import counts
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 
 pytestmark = MARKS
 

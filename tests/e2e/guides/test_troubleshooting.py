@@ -3,7 +3,7 @@
 import re
 from dataclasses import replace
 
-from tests.support.guides import MARKS, Command, Guide, Operator, follow
+from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 
 pytestmark = MARKS
 

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
-from tests.support.guide_packages import add_clone, download_dependencies, install_package
-from tests.support.guides import EXTERNAL_MARKS, Command, Guide, Operator, follow
-from tests.support.internet import INSTALL_TIMEOUT, SystemdMachine
+from tests.support.guides.guide_packages import add_clone, download_dependencies, install_package
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, follow
+from tests.support.machines.internet import INSTALL_TIMEOUT, SystemdMachine
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 

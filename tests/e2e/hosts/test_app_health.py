@@ -10,11 +10,11 @@ from contextlib import closing
 import pytest
 
 from smartgw.settings.sections.upstream import UpstreamConfig
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Sidecar, wait_until
-from tests.support.servers import Server
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BASE_DOMAIN, Sidecar, wait_until
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.servers import Server
 
 CHECK = ("--upstream-check", "/healthz")
 WAIT_SECONDS = 45.0

@@ -15,12 +15,7 @@ import pytest
 from smartgw_hosts.containers import pool
 from smartgw_hosts.containers.model import BackendTls, LabelProblem
 from smartgw_hosts.sidecar import upstream as sidecar_upstream
-from tests.support.container_agent import ScriptedAgent, container, scripted_agent
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.http2_hosts import Http2HostConnection
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.tls import write_certificate
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -31,6 +26,11 @@ from tests.support.upstreams import (
     per_request,
     serve,
 )
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.hosts.container_agent import ScriptedAgent, container, scripted_agent
+from tests.support.hosts.http2_hosts import Http2HostConnection
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
 
 NewUpstream = Callable[[Script], Upstream]
 

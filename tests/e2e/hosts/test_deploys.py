@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guides import Guide
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import SMARTGW, Program
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import Guide
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 from tests.support.workload.traffic import Workload
 
 pytestmark = pytest.mark.slow

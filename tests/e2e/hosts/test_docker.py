@@ -19,11 +19,11 @@ from functools import partial
 
 import pytest
 
-from tests.support.docker_engine import APP_IMAGE, Engine, install_compose, run_engine
-from tests.support.gateway import wait_until
-from tests.support.image import IMAGE, image_archive
-from tests.support.internet import Job
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import Job
 from tests.support.paths import REPO
+from tests.support.release.image import IMAGE, image_archive
+from tests.support.services.docker_engine import APP_IMAGE, Engine, install_compose, run_engine
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, identity_of, seed_file, wait_until
-from tests.support.plain_app import EXPECTED_APP_RESULTS, exercise_app
-from tests.support.process_logs import ProcessLog
-from tests.support.programs import Program
-from tests.support.servers import WAIT_TIMEOUT, die_with, free_port
+from tests.support.apps.plain_app import EXPECTED_APP_RESULTS, exercise_app
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, identity_of, seed_file, wait_until
+from tests.support.processes.process_logs import ProcessLog
+from tests.support.processes.programs import Program
+from tests.support.processes.servers import WAIT_TIMEOUT, die_with, free_port
 
 AGENT = """
 import contextlib, hashlib, sys

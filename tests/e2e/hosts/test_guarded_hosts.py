@@ -12,11 +12,18 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.ownership.clusters import directory_hash, owner
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.raw_peer import entry, write_list
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Sidecar,
+    seed_file,
+    wait_until,
+)
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 IDS = ("c1", "c2")
 PREVIOUS_CLUSTER_IDS = ("c1", "c2", "c3")

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.servers import free_port
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.servers import free_port
 
 
 def invite(machine: InstalledMachine, app_id: str) -> str:

@@ -22,11 +22,11 @@ from smartgw_hosts.containers.kubernetes.client import SERVICES, ApiError, Clien
 from smartgw_hosts.containers.kubernetes.credentials import load_credentials
 from smartgw_hosts.containers.kubernetes.mirror import Mirror
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
 from tests.support.kubernetes.node import NODE_NAME, TIMEOUT, Node, run_node
 from tests.support.kubernetes.objects import deployment, namespace, service
-from tests.support.programs import run
-from tests.support.servers import WAIT_TIMEOUT, Nats, Server
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, Server
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

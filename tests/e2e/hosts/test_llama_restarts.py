@@ -14,17 +14,17 @@ from typing import Any
 
 import pytest
 
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import BudgetGateway
-from tests.support.gateway import BASE_DOMAIN, Gateway, Sidecar, wait_until
+from tests.support.api.api_keys import make_key
+from tests.support.gateways.budget_gateway import BudgetGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, Sidecar, wait_until
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import (
+from tests.support.processes.third_party import (
     GGUF,
     OPENAI,
     CommandServer,
     install,
 )
-from tests.support.tunnel_hosts import TunnelHostProcess
 
 pytestmark = [pytest.mark.external, pytest.mark.needs("llama-server")]
 

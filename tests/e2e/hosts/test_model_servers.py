@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.budget_gateway import CHAT, BudgetGateway
-from tests.support.gateway import BASE_DOMAIN, Sidecar, wait_until
-from tests.support.servers import Server
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.budget_gateway import CHAT, BudgetGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, Sidecar, wait_until
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.servers import Server
 
 BUDGET = dict.fromkeys(("app", "caller"), 1_000_000_000)
 

@@ -14,20 +14,7 @@ from smartgw.settings.sections.processes import ProcessesConfig
 from smartgw.settings.sections.upstream import UpstreamConfig
 from smartgw.transport.websocket import GOING_AWAY
 from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.generations import (
-    Successor,
-    clean_up_gateways,
-    exit_code,
-    gateway_with_handover,
-    signal_and_wait,
-)
-from tests.support.programs import run
-from tests.support.raw_http import Downstream
-from tests.support.rollout_gateways import call
-from tests.support.servers import WAIT_TIMEOUT, Server
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -35,6 +22,19 @@ from tests.support.upstreams import (
     accept_websocket,
     per_request,
 )
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateways.generations import (
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+)
+from tests.support.gateways.rollout_gateways import call
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT, Server
 
 
 class StreamingApp:

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
 
 BODY = bytes(range(256)) * 4_000  # many flow control windows
 

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.servers import Nats, die_with, free_port
-from tests.support.third_party import npm_install
+from tests.support.processes.servers import Nats, die_with, free_port
+from tests.support.processes.third_party import npm_install
 
 pytestmark = [pytest.mark.external, pytest.mark.needs("node", "npm")]
 

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
+from tests.support.hosts.tunnel_hosts import tunneled_host
 
 
 def closes_after_a_stream(connection: Connection) -> None:

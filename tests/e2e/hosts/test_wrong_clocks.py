@@ -15,9 +15,9 @@ from smartgw.features.hosts.registry.anomalies import (
 )
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import Cluster, Gateway, Sidecar, wait_until
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import Cluster, Gateway, Sidecar, wait_until
 from tests.support.hosts.bus_messages import SimulatedHost
-from tests.support.upstreams import Upstream, serve
 
 SKEW_MESSAGE = "the host's clock differs from the gateway's by +45.0 s"
 

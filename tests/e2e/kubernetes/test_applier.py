@@ -24,16 +24,16 @@ from smartgw.kubernetes.model import (
     TranslationSettings,
 )
 from smartgw.kubernetes.translation import translate
-from tests.support.config_changes import apply, call
-from tests.support.container_agent import container, join_token, scripted_agent
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import write_certificate
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.config_changes import apply, call
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
+from tests.support.hosts.container_agent import container, join_token, scripted_agent
 from tests.support.kubernetes.ingresses import objects_of, tls_secret
 from tests.support.kubernetes.objects import Object, service
-from tests.support.raw_http import Downstream
-from tests.support.servers import free_port
-from tests.support.tls import write_certificate
-from tests.support.upstreams import Connection, Upstream
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -10,14 +10,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.support.gateway import wait_until
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import shared_ca
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.api import Object
 from tests.support.kubernetes.ingresses import ingress, secret, service
 from tests.support.kubernetes.node import NODE_ADDRESS, TIMEOUT
 from tests.support.kubernetes.objects import namespace
 from tests.support.kubernetes.stack import RELEASE, Stack, run_stack
-from tests.support.raw_http import Downstream
-from tests.support.tls import shared_ca
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

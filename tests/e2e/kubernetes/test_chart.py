@@ -13,7 +13,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.chart import AGENTS, CHART, GATEWAYS, Release, prepare_release
 from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service

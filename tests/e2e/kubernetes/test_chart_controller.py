@@ -13,15 +13,15 @@ from time import time
 import pytest
 
 from smartgw.kubernetes.load_balancers import service_name
-from tests.support.gateway import wait_until
-from tests.support.image import IMAGE
+from tests.support.clients.raw_http import Downstream, InvalidResponse
+from tests.support.clients.tls import TlsDownstream, shared_ca
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.api import Api, Object
 from tests.support.kubernetes.chart import Release, prepare_release
 from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
 from tests.support.kubernetes.stack import crd_folder, install_crds
-from tests.support.raw_http import Downstream, InvalidResponse
-from tests.support.tls import TlsDownstream, shared_ca
+from tests.support.release.image import IMAGE
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.image import IMAGE
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.chart import CHART, DOMAIN, GATEWAYS, Release, prepare_release
 from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service
-from tests.support.networks import Network
+from tests.support.machines.networks import Network
+from tests.support.release.image import IMAGE
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(1200)]
 

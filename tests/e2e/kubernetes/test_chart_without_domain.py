@@ -14,7 +14,7 @@ from threading import Event
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.chart import DOMAIN, GATEWAYS, Release, prepare_release
 from tests.support.kubernetes.node import TIMEOUT
 from tests.support.kubernetes.objects import deployment, namespace, service

@@ -18,9 +18,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.internet import can_create_namespaces
+from tests.support.clients.raw_http import Downstream, InvalidResponse
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes import echo
 from tests.support.kubernetes.api import Api, Object, path_of
 from tests.support.kubernetes.chart import CHART, helm_program
@@ -28,11 +27,12 @@ from tests.support.kubernetes.control_plane import ApiServer, Etcd
 from tests.support.kubernetes.node import NODE_NAME, kubernetes_folder
 from tests.support.kubernetes.objects import namespace, service
 from tests.support.kubernetes.stack import crd_folder, install_crds
-from tests.support.markdown import blocks
-from tests.support.networks import Machine
+from tests.support.machines.installation import InstalledMachine
+from tests.support.machines.internet import can_create_namespaces
+from tests.support.machines.networks import Machine
 from tests.support.paths import REPO
-from tests.support.raw_http import Downstream, InvalidResponse
-from tests.support.servers import Server
+from tests.support.processes.servers import Server
+from tests.support.project.markdown import blocks
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

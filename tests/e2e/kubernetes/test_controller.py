@@ -22,8 +22,9 @@ from smartgw.kubernetes.load_balancers import service_name
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
 from smartgw_hosts.containers.kubernetes.credentials import load_credentials
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.config_changes import apply, call
-from tests.support.gateway import wait_until
+from tests.support.clients.raw_http import Downstream, InvalidResponse
+from tests.support.gateways.config_changes import apply, call
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.api import Object
 from tests.support.kubernetes.ingresses import tls_secret
 from tests.support.kubernetes.node import TIMEOUT
@@ -35,9 +36,8 @@ from tests.support.kubernetes.stack import (
     install_gateway_api,
     run_stack,
 )
-from tests.support.programs import run
-from tests.support.raw_http import Downstream, InvalidResponse
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

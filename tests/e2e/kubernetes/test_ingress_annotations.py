@@ -18,6 +18,7 @@ import pytest
 from smartgw.kubernetes.compiler import DesiredApp, compile_backend, compile_site
 from smartgw.kubernetes.ingress import translate_ingresses
 from smartgw.kubernetes.model import DEFAULT_TENANT, Backend, IngressClass, TranslationSettings
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.dns.system_resolver import (
     NEEDS_ROOT,
@@ -25,7 +26,7 @@ from tests.support.dns.system_resolver import (
     can_replace_resolver,
     name_server_address,
 )
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.kubernetes.ingresses import (
     CLASS_NAME,
     Object,
@@ -35,8 +36,7 @@ from tests.support.kubernetes.ingresses import (
     secret,
     service,
 )
-from tests.support.servers import Nats
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.processes.servers import Nats
 
 SERVICES = ("web", "api", "next")
 BASIC_AUTH = {"auth-type": "basic", "auth-secret": "users", "auth-realm": 'The "staff" area'}

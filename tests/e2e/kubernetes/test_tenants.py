@@ -27,8 +27,10 @@ from smartgw.kubernetes.model import (
 )
 from smartgw.kubernetes.translation import translate
 from smartgw.machine.supervisor.token_store import TokenSharing
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.apps.upstreams import Upstream
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import TlsDownstream, shared_ca
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.ingresses import (
     CLASS_NAME,
     Object,
@@ -37,11 +39,9 @@ from tests.support.kubernetes.ingresses import (
     service,
     tls_secret,
 )
-from tests.support.programs import run
-from tests.support.raw_http import Downstream
-from tests.support.servers import free_port_range
-from tests.support.tls import TlsDownstream, shared_ca
-from tests.support.upstreams import Upstream
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import run
+from tests.support.processes.servers import free_port_range
 
 API = f"https://api.{DOMAIN}"
 TENANTS = {"shop": "acme", "rival": "guest"}

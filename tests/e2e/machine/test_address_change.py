@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.internet import (
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import (
     COMMAND_TIMEOUT,
     Internet,
     LinuxMachine,

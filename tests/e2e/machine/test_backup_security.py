@@ -18,9 +18,9 @@ from smartgw.machine.init import recovery
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.programs import run
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.programs import run
 
 
 @pytest.fixture(scope="module")

@@ -11,8 +11,8 @@ from smartgw.features.gateways.local.status import read_status
 from smartgw.features.gateways.records import NO_DOMAIN
 from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
 
 pytestmark = pytest.mark.slow
 

@@ -7,12 +7,12 @@ from itertools import product
 
 import pytest
 
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.damage.files import DAMAGES, KINDS, damage, files_by_kind, remove_message
 from tests.support.damage.remedies import recover
 from tests.support.damage.site import PRIVATE, Site
-from tests.support.installation import InstalledMachine
-from tests.support.searches import Search
-from tests.support.upstreams import Upstream, serve
+from tests.support.machines.installation import InstalledMachine
+from tests.support.plugins.searches import Search
 
 pytestmark = [pytest.mark.slow, pytest.mark.search, pytest.mark.timeout(900)]
 

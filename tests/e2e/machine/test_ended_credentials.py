@@ -16,11 +16,11 @@ import pytest
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.identity import PublicKey
+from tests.support.apps.installed_shop import serves_shop, tunnel_host
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.installed_shop import serves_shop, tunnel_host
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 pytestmark = pytest.mark.slow
 

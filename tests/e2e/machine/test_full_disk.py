@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.disks import Disk, can_create_disks
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine, static_site
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.disks import Disk, can_create_disks
+from tests.support.machines.installation import DOMAIN, InstalledMachine, static_site
 
 
 def fill(disk: Disk) -> Path:

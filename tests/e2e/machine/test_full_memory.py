@@ -12,10 +12,10 @@ import pytest
 
 from smartgw.client.errors import CommandError
 from smartgw.control.recovery import REPLACE_SECONDS
-from tests.support.gateway import Cluster, MakeHost, wait_until
-from tests.support.installation import InstalledMachine, patch_at_startup
-from tests.support.installed_shop import serves_shop, tunnel_host
-from tests.support.servers import command
+from tests.support.apps.installed_shop import serves_shop, tunnel_host
+from tests.support.gateways.gateway import Cluster, MakeHost, wait_until
+from tests.support.machines.installation import InstalledMachine, patch_at_startup
+from tests.support.processes.servers import command
 
 _PROCESS_MIB = 256
 _LEAK = f"""\

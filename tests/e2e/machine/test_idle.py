@@ -7,9 +7,9 @@ import pytest
 
 from smartgw.features.gateways.membership import PROGRESS_PATH
 from tests.bench import proc
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.servers import command
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.servers import command
 
 pytestmark = pytest.mark.slow
 

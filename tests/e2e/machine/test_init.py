@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts import keyfile
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.installed_shop import serves_shop, tunnel_host
-from tests.support.programs import run
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.apps.installed_shop import serves_shop, tunnel_host
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def _succeeds(result: tuple[int, str, str]) -> str:

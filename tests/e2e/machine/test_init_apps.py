@@ -15,16 +15,16 @@ import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.cli.options import DEFAULT_PORTS
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.certs.pebble import Pebble
-from tests.support.demo import is_open
+from tests.support.clients.tls import TlsDownstream
+from tests.support.demo.running_demo import is_open
 from tests.support.dns.resolvers import Resolver, respond_with_loopback
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine, patch_at_startup
-from tests.support.process_logs import ProcessLog
-from tests.support.programs import SMARTGW, Program, run
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import TlsDownstream
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine, patch_at_startup
+from tests.support.processes.process_logs import ProcessLog
+from tests.support.processes.programs import SMARTGW, Program, run
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 DOMAIN = "apps.example.com"
 NAME = f"shop.{DOMAIN}"

@@ -18,10 +18,10 @@ from smartgw.machine.supervisor.pinned import PinnedGateway, UnknownToken
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.protocol.addresses import parse_address
-from tests.support.gateway import identity_of, wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.programs import run
-from tests.support.servers import free_port
+from tests.support.gateways.gateway import identity_of, wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.programs import run
+from tests.support.processes.servers import free_port
 
 
 @pytest.fixture(scope="module")

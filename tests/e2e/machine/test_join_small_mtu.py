@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.machine.supervisor.pinned import PinnedGateway
-from tests.support.installation import InstalledMachine
-from tests.support.narrow_path import FAR_IPV4, NEAR_IPV4, narrow_path, run_ip
-from tests.support.programs import run
+from tests.support.machines.installation import InstalledMachine
+from tests.support.machines.narrow_path import FAR_IPV4, NEAR_IPV4, narrow_path, run_ip
+from tests.support.processes.programs import run
 
 pytestmark = pytest.mark.slow
 

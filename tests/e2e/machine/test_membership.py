@@ -18,11 +18,11 @@ import pytest
 from smartgw.client.errors import CommandError
 from smartgw.machine.supervisor.start import wait_until_ready
 from smartgw_hosts.ownership.clusters import owner
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine, patch_at_startup
-from tests.support.programs import run
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine, patch_at_startup
+from tests.support.processes.programs import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from smartgw.machine.supervisor.pinned import PinnedGateway
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 
 def test_the_command_that_init_suggests_replaces_the_domain(tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ from smartgw.machine.supervisor.start import wait_until_ready
 from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
 from tests.e2e.machine.test_membership import apps, machines, remove_by_force, states
 from tests.e2e.machine.test_redundancy import wait_for_status
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.programs import run
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.programs import run
 
 __all__ = ["machines"]
 

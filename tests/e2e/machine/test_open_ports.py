@@ -13,13 +13,13 @@ from contextlib import contextmanager
 import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
-from tests.support.gateway import wait_until
-from tests.support.guides import MARKS, Guide, Operator, new_operator
-from tests.support.internet import COMMAND_TIMEOUT
-from tests.support.port_floods import PAYLOADS, exposed_ports, flood, used_mib
-from tests.support.production_guide import load_firewall
-from tests.support.resources import MIB, raise_file_limit
-from tests.support.small_machine import MEMORY_MIB, repeating
+from tests.support.clients.port_floods import PAYLOADS, exposed_ports, flood, used_mib
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.production_guide import load_firewall
+from tests.support.guides.reader import MARKS, Guide, Operator, new_operator
+from tests.support.machines.internet import COMMAND_TIMEOUT
+from tests.support.machines.small_machine import MEMORY_MIB, repeating
+from tests.support.processes.resources import MIB, raise_file_limit
 from tests.support.startup.sitecustomize import MEMORY_VARIABLE
 
 pytestmark = MARKS

@@ -21,12 +21,12 @@ import pytest
 from smartgw.machine.supervisor.workers import MAX_PREDECESSORS
 from smartgw_hosts.ownership.clusters import owner
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 from tests.support.paths import REPO
-from tests.support.programs import Program
-from tests.support.raw_http import Downstream
-from tests.support.servers import free_port
+from tests.support.processes.programs import Program
+from tests.support.processes.servers import free_port
 from tests.support.workload.app import PREFIX
 from tests.support.workload.traffic import Workload
 

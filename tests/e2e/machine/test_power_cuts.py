@@ -21,10 +21,10 @@ import pytest
 
 from smartgw.client.client import ApiClient, Unreachable
 from smartgw.client.errors import CommandError
-from tests.support.disks import Disk, can_create_disks
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.searches import Search
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.disks import Disk, can_create_disks
+from tests.support.machines.installation import InstalledMachine
+from tests.support.plugins.searches import Search
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mkfs.ext4")]
 

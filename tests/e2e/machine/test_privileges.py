@@ -11,11 +11,11 @@ import pytest
 
 from smartgw.features.gateways.local.backup_key import published_key_ids
 from smartgw.machine.supervisor.start import wait_until_ready
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
 from tests.support.paths import REPO
-from tests.support.programs import SMARTGW, Program, run
-from tests.support.readable_root import SERVICE_ID
+from tests.support.processes.programs import SMARTGW, Program, run
+from tests.support.processes.readable_root import SERVICE_ID
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="requires root")
 NET_BIND_SERVICE = 1 << 10
@@ -29,7 +29,7 @@ class ReadableMachine(InstalledMachine):
         wrapper = [
             sys.executable,
             "-m",
-            "tests.support.readable_root",
+            "tests.support.processes.readable_root",
             str(self.directory.root.parent),
         ]
         self.process = Program([*unshare, *wrapper, *SMARTGW, *args], cwd=REPO)

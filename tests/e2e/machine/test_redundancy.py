@@ -10,11 +10,11 @@ import pytest
 
 from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
 from tests.e2e.machine.test_membership import Load, apps, machines, post
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.servers import free_port
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.servers import free_port
 
 __all__ = ["machines"]
 

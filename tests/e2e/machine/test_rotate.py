@@ -20,14 +20,14 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.tunnel.dial import TunnelRefused
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import SMARTGW, Program
-from tests.support.raw_http import Downstream
-from tests.support.servers import free_port
-from tests.support.tls import shared_ca
-from tests.support.upstreams import Upstream, serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import shared_ca
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.slow
 

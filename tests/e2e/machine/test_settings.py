@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from smartgw.client.client import ApiClient, ApiEndpoint, ApiResponse
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 PATH = "/api/v3/settings"
 RULES = {"plugins": [{"respond": {"status": 200, "body": "hello"}}]}

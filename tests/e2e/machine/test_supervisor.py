@@ -23,11 +23,11 @@ from smartgw.base.os.programs import find_nats_server
 from smartgw.features.gateways.local.status import SupervisorStatus, read_status
 from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.start import wait_until_ready
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine, patch_at_startup
-from tests.support.installed_shop import serves_shop, tunnel_host
-from tests.support.programs import SMARTGW, Program
-from tests.support.servers import WAIT_TIMEOUT, alive, command, free_port
+from tests.support.apps.installed_shop import serves_shop, tunnel_host
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine, patch_at_startup
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT, alive, command, free_port
 
 
 @pytest.fixture(scope="module")
@@ -399,7 +399,13 @@ def test_the_build_is_handed_over_to_under_the_units_filter(tmp_path: Path) -> N
         machine.init()
         machine.stop()
         unit.write_text(systemd.render_unit(machine.directory, python, []))
-        filtered = [sys.executable, "-m", "tests.support.syscall_filter", str(unit), python]
+        filtered = [
+            sys.executable,
+            "-m",
+            "tests.support.processes.syscall_filter",
+            str(unit),
+            python,
+        ]
         arguments = ["-m", "smartgw", "run", "--dir", str(machine.directory.root)]
         supervisor = Program([*filtered, *arguments], env={**os.environ, "SMARTGW_NATIVE": ""})
         machine.process = supervisor

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.base.os.programs import find_nats_server, find_valkey
-from tests.support.gateway import wait_until
-from tests.support.guide_packages import install_package
-from tests.support.guide_shell import run_failing
-from tests.support.guides import EXTERNAL_MARKS, Command, Operator, new_operator
-from tests.support.internet import COMMAND_TIMEOUT, SystemdMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_packages import install_package
+from tests.support.guides.guide_shell import run_failing
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, Operator, new_operator
+from tests.support.machines.internet import COMMAND_TIMEOUT, SystemdMachine
 from tests.support.paths import REPO
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]

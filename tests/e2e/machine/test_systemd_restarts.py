@@ -9,10 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.transport.websocket import GOING_AWAY
-from tests.support.guide_packages import install_package
-from tests.support.guides import EXTERNAL_MARKS, Operator, new_operator
-from tests.support.internet import COMMAND_TIMEOUT, Job
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -20,6 +17,9 @@ from tests.support.upstreams import (
     accept_websocket,
     per_request,
 )
+from tests.support.guides.guide_packages import install_package
+from tests.support.guides.reader import EXTERNAL_MARKS, Operator, new_operator
+from tests.support.machines.internet import COMMAND_TIMEOUT, Job
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.alone, pytest.mark.needs("systemd-analyze")]
 

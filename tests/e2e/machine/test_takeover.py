@@ -18,10 +18,10 @@ from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE
 from smartgw_hosts.ownership.clusters import owner
 from tests.e2e.machine.test_membership import apps, kill_after, listed_clusters, post, states
 from tests.e2e.machine.test_redundancy import wait_for_status
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 
 from smartgw.client.errors import CommandError
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.nursery import nursery
-from tests.support.servers import free_port
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.nursery import nursery
+from tests.support.processes.servers import free_port
 from tests.support.wall_clock.clock import WallClock
 
 pytestmark = [

@@ -17,10 +17,10 @@ from tests.bench import installation, load, proc
 from tests.bench.cases import CASES, TUNNELED
 from tests.bench.proxies import PROXIES
 from tests.bench.rig import Cores, Rig, RunningProxy
-from tests.support.children import ProcessGuard
-from tests.support.gateway import wait_until
-from tests.support.internet import can_create_namespaces
-from tests.support.servers import alive
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import can_create_namespaces
+from tests.support.processes.children import ProcessGuard
+from tests.support.processes.servers import alive
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("nginx"), pytest.mark.needs("wrk")]
 

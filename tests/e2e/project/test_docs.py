@@ -64,12 +64,12 @@ from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.challenge import Proof
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.exposition import exposition
-from tests.support.markdown import blocks
+from tests.support.clients.tls import shared_ca
+from tests.support.gateways.exposition import exposition
+from tests.support.guides.walkthroughs import follow_gateway_setup, read, section
 from tests.support.paths import REPO, tracked_files
-from tests.support.servers import find_binary
-from tests.support.tls import shared_ca
-from tests.support.walkthroughs import follow_gateway_setup, read, section
+from tests.support.processes.servers import find_binary
+from tests.support.project.markdown import blocks
 
 pytestmark = pytest.mark.smoke
 

@@ -11,11 +11,7 @@ from typing import Any
 import pytest
 
 from smartgw.cli import main
-from tests.support.gateway import Cluster, Host
-from tests.support.paths import REPO
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -23,6 +19,10 @@ from tests.support.upstreams import (
     accept_websocket,
     per_request,
 )
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Cluster, Host
+from tests.support.paths import REPO
+from tests.support.processes.servers import Nats
 
 EXAMPLES = REPO / "infra/examples"
 MIB = 1 << 20

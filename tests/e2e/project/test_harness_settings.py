@@ -7,9 +7,9 @@ from pathlib import Path
 
 from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw.settings.scope import flatten
-from tests.support.gateway import BASE_DOMAIN, Gateway
-from tests.support.installation import InstalledMachine
-from tests.support.machine_setup import DEVIATIONS
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway
+from tests.support.gateways.machine_setup import DEVIATIONS
+from tests.support.machines.installation import InstalledMachine
 
 
 def effective_settings(internal_port: int, directory: Path) -> dict[str, str]:

@@ -16,9 +16,9 @@ from infra.generate import chart_schema
 from smartgw.cli.main import make_parser
 from smartgw.settings.sections.processes import ProcessesConfig
 from smartgw.telemetry.problem import Severity
-from tests.support.exposition import exposition
+from tests.support.gateways.exposition import exposition
 from tests.support.paths import REPO
-from tests.support.servers import find_binary
+from tests.support.processes.servers import find_binary
 
 INFRA = REPO / "infra"
 UNITS = sorted((INFRA / "systemd").glob("*.service"))

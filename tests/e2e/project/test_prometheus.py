@@ -16,15 +16,15 @@ import yaml
 from smartgw.client.client import ApiEndpoint, response_body
 from smartgw.client.client import send_api_request as ask_api
 from tests.support.api import issuer
-from tests.support.api_keys import register
-from tests.support.budget_gateway import CHAT, model
-from tests.support.exposition import scrape
-from tests.support.federation import Federation
-from tests.support.gateway import wait_until
+from tests.support.api.api_keys import register
+from tests.support.apps.upstreams import per_request
+from tests.support.clients.raw_http import Downstream
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT, model
+from tests.support.gateways.exposition import scrape
+from tests.support.gateways.gateway import wait_until
 from tests.support.paths import REPO
-from tests.support.raw_http import Downstream
-from tests.support.servers import Server
-from tests.support.upstreams import per_request
+from tests.support.processes.servers import Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("prometheus", "promtool")]
 

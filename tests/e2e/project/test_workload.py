@@ -9,8 +9,8 @@ import pytest
 from aiohttp import test_utils, web
 from aiohttp.typedefs import Handler
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
-from tests.support.tls import https_settings
+from tests.support.clients.tls import https_settings
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
 from tests.support.workload.app import add_routes
 from tests.support.workload.traffic import Workload
 

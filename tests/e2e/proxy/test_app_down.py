@@ -12,10 +12,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
-from tests.support.servers import free_port
-from tests.support.tunnel_hosts import MakeAnyHost
-from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    MakeHost,
+    Sidecar,
+    wait_until,
+)
+from tests.support.hosts.tunnel_hosts import MakeAnyHost
+from tests.support.processes.servers import free_port
 
 REFUSED_HEADERS = ("Connection: close", "X-Smartgw-Answer: failed=upstream_refused; sent=none")
 

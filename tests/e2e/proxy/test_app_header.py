@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw_hosts.write_guard import app_for_request
-from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost
-from tests.support.policy_gateway import PolicyGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, MakeHost
+from tests.support.gateways.policy_gateway import PolicyGateway
 
 APP, ALIAS, CUSTOM = "named-app", f"alias.{BASE_DOMAIN}", "shop.example"
 

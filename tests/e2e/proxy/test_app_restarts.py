@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 from tests.support.paths import REPO
-from tests.support.programs import SMARTGW, Program
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.slow
 RESTARTS = 20
@@ -61,7 +61,14 @@ def test_twenty_graceful_restarts(
     port = str(free_port())
     log = tmp_path / "requests"
     env = {**os.environ, "REQUEST_LOG": str(log), "XDG_STATE_HOME": str(tmp_path)}
-    server = [sys.executable, "-m", "uvicorn", "tests.support.recording_app:app", "--port", port]
+    server = [
+        sys.executable,
+        "-m",
+        "uvicorn",
+        "tests.support.apps.recording_app:app",
+        "--port",
+        port,
+    ]
     commands = {
         "server": [*server, "--lifespan", "off", "--no-access-log"],
         "host": [*SMARTGW, "host", port, "--join", token, *options],

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from smartgw.routing.host_score import SETTLE_SECONDS
-from tests.support.gateway import Cluster, Gateway, Host, wait_until
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import MakeAnyHost
-from tests.support.upstreams import Connection, Request, Script, per_request
+from tests.support.apps.upstreams import Connection, Request, Script, per_request
+from tests.support.gateways.gateway import Cluster, Gateway, Host, wait_until
+from tests.support.hosts.tunnel_hosts import MakeAnyHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 PATIENCE = 1.3
 

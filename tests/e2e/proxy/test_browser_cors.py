@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.browser import Chromium, Page
-from tests.support.gateway import BROWSER_DOMAIN, Cluster, Host, MakeHost, wait_until
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.process_logs import read_json_log
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.browsers.browser import Chromium, Page
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Cluster, Host, MakeHost, wait_until
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.processes.process_logs import read_json_log
 
 PAGE, UNLISTED_APP, API, PASSTHROUGH_APP = "cors-page", "cors-unlisted", "cors-api", "cors-own-api"
 LIMITED, LIMIT = "cors-limited", 3

@@ -9,17 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway import (
-    BASE_DOMAIN,
-    Cluster,
-    Gateway,
-    Host,
-    MakeHost,
-    wait_for_log_entries,
-)
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -27,6 +17,16 @@ from tests.support.upstreams import (
     per_request,
     respond_raw,
 )
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Host,
+    MakeHost,
+    wait_for_log_entries,
+)
+from tests.support.gateways.policy_gateway import PolicyGateway
 
 ALLOWED_ORIGIN = "https://page.example"
 OTHER_ORIGIN = "https://other.example"

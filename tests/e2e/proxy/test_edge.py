@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.api.services import reason
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import Nats, free_port
-from tests.support.upstreams import Connection, Script
+from tests.support.apps.upstreams import Connection, Script
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway
+from tests.support.processes.servers import Nats, free_port
 
 pytestmark = pytest.mark.smoke
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from tests.support.gateway import Gateway, Host, MakeHost, identity_of
-from tests.support.upstreams import HANDSHAKE, Connection, Request, Script, per_request, serve
+from tests.support.apps.upstreams import HANDSHAKE, Connection, Request, Script, per_request, serve
+from tests.support.gateways.gateway import Gateway, Host, MakeHost, identity_of
 
 HOST_SECRET = b"host-only-words"
 

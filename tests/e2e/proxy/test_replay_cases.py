@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import MakeAnyHost
-from tests.support.upstreams import Connection, Request, blackhole, per_request, respond_raw
+from tests.support.apps.upstreams import Connection, Request, blackhole, per_request, respond_raw
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
+from tests.support.hosts.tunnel_hosts import MakeAnyHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.smoke
 

@@ -7,11 +7,11 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from tests.support.container_agent import container, scripted_agent
-from tests.support.federation import Federation
-from tests.support.gateway import wait_until
-from tests.support.tunnel_hosts import StartAnyHost, revoke, tunneled_host
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import wait_until
+from tests.support.hosts.container_agent import container, scripted_agent
+from tests.support.hosts.tunnel_hosts import StartAnyHost, revoke, tunneled_host
 
 WAITS = "smartgw_restart_waits_total"
 

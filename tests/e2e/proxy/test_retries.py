@@ -14,10 +14,10 @@ from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.http1_client import UpstreamConnection
 from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.http.writer import FlushQueue
-from tests.support.gateway import Gateway, MakeHost
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tcp_servers import listening
-from tests.support.upstreams import Connection, serve
+from tests.support.apps.upstreams import Connection, serve
+from tests.support.gateways.gateway import Gateway, MakeHost
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.tcp_servers import listening
 
 pytestmark = pytest.mark.smoke
 

@@ -11,11 +11,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.support.faulty_networks import FaultyFederation, respond_as
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -23,6 +19,10 @@ from tests.support.upstreams import (
     accept_websocket,
     per_request,
 )
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.faulty_networks import FaultyFederation, respond_as
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.processes.servers import Nats
 
 REPETITIONS = 20
 

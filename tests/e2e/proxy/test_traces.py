@@ -8,13 +8,13 @@ import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 from smartgw.telemetry.traces import parse_traceparent
-from tests.support.collector import Collector, attributes
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.generations import exit_code
-from tests.support.installation import InstalledMachine
-from tests.support.raw_http import Downstream
-from tests.support.upstreams import Upstream, per_request
+from tests.support.apps.upstreams import Upstream, per_request
+from tests.support.clients.raw_http import Downstream
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.generations import exit_code
+from tests.support.machines.installation import InstalledMachine
+from tests.support.services.collector import Collector, attributes
 
 pytestmark = pytest.mark.smoke
 

@@ -16,11 +16,16 @@ import pytest
 
 from smartgw.routing.rules.weights import upstreams_of
 from smartgw_certs.local import new_local_ca
-from tests.support.faulty_networks import request_count, respond_as
-from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.rules_clusters import URL_HOSTNAME, RulesFederation, TlsServer, explain_request
-from tests.support.servers import free_port
-from tests.support.upstreams import Connection, Upstream, serve
+from tests.support.apps.upstreams import Connection, Upstream, serve
+from tests.support.clusters.faulty_networks import request_count, respond_as
+from tests.support.clusters.rules_clusters import (
+    URL_HOSTNAME,
+    RulesFederation,
+    TlsServer,
+    explain_request,
+)
+from tests.support.gateways.gateway import BASE_DOMAIN, Host, wait_until
+from tests.support.processes.servers import free_port
 
 CALLERS = [f"caller-{number}" for number in range(60)]
 _numbers = count()

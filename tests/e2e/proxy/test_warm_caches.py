@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.api_keys import change_key, make_key
-from tests.support.gateway import wait_until
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.servers import Valkey
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.api.api_keys import change_key, make_key
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.plugin_gateway import PluginGateway
+from tests.support.processes.servers import Valkey
 
 ORIGIN = "https://shop.example"
 

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from smartgw_hosts.protocol import challenge
-from tests.support.gateway import Gateway, Host, MakeHost
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.gateways.gateway import Gateway, Host, MakeHost
 
 SPELLINGS = (
     "/.well-known/smartgw/challenge",

@@ -8,10 +8,10 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api import issuer as issuing
-from tests.support.gateway import BASE_DOMAIN
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import https_get, write_certificate
+from tests.support.clients.tls import https_get, write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port
 
 CHANGE = """
 [apps.previews]

@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.gateway import Gateway, MakeHost
-from tests.support.raw_http import InvalidResponse, RawResponse
-from tests.support.tunnel_hosts import AnyHost, MakeAnyHost
-from tests.support.upstreams import Connection, Request, serve
+from tests.support.apps.upstreams import Connection, Request, serve
+from tests.support.clients.raw_http import InvalidResponse, RawResponse
+from tests.support.gateways.gateway import Gateway, MakeHost
+from tests.support.hosts.tunnel_hosts import AnyHost, MakeAnyHost
 
 METHODS = ("POST", "PUT", "PATCH", "DELETE", "PROPPATCH")
 OK_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"

@@ -18,11 +18,11 @@ from smartgw.features.dns.failover import WITHDRAW_SECONDS
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
-from tests.support.baseline import check_out_baseline
-from tests.support.gateway import seed_file
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import seed_file
 from tests.support.paths import REPO
-from tests.support.third_party import install
-from tests.support.tls import write_certificate
+from tests.support.processes.third_party import install
+from tests.support.release.baseline import check_out_baseline
 
 pytestmark = [pytest.mark.external, pytest.mark.needs("helm")]
 

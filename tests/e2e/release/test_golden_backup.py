@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import wait_until
-from tests.support.golden import RELEASES, private_copy, running_host, status_of
-from tests.support.installation import InstalledMachine, static_site
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine, static_site
+from tests.support.release.golden import RELEASES, private_copy, running_host, status_of
 
 
 @pytest.mark.slow

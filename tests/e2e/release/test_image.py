@@ -23,12 +23,12 @@ import pytest
 from infra.release import artifacts
 from smartgw.base.build import record
 from smartgw.base.os.programs import find_nats_server
-from tests.support.gateway import Cluster, Gateway
-from tests.support.generations import restore, signal_and_wait
+from tests.support.clients.tls import https_get, https_settings
+from tests.support.gateways.gateway import Cluster, Gateway
+from tests.support.gateways.generations import restore, signal_and_wait
 from tests.support.paths import REPO
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET
-from tests.support.tls import https_get, https_settings
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET
 
 pytestmark = [
     pytest.mark.external,

@@ -21,10 +21,10 @@ import pytest
 
 from smartgw.features.gateways.records import Ports
 from tests.support.certs.pebble import Pebble
+from tests.support.clients.tls import TlsDownstream
 from tests.support.dns.resolvers import Resolver, respond_with_loopback
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine, static_site
-from tests.support.tls import TlsDownstream
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine, static_site
 
 STAGING_DIRECTORY = "https://acme-staging-v02.api.letsencrypt.org/directory"
 STAGING_ROOTS = (

@@ -19,10 +19,10 @@ import yaml
 
 from infra.release.__main__ import SUMS, verify
 from smartgw.base.build.record import checksums, hash_files
-from tests.support import walkthroughs
-from tests.support.demo import is_open
+from tests.support.demo.running_demo import is_open
+from tests.support.guides import walkthroughs
 from tests.support.paths import REPO
-from tests.support.servers import Server, find_binary
+from tests.support.processes.servers import Server, find_binary
 
 pytestmark = [
     pytest.mark.external,

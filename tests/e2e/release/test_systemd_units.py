@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from smartgw.client.systemd import unit_file
-from tests.support.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
-from tests.support.generations import Successor, exit_code, restore, signal_and_wait
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Config, Gateway, Sidecar
+from tests.support.gateways.generations import Successor, exit_code, restore, signal_and_wait
 from tests.support.paths import REPO
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET
-from tests.support.upstreams import Upstream, serve
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET
 
 REQUESTS = 200
 
 
 def filtered_command(unit: Path, argv: Sequence[str]) -> list[str]:
     """Wrap a command so that it runs under a unit's filter."""
-    return [sys.executable, "-m", "tests.support.syscall_filter", str(unit), *argv]
+    return [sys.executable, "-m", "tests.support.processes.syscall_filter", str(unit), *argv]
 
 
 class UnitGateway(Gateway):

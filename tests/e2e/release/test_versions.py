@@ -26,8 +26,8 @@ from pytest_aiohttp import AiohttpRawServer
 from infra.release.artifacts import call, environment
 from smartgw_hosts.ownership.clusters import owner
 from tests.support.api import issuer
-from tests.support.baseline import check_out_baseline
-from tests.support.gateway import (
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.gateways.gateway import (
     BASE_DOMAIN,
     Cluster,
     Config,
@@ -37,16 +37,16 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.generations import exit_code
-from tests.support.next_version import (
+from tests.support.gateways.generations import exit_code
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.release.baseline import check_out_baseline
+from tests.support.release.next_version import (
     VersionedGateway,
     VersionedSuccessor,
     build_next_version,
     refused_takeover,
 )
-from tests.support.raw_peer import entry, write_list
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.state_stores import BUCKET, NatsCluster
+from tests.support.state.state_stores import BUCKET, NatsCluster
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900), pytest.mark.needs("git")]
 

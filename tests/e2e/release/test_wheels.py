@@ -14,9 +14,9 @@ from infra.release.__main__ import REPORT, build
 from infra.release.artifacts import call, environment
 from smartgw.base.build.record import hash_files
 from smartgw.machine.cli.options import DEFAULT_PORTS
-from tests.support import walkthroughs
-from tests.support.demo_tutorial import follow_demo_tutorial
-from tests.support.servers import free_port
+from tests.support.demo.demo_tutorial import follow_demo_tutorial
+from tests.support.guides import walkthroughs
+from tests.support.processes.servers import free_port
 
 pytestmark = [
     pytest.mark.external,

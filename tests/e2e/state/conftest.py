@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 @pytest.fixture(autouse=True)

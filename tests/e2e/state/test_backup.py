@@ -21,17 +21,17 @@ from smartgw.features.changes.backup.sources import from_gateway
 from smartgw.settings.scope import nest
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from tests.support.api_keys import make_key, register
-from tests.support.budget_gateway import CHAT, model
+from tests.support.api.api_keys import make_key, register
+from tests.support.apps.upstreams import per_request
 from tests.support.certs.pebble import Pebble
+from tests.support.clients.tls import TlsDownstream
 from tests.support.dns.resolvers import Resolver, respond_with_address
-from tests.support.gateway import Cluster, Gateway, Publisher, seed_file, wait_until
-from tests.support.jetstream_api import jetstream_request
-from tests.support.nats_keys import make_key as make_nkey
+from tests.support.gateways.budget_gateway import CHAT, model
+from tests.support.gateways.gateway import Cluster, Gateway, Publisher, seed_file, wait_until
 from tests.support.paths import REPO
-from tests.support.servers import Nats, free_port
-from tests.support.tls import TlsDownstream
-from tests.support.upstreams import per_request
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.jetstream_api import jetstream_request
+from tests.support.state.nats_keys import make_key as make_nkey
 
 NAME = "api.example.com"
 SHOP = "shop.example.com"

@@ -13,10 +13,10 @@ from smartgw.features.changes.backup import restore
 from smartgw.features.changes.backup.archive import BackupError
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.jetstream_api import back_up, jetstream_request, restore_bucket
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET, StoreGroup
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.processes.servers import Nats
+from tests.support.state.jetstream_api import back_up, jetstream_request, restore_bucket
+from tests.support.state.state_stores import BUCKET, StoreGroup
 
 
 def reports_loss(gateway: Gateway) -> bool:

@@ -13,12 +13,19 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.settings.scope import nest
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.app_status import reason, wait_reason
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, Publisher, wait_until
-from tests.support.jetstream_api import restored_from_backup
-from tests.support.resources import metrics
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET, delete, put
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Host,
+    Publisher,
+    wait_until,
+)
+from tests.support.problems.app_status import reason, wait_reason
+from tests.support.processes.resources import metrics
+from tests.support.processes.servers import Nats
+from tests.support.state.jetstream_api import restored_from_backup
+from tests.support.state.state_stores import BUCKET, delete, put
 
 
 @pytest.fixture

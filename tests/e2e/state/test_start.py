@@ -7,17 +7,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import (
+from tests.support.apps.upstreams import respond_raw
+from tests.support.gateways.gateway import (
     BASE_DOMAIN,
     Cluster,
     Config,
     Host,
     wait_until,
 )
-from tests.support.generations import SocketActivatedGateway
-from tests.support.restarting_gateway import PersistentGateway, kill_during_writes, restart_nats
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import respond_raw
+from tests.support.gateways.generations import SocketActivatedGateway
+from tests.support.gateways.restarting_gateway import (
+    PersistentGateway,
+    kill_during_writes,
+    restart_nats,
+)
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 IMPOSTOR = respond_raw(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
 

@@ -9,11 +9,11 @@ import pytest
 
 from smartgw.features.apps.records import register
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.app_status import reason, wait_reason
-from tests.support.gateway import Cluster, Host, wait_until
-from tests.support.restarting_gateway import PersistentGateway, restart_nats
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET, put
+from tests.support.gateways.gateway import Cluster, Host, wait_until
+from tests.support.gateways.restarting_gateway import PersistentGateway, restart_nats
+from tests.support.problems.app_status import reason, wait_reason
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET, put
 
 
 @pytest.fixture

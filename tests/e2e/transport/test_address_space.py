@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway
-from tests.support.generations import workers
+from tests.support.gateways.gateway import Cluster, Gateway
+from tests.support.gateways.generations import workers
 
 ARENA_BYTES = 64 << 20
 

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import WSMsgType, web
 from pytest_aiohttp import AiohttpServer
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
 
 PARALLEL = 4
 

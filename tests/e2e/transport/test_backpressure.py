@@ -11,10 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.gateway import Gateway, MakeHost
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -22,6 +19,9 @@ from tests.support.upstreams import (
     accept_websocket,
     per_request,
 )
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import Gateway, MakeHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 MIB = 1 << 20
 # Well above the kernel's socket buffers on both sides, and well below the amount we try to send.

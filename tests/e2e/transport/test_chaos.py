@@ -9,9 +9,15 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from tests.support.gateway import Gateway, Host, MakeHost, wait_until
-from tests.support.raw_http import InvalidResponse
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.clients.raw_http import InvalidResponse
+from tests.support.gateways.gateway import Gateway, Host, MakeHost, wait_until
 
 CLIENTS = 8
 ROUNDS = 60

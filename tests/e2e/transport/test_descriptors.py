@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway, Host, seed_file
-from tests.support.servers import Nats, find_binary, free_port
+from tests.support.gateways.gateway import Cluster, Gateway, Host, seed_file
+from tests.support.processes.servers import Nats, find_binary, free_port
 
 DESCRIPTORS = 256
 IDLE_CONNECTIONS = 300

@@ -14,17 +14,17 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, encode
-from tests.support.client_swarm import ClientSwarm, addresses
-from tests.support.gateway import Cluster, Config, Gateway, Host, identity_of, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.resources import (
+from tests.support.apps.upstreams import Connection
+from tests.support.clients.client_swarm import ClientSwarm, addresses
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Cluster, Config, Gateway, Host, identity_of, wait_until
+from tests.support.processes.resources import (
     MIB,
     PeakMemory,
     metrics,
     resident,
 )
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 QUICK = {
     "request_headers": 1.0,

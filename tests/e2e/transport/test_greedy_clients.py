@@ -16,16 +16,22 @@ import h2.events
 import h2.settings
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import Config, Gateway, wait_until
-from tests.support.greedy_client import GreedyClient, Source, answer, begin_upload, finish_upload
-from tests.support.http2_hosts import Http2HostConnection, http2_script
-from tests.support.raw_http import Downstream
-from tests.support.resources import metrics, raise_file_limit
-from tests.support.searches import Search
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Upstream
+from tests.support.apps.upstreams import Upstream
+from tests.support.clients.greedy_client import (
+    GreedyClient,
+    Source,
+    answer,
+    begin_upload,
+    finish_upload,
+)
+from tests.support.clients.raw_http import Downstream
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Config, Gateway, wait_until
+from tests.support.hosts.http2_hosts import Http2HostConnection, http2_script
+from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.plugins.searches import Search
+from tests.support.processes.resources import metrics, raise_file_limit
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 PLACES = 32
 CONNECTIONS = 800

@@ -17,11 +17,18 @@ import h2.errors
 import h2.events
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, Sidecar, wait_until
-from tests.support.http2_hosts import Http2HostConnection
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import shared_ca, write_certificate
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.clients.tls import shared_ca, write_certificate
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    MakeHost,
+    Sidecar,
+    wait_until,
+)
+from tests.support.hosts.http2_hosts import Http2HostConnection
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.smoke
 

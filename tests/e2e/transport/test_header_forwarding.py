@@ -6,10 +6,7 @@ import json
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.tunnel_hosts import MakeAnyHost, TunneledHost
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -17,6 +14,9 @@ from tests.support.upstreams import (
     per_request,
     respond_raw,
 )
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import MakeAnyHost, TunneledHost
 
 pytestmark = pytest.mark.smoke
 

@@ -23,11 +23,11 @@ from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.timeouts import Timeouts
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.gateway import Gateway, MakeHost, wait_until
-from tests.support.http2_frames import PREFACE, SETTINGS, frame
-from tests.support.process_logs import read_json_log
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clients.http2_frames import PREFACE, SETTINGS, frame
+from tests.support.gateways.gateway import Gateway, MakeHost, wait_until
+from tests.support.processes.process_logs import read_json_log
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 TINY_CHUNK = b"1\r\nx\r\n"
 # A read returns up to 256 KiB. One loop iteration decodes at most this many of its chunks.

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
-from tests.support.servers import Nats
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar
+from tests.support.processes.servers import Nats
 
 PROTOCOL = "custom/1"
 

@@ -18,12 +18,12 @@ from smartgw.proxy.auth.jwt import key_set
 from smartgw.proxy.log_line import Formatter
 from smartgw_hosts.http.chunked import ChunkedBody
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.access_log import entry
 from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.cost import Meter, Site
 from tests.support.fuzzing.costly_inputs import COSTLIEST_UNITS, MESSAGE_BYTES, RECORD_BYTES, Input
-from tests.support.gateway import Cluster, identity_of
+from tests.support.gateways.gateway import Cluster, identity_of
+from tests.support.samples.access_log import entry
 
 TOLERANCE_FACTOR = 3
 """Multiplier for the limit, because concurrent tests disturb the measurements.

@@ -16,12 +16,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.federation import Federation
-from tests.support.gateway import wait_until
-from tests.support.process_logs import read_json_log
-from tests.support.resources import metrics
-from tests.support.servers import Valkey
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.process_logs import read_json_log
+from tests.support.processes.resources import metrics
+from tests.support.processes.servers import Valkey
 
 RESETTING_CLIENTS, NORMAL_CLIENTS = 20, 10
 LIMIT = 1_000_000

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.faulty_networks import FaultyFederation, request_count
-from tests.support.gateway import Cluster, Gateway, Host, MakeHost, wait_until
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import RawResponse
-from tests.support.servers import free_port
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.faulty_networks import FaultyFederation, request_count
+from tests.support.gateways.gateway import Cluster, Gateway, Host, MakeHost, wait_until
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.processes.servers import free_port
 
 # Seconds without a response before a probe is sent, and seconds to wait for the probe's response.
 PROBE_AFTER, PROBE_TIMEOUT = 0.5, 1.5

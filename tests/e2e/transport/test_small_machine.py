@@ -17,17 +17,17 @@ import pytest
 
 from tests.bench.cases import Case
 from tests.bench.load import Load
-from tests.support.gateway import wait_until
-from tests.support.greedy_client import (
+from tests.support.clients.greedy_client import (
     Payload,
     begin_upload,
     echoes,
     finish_upload,
     open_websocket,
 )
-from tests.support.internet import can_create_namespaces
-from tests.support.raw_http import Downstream
-from tests.support.small_machine import (
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import can_create_namespaces
+from tests.support.machines.small_machine import (
     HOME,
     IPV6_CLIENTS,
     PRIVATE,

@@ -11,8 +11,8 @@ from functools import partial
 
 import pytest
 
-from tests.support.gateway import Gateway, MakeHost, wait_until
-from tests.support.large_bodies import (
+from tests.support.apps.upstreams import Connection, Request, per_request, serve
+from tests.support.clients.large_bodies import (
     LARGE_BODY_BYTES,
     MAX_GROWTH_MIB,
     MIB,
@@ -21,9 +21,9 @@ from tests.support.large_bodies import (
     sink_and_source,
     upload_to_stalled_host,
 )
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import MakeAnyHost
-from tests.support.upstreams import Connection, Request, per_request, serve
+from tests.support.gateways.gateway import Gateway, MakeHost, wait_until
+from tests.support.hosts.tunnel_hosts import MakeAnyHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.smoke
 

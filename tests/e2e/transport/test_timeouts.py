@@ -8,9 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw_hosts.sidecar.uploads import MAX_UPLOAD_BYTES
-from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
-from tests.support.tunnel_hosts import MakeAnyHost
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -18,6 +16,8 @@ from tests.support.upstreams import (
     blackhole,
     per_request,
 )
+from tests.support.gateways.gateway import Cluster, Gateway, MakeHost, wait_until
+from tests.support.hosts.tunnel_hosts import MakeAnyHost
 
 pytestmark = pytest.mark.alone
 

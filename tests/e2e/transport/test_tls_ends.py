@@ -15,13 +15,7 @@ import pytest
 
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from tests.support.gateway import Cluster, Host, wait_until
-from tests.support.raw_http import Downstream
-from tests.support.rules_clusters import URL_HOSTNAME
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import client_context, https_get, https_settings
-from tests.support.tls_records import TlsRecords, enable_forging
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -30,6 +24,12 @@ from tests.support.upstreams import (
     per_request,
     serve,
 )
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import client_context, https_get, https_settings
+from tests.support.clients.tls_records import TlsRecords, enable_forging
+from tests.support.clusters.rules_clusters import URL_HOSTNAME
+from tests.support.gateways.gateway import Cluster, Host, wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 _EMPTY_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 _MAX_CONNECTIONS = 40

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.settings.trusted_headers import FROM_PROXIES
-from tests.support.faulty_networks import FaultyFederation
+from tests.support.clusters.faulty_networks import FaultyFederation
 
 BALANCER_ADDRESS, UNTRUSTED_ADDRESS = "127.0.0.2", "127.0.0.1"
 PROXY_HEADERS = {name.replace("*", "Any"): "believe-me" for name in FROM_PROXIES} | {

@@ -6,11 +6,11 @@ import contextlib
 import threading
 from dataclasses import dataclass
 
-from tests.support.gateway import Cluster, Gateway, MakeHost, wait_until
-from tests.support.http2 import Http2Client
-from tests.support.raw_http import Downstream
-from tests.support.resources import metrics
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import Cluster, Gateway, MakeHost, wait_until
+from tests.support.processes.resources import metrics
 
 _MEMORY_MIB = 256
 _BODY = bytes(262_144)

@@ -8,10 +8,16 @@ import threading
 
 import pytest
 
-from tests.support.gateway import Gateway, MakeHost, wait_until
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import MakeAnyHost, TunneledHost
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.gateways.gateway import Gateway, MakeHost, wait_until
+from tests.support.hosts.tunnel_hosts import MakeAnyHost, TunneledHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.smoke
 

@@ -12,11 +12,11 @@ from smartgw_hosts.sidecar.http import HEAD_TIMEOUT
 from smartgw_hosts.tunnel import agent, connection
 from tests.support.api import issuer
 from tests.support.api.server import serving
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.sidecars import sidecar
 from tests.support.hosts.tunnels import FakeTunnelGateway, run_tunnel_host
-from tests.support.state_stores import until
-from tests.support.upstreams import Upstream, serve
+from tests.support.state.state_stores import until
 
 
 class JwksEndpoint:

@@ -29,9 +29,9 @@ from smartgw.state.kinds import key_of
 from smartgw.state.service import SharedState
 from smartgw.transport.listeners import Listeners
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.features import find_feature
-from tests.support.gateway import identity_of
-from tests.support.servers import free_port
+from tests.support.gateways.features import find_feature
+from tests.support.gateways.gateway import identity_of
+from tests.support.processes.servers import free_port
 
 
 def settings_in(folder: Path) -> Settings:

@@ -7,7 +7,7 @@ import pytest
 
 from smartgw.cli import main
 from smartgw_hosts import keyfile
-from tests.support.directory_server import entry, list_text
+from tests.support.services.directory_server import entry, list_text
 
 VALID_CONFIG = """\
 cluster = "eu-1"

@@ -15,12 +15,12 @@ from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import Challenge, Proof
 from smartgw_hosts.protocol.messages import Message, MessageKind, decode, subscription
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.demo import is_open
-from tests.support.gateway import wait_until
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.upstreams import Upstream, serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.demo.running_demo import is_open
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
 
 
 def connect(port: int) -> Downstream:

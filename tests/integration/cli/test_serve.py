@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.programs import SMARTGW, Program
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 
 @pytest.fixture

@@ -21,8 +21,8 @@ from smartgw.settings.sections.auth import AuthConfig
 from smartgw.telemetry.problem import Finding
 from tests.support.api.fakes import FakeGateway, FakeHost
 from tests.support.api.server import serving
+from tests.support.problems.reported_errors import GATEWAY
 from tests.support.problems.samples import NATS_FINDING, STATE
-from tests.support.reported_errors import GATEWAY
 
 STATUS_SECTIONS: Mapping[str, Any] = {
     "gateway": {

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli import main
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def smartgw(*argv: str, without: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:

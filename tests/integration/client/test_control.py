@@ -23,8 +23,8 @@ from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api.fakes import REJECTED_EXPLANATION, FakeGateway, FakeHost
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
+from tests.support.problems.reported_errors import GATEWAY
 from tests.support.problems.samples import LIMITED, NATS_FINDING
-from tests.support.reported_errors import GATEWAY
 
 KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
 Run = Callable[..., Any]

@@ -23,9 +23,9 @@ from smartgw.control.api.authentication import Operator
 from smartgw.control.api.server import serve_on
 from smartgw.settings.sections.timeouts import TimeoutsConfig
 from tests.support.api.fakes import FakeGateway, make_fake_api
-from tests.support.demo import plant_demo
-from tests.support.gateway import operator_token
-from tests.support.servers import free_port
+from tests.support.demo.running_demo import plant_demo
+from tests.support.gateways.gateway import operator_token
+from tests.support.processes.servers import free_port
 
 SECRET = "production.service.token"
 UNAUTHORIZED = "HTTP/1.1 401 No\r\nContent-Length: 0\r\n"

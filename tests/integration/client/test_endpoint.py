@@ -20,7 +20,7 @@ from smartgw.client.client import (
 )
 from smartgw.client.errors import CommandError
 from tests.support.api.server import serving
-from tests.support.demo import plant_demo
+from tests.support.demo.running_demo import plant_demo
 
 
 @pytest.fixture(autouse=True)

@@ -19,9 +19,9 @@ from smartgw.client.output import (
     with_label,
     wrap_line,
 )
-from tests.support.nursery import ForkedProcess, nursery
-from tests.support.programs import SMARTGW
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.nursery import ForkedProcess, nursery
+from tests.support.processes.programs import SMARTGW
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 WORDS = st.text("ab1-.:/é", max_size=40)
 CELLS = st.lists(WORDS, max_size=8).map(" ".join)

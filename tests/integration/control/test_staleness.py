@@ -17,12 +17,12 @@ from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.settings.model import settings_model
 from tests.support.api import issuer as issuing
-from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
-from tests.support.local_plane import until
-from tests.support.machine_setup import seed_file
-from tests.support.raw_peer import entry, write_list
-from tests.support.relays import Relay
-from tests.support.servers import Nats, free_port
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.gateways.machine_setup import seed_file
+from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
+from tests.support.in_process.local_plane import until
+from tests.support.processes.servers import Nats, free_port
+from tests.support.services.relays import Relay
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -15,7 +15,7 @@ from tests.support.fuzzing.dns import (
     response_error,
     run,
 )
-from tests.support.searches import FIXED_SEED, Search
+from tests.support.plugins.searches import FIXED_SEED, Search
 
 SHORT_SEARCH_PACKETS = 12_000
 

@@ -9,7 +9,7 @@ from smartgw_dns.zones.catalog import ZoneCatalog
 from tests.support.cases.dns import response
 from tests.support.dns.oracle import differences, generate, query_reference
 from tests.support.dns.servers import REFERENCE_SERVERS, run_reference_servers
-from tests.support.searches import Search
+from tests.support.plugins.searches import Search
 
 
 @pytest.mark.needs("named", "nsd", "knotd", "pdns_server")

@@ -28,7 +28,7 @@ from tests.support.dns.tcp_client import (
     serving,
 )
 from tests.support.paths import REPO
-from tests.support.servers import WAIT_TIMEOUT, die_with, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, die_with, free_port
 
 
 async def query_udp(dns_server: Server, name: str = "a.z.") -> dns.message.Message:

@@ -33,10 +33,10 @@ from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.server import serving
-from tests.support.directory_server import entry, list_text
 from tests.support.domains.fake_prober import GONE, FakeProber
 from tests.support.domains.stores import WatchedStore
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.directory_server import entry, list_text
 
 DOMAIN = "shop.example.com"
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"

@@ -22,8 +22,8 @@ from smartgw_hosts.protocol.messages import (
 )
 from tests.support.hosts.agents import ADDRESS, make_agent
 from tests.support.hosts.bus_messages import identity_of
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.state_stores import until
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.state.state_stores import until
 
 
 class MessageCollector:

@@ -14,7 +14,7 @@ from smartgw_hosts.sidecar.model_servers import read_server
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from smartgw_hosts.agent import WARNING_INTERVAL_SECONDS, ChallengeWatch
 from tests.support.hosts.agents import make_agent
 from tests.support.hosts.bus_messages import identity_of
 from tests.support.hosts.enrollment import printed_enrollment
-from tests.support.servers import Nats, free_port
+from tests.support.processes.servers import Nats, free_port
 
 
 def warnings(

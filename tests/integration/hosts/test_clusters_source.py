@@ -20,14 +20,14 @@ from smartgw_hosts.ownership.source import (
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.directory_server import (
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.services.directory_server import (
     ScriptedValidator,
     chunked,
     http_response,
     list_text,
     validator,
 )
-from tests.support.servers import WAIT_TIMEOUT, free_port
 
 
 @pytest.fixture(autouse=True)

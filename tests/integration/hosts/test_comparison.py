@@ -14,10 +14,10 @@ from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.sidecar.upstream import AppPool
+from tests.support.apps.upstreams import Upstream
+from tests.support.hosts.http2_hosts import Http2HostConnection
 from tests.support.hosts.sidecars import responder
-from tests.support.http2_hosts import Http2HostConnection
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.upstreams import Upstream
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 HOST = "shop.example.com"
 

@@ -12,7 +12,7 @@ import pytest
 from smartgw_hosts.containers.model import BackendTls, Container
 from smartgw_hosts.containers.pool import ContainerPool
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.tls import shared_ca
+from tests.support.clients.tls import shared_ca
 
 VERIFIED = BackendTls("api.test", verify=True, ca=shared_ca().root.decode())
 

@@ -13,7 +13,7 @@ from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.dial import GatewayDialer
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 class Servers:

@@ -8,8 +8,8 @@ import pytest
 from smartgw_hosts.containers.docker import RESYNC_INTERVAL, DockerSource
 from smartgw_hosts.containers.model import Container, Inventory
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.docker_engine import Engine, run_engine
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
+from tests.support.services.docker_engine import Engine, run_engine
 
 pytestmark = pytest.mark.external
 

@@ -6,9 +6,9 @@ import pytest
 
 from smartgw_hosts import system
 from smartgw_hosts.tunnel import agent
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.tunnels import FakeTunnelGateway, run_tunnel_host
-from tests.support.upstreams import Connection, Upstream
 
 BODY_BYTES = 8 << 20
 

@@ -18,7 +18,6 @@ from smartgw_hosts.middleware import SmartgwASGI, aiohttp_middleware
 from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.write_guard import NotOwner, WriteGuard
-from tests.support.directory_server import http_response, list_text, validator
 from tests.support.hosts.challenges import (
     ADDRESS,
     IDENTITY,
@@ -27,7 +26,8 @@ from tests.support.hosts.challenges import (
     new_challenge,
     responder,
 )
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.directory_server import http_response, list_text, validator
 
 Event = MutableMapping[str, Any]
 Client = TestClient[web.Request, web.Application]

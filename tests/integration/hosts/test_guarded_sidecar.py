@@ -10,12 +10,12 @@ import pytest
 
 from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.protocol import challenge
-from tests.support.directory_server import LiveValidator, http_response, list_text
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import Script, Upstream, respond_raw, serve
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Script, Upstream, respond_raw, serve
+from tests.support.services.directory_server import LiveValidator, http_response, list_text
 
 IDS = ("c1", "c2", "c3")
 LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")

@@ -11,8 +11,8 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tunnel import http2_app
 from smartgw_hosts.tunnel.windows import WindowBudget
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tcp_servers import listening
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.tcp_servers import listening
 
 
 async def test_a_hung_app_leaks_no_connections(

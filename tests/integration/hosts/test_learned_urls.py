@@ -8,7 +8,7 @@ import pytest
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from tests.support.hosts.tunnels import APP, HOST, IDENTITY
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 async def test_a_host_with_tls_does_not_dial_a_learned_url_without_tls(

@@ -29,10 +29,10 @@ from smartgw_hosts.nats_client import queue
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.connection import NatsAddress
 from smartgw_hosts.nats_client.queue import MAX_JOBS, MAX_QUEUED_BYTES, Delivery
-from tests.support.relays import Relay
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.state_stores import until
-from tests.support.tcp_servers import listening
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.services.relays import Relay
+from tests.support.services.tcp_servers import listening
+from tests.support.state.state_stores import until
 
 ReceivedMessages = list[tuple[str, bytes]]
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 
 @pytest.mark.parametrize("steps", range(16))

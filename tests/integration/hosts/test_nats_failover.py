@@ -10,9 +10,9 @@ from smartgw.settings.gateway import Settings
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.nats_client.client import AVOID_SECONDS, NatsClient, dial_order
 from smartgw_hosts.nats_client.connection import NatsAddress
-from tests.support.gateway import identity_of
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import until
+from tests.support.gateways.gateway import identity_of
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import until
 
 
 def test_recent_failures_are_dialed_last() -> None:

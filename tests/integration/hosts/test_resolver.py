@@ -23,7 +23,7 @@ from smartgw_hosts.resolver import CachingResolver, system_lookup
 from smartgw_hosts.tunnel import dial
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.dns.resolvers import Resolver, respond_nxdomain, stub
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 
 class Zone:

@@ -23,9 +23,9 @@ from smartgw_hosts.segments import connect_with_small_segments, small_segment_so
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.dial import GatewayDialer
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from tests.support.gateway import identity_of
-from tests.support.narrow_path import FAR_IPV4, FAR_IPV6, NEAR_IPV4, narrow_path
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.gateways.gateway import identity_of
+from tests.support.machines.narrow_path import FAR_IPV4, FAR_IPV6, NEAR_IPV4, narrow_path
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.extended
 PORT = 8443

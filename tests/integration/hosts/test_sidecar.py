@@ -16,13 +16,7 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.sidecar import upstream
 from smartgw_hosts.sidecar.server import Sidecar
-from tests.support.gateway import wait_until
-from tests.support.hosts.challenges import is_valid_proof, new_challenge, responder
-from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
-from tests.support.hosts.sidecars import sidecar
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -32,6 +26,12 @@ from tests.support.upstreams import (
     respond_raw,
     serve,
 )
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import wait_until
+from tests.support.hosts.challenges import is_valid_proof, new_challenge, responder
+from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
+from tests.support.hosts.sidecars import sidecar
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def lines_of(answer: RawResponse) -> list[bytes]:

@@ -14,11 +14,11 @@ from smartgw_hosts.sidecar.http import (
     TUNNEL_TIMEOUT,
     WRITE_TIMEOUT,
 )
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 SWITCHING_PROTOCOLS = (
     b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n"

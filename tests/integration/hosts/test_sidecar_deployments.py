@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from smartgw_hosts.sidecar.model_servers import ANY_DEPLOYMENT, read_server
+from tests.support.apps.upstreams import Connection, Script, Upstream
 from tests.support.hosts.sidecars import sidecar
-from tests.support.upstreams import Connection, Script, Upstream
 
 
 def respond_with(name: bytes) -> Script:

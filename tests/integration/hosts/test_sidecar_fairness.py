@@ -15,9 +15,9 @@ from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar import app_connection, http, replies
+from tests.support.apps.upstreams import Connection, Upstream, per_request, serve
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.upstreams import Connection, Upstream, per_request, serve
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 TINY_CHUNK = b"1\r\nx\r\n"

@@ -11,12 +11,12 @@ from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.challenge import PATH
 from smartgw_hosts.sidecar.http import HEAD_TIMEOUT, TUNNEL_TIMEOUT
 from smartgw_hosts.sidecar.raw import parse_initial_challenge
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import Connection, Script, Upstream
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Script, Upstream
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def echo(connection: Connection) -> None:

@@ -9,14 +9,14 @@ import threading
 import pytest
 
 from smartgw_hosts.sidecar.server import Sidecar
-from tests.support.hosts.challenges import responder
-from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     Connection,
     Request,
     per_request,
 )
+from tests.support.hosts.challenges import responder
+from tests.support.hosts.sidecar_client import GET, app_with_sidecar, assert_answers_challenge
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def test_graceful_stop() -> None:

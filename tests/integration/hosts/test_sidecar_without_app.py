@@ -11,11 +11,18 @@ from queue import Queue
 import pytest
 
 from smartgw_hosts.protocol import challenge
+from tests.support.apps.upstreams import (
+    Connection,
+    Request,
+    Upstream,
+    per_request,
+    respond_raw,
+    serve,
+)
+from tests.support.clients.raw_http import Downstream
 from tests.support.hosts.challenges import is_valid_proof, new_challenge
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, Upstream, per_request, respond_raw, serve
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 NOT_SENT = "failed=upstream_refused; sent=none"

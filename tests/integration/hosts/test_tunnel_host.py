@@ -7,11 +7,11 @@ from contextlib import closing
 import pytest
 
 from smartgw_hosts.tunnel.headers import METHOD_HEADER
+from tests.support.apps.upstreams import Connection, Upstream, accept_websocket
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.http2_frames import GOAWAY, frame
 from tests.support.hosts.tunnels import APP, AcceptedConnection, FakeTunnelGateway, run_tunnel_host
-from tests.support.http2 import Http2Client
-from tests.support.http2_frames import GOAWAY, frame
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Upstream, accept_websocket
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def app(connection: Connection) -> None:

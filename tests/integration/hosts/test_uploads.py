@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw_hosts.sidecar import uploads
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import per_request
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar
-from tests.support.upstreams import per_request
 
 BODY = bytes(range(256)) * 400
 

@@ -27,12 +27,12 @@ from smartgw_hosts.sidecar import app_connection, upstream
 from smartgw_hosts.sidecar.options import read_app_address, read_pinned_key
 from smartgw_hosts.sidecar.provider import HeaderFile, Provider
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.gateway import wait_until
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.clusters.rules_clusters import TlsServer
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.rules_clusters import TlsServer
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.state_stores import until
-from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.state.state_stores import until
 
 
 def get(running: RunningSidecar, target: str = "/", headers: str = "") -> int:

@@ -14,8 +14,8 @@ from smartgw_hosts import write_guard
 from smartgw_hosts import write_guard as rules
 from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
-from tests.support.directory_server import http_response, list_text, validator
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.services.directory_server import http_response, list_text, validator
 
 IDS = ("c1", "c2", "c3")
 LOCAL_APP = next(f"app-{n}" for n in range(100) if owner(f"app-{n}", IDS) == "c1")

@@ -14,8 +14,8 @@ from smartgw.machine.supervisor.nats import move, step
 from smartgw.machine.supervisor.nats.admin import NatsAdmin
 from smartgw.state.buckets import BucketKind
 from smartgw.state.keyvalue import NatsRequester
-from tests.support.nats_machines import NatsInstallation, NatsMachine
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.state.nats_machines import NatsInstallation, NatsMachine
 
 pytestmark = pytest.mark.extended
 

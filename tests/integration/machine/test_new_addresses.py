@@ -24,8 +24,8 @@ from smartgw.machine.supervisor import address_change, config, dns_addresses, na
 from smartgw.machine.supervisor.address_change import GRACE_SECONDS, AddressFollower
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.steps import LocalMachine, SupervisedServices
-from tests.support.programs import run
-from tests.support.servers import free_port
+from tests.support.processes.programs import run
+from tests.support.processes.servers import free_port
 
 OLD = "10.0.0.5"
 NEW = "10.0.0.6"

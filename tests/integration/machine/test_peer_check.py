@@ -9,7 +9,7 @@ import pytest
 
 from smartgw.features.gateways.local import peer_check
 from smartgw.features.gateways.local.peer_check import PeerAnswer, PeerQuery
-from tests.support.tls import write_certificate
+from tests.support.clients.tls import write_certificate
 
 
 async def test_a_silent_machine_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,8 +32,8 @@ from smartgw.machine.supervisor.services import GatewayService, MachineServices
 from smartgw.machine.supervisor.start import check_config
 from smartgw.machine.supervisor.workers import max_predecessors
 from tests.support.paths import REPO
-from tests.support.state_stores import until
-from tests.support.syscall_filter import allowed_syscalls
+from tests.support.processes.syscall_filter import allowed_syscalls
+from tests.support.state.state_stores import until
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ from smartgw.settings.load import combine
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 METADATA_SERVICES = ("169.254.169.254", "100.100.100.200", "168.63.129.16", "fd00:ec2::254")
 

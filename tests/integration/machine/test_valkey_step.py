@@ -35,9 +35,9 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.telemetry.counters import Counters
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.nats_machines import Processes
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.state_stores import until
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.state.nats_machines import Processes
+from tests.support.state.state_stores import until
 
 pytestmark = pytest.mark.extended
 

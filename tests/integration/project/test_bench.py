@@ -60,8 +60,8 @@ from tests.bench.rig import upstream_conf
 from tests.bench.signer import Signer
 from tests.bench.stats import Row, Sample, row
 from tests.bench.websocket import measure
-from tests.support.gateway import wait_until
-from tests.support.servers import free_port
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.servers import free_port
 
 WRK = """\
 Running 2s test @ http://127.0.0.1:43210/1k

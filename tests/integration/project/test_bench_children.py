@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.children import (
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.children import (
     Child,
     ChildFailed,
     ProcessGuard,
@@ -18,8 +19,7 @@ from tests.support.children import (
     tail,
     wait_for,
 )
-from tests.support.gateway import wait_until
-from tests.support.servers import WAIT_TIMEOUT, alive
+from tests.support.processes.servers import WAIT_TIMEOUT, alive
 
 # The demo forks before it starts any thread, but a pytest worker always has threads.
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
@@ -36,7 +36,7 @@ time.sleep(600)
 PARENT = f"""
 import os, sys, time
 from pathlib import Path
-from tests.support.children import Child, ProcessGuard
+from tests.support.processes.children import Child, ProcessGuard
 log = Path(sys.argv[1])
 guard = ProcessGuard()
 child = Child("c", [sys.executable, "-c", {IGNORES_SIGTERM!r}], log, guard, os.environ)

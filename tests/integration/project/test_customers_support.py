@@ -1,7 +1,7 @@
 """The customers that tests and benchmarks build are ones that a gateway accepts."""
 
-from tests.support.customers import Customer, add_customers, customers_state
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
+from tests.support.samples.customers import Customer, add_customers, customers_state
 
 
 async def test_a_gateway_has_every_part_of_a_customer() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guides import Guide
+from tests.support.guides.reader import Guide
 
 BACK = "v1 --skip-comparison"
 

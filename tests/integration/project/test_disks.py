@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.disk_guard import start_guard
-from tests.support.disks import Disk, can_create_disks
+from tests.support.machines.disk_guard import start_guard
+from tests.support.machines.disks import Disk, can_create_disks
 
 
 # Any program on this computer that calls sync(2) would save the unsynced write, so CI omits this.

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.kubernetes import stack
-from tests.support.third_party import install, npm_install
+from tests.support.processes.third_party import install, npm_install
 
 NAME = "gateway.networking.k8s.io_gateways.yaml"
 CONTENT = b"kind: CustomResourceDefinition"

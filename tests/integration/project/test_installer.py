@@ -24,9 +24,9 @@ from infra.release import artifacts
 from smartgw.base.build import installer
 from smartgw.base.build.extras import build_tools_command
 from smartgw.client.systemd import unit_file
-from tests.support.gateway import wait_until
-from tests.support.lock_files import pins
+from tests.support.gateways.gateway import wait_until
 from tests.support.paths import REPO
+from tests.support.project.lock_files import pins
 
 PROGRAM = """
 import os, sys

@@ -10,7 +10,7 @@ import pytest
 
 from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder
 from smartgw_hosts.files import write_atomic
-from tests.support.demo import plant_demo
+from tests.support.demo.running_demo import plant_demo
 from tests.support.paths import REPO
 from tests.support.startup.sitecustomize import ROOT_VARIABLE, SYSTEM_PATHS
 
@@ -43,7 +43,7 @@ def test_in_a_subprocess():
 HANGING_TESTS = """
 import asyncio, contextlib, time
 import pytest, uvloop
-from tests.support import timeouts
+from tests.support.plugins import timeouts
 
 @pytest.fixture
 def stuck_teardown():
@@ -96,7 +96,7 @@ def test_the_callers_setup_is_neither_found_nor_changed(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(
         "from tests.support.isolation import isolate\n"
         "isolate()\n"
-        "pytest_plugins = ['tests.support.fixtures']\n"
+        "pytest_plugins = ['tests.support.plugins.fixtures']\n"
     )
     with ScratchFolder(temporary) as gateway:
         write_atomic(gateway.path / ENDPOINT_FILE, "127.0.0.1:8 installation")
@@ -122,7 +122,7 @@ def test_system_paths_are_redirected(module: str) -> None:
 
 
 def test_hanging_tests_end(tmp_path: Path) -> None:
-    plugins = ("-p", "pytest_timeout", "-p", "tests.support.timeouts")
+    plugins = ("-p", "pytest_timeout", "-p", "tests.support.plugins.timeouts")
     code, output = run_pytest(tmp_path, HANGING_TESTS, *plugins, "--timeout=0.5")
     assert code == 1
     assert "test_event_loop FAILED" in output

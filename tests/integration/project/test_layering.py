@@ -1,7 +1,7 @@
 """Structural rules that import-linter cannot express; its contracts are in pyproject.toml.
 
 The main rule is purity: a module uses no I/O, clock or randomness unless it is listed in DOES_IO
-(tests/support/layering.py), so new code starts out pure.
+(tests/support/project/layering.py), so new code starts out pure.
 """
 
 import ast
@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.build import native
-from tests.support.layering import DOES_IO, PACKAGES, PURE, does_io, matches, module_name
 from tests.support.paths import REPO
-from tests.support.time_limits import time_limit_lines
+from tests.support.project.layering import DOES_IO, PACKAGES, PURE, does_io, matches, module_name
+from tests.support.project.time_limits import time_limit_lines
 
 # Libraries that are optional or slow to load, and so are imported only inside functions.
 LAZY_IMPORTS = {

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ordering import DURATIONS, read_durations
 from tests.support.paths import REPO
-from tests.support.skips import ALLOWED
+from tests.support.plugins.ordering import DURATIONS, read_durations
+from tests.support.plugins.skips import ALLOWED
 
 HEADER = """
 import os, pathlib, time, pytest
@@ -48,7 +48,7 @@ class Project:
 def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Project:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", str(REPO), prepend=os.pathsep)
-    plugins = " ".join(f"-p tests.support.{name}" for name in PLUGINS)
+    plugins = " ".join(f"-p tests.support.plugins.{name}" for name in PLUGINS)
     pytester.makeini(
         "[pytest]\nfilterwarnings = ignore::pytest.PytestWarning\n"
         f"addopts = -p xdist --dist=loadfile --no-loadscope-reorder {plugins}"

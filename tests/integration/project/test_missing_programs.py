@@ -8,7 +8,7 @@ pytestmark = pytest.mark.extended
 
 TESTS = """
 import pytest
-from tests.support.servers import find_binary
+from tests.support.processes.servers import find_binary
 
 @pytest.fixture(scope="module")
 def server():
@@ -30,7 +30,8 @@ def importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(REPO))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv(
-        "PYTEST_PLUGINS", "tests.support.tiers,tests.support.missing_programs,xdist.plugin"
+        "PYTEST_PLUGINS",
+        "tests.support.plugins.tiers,tests.support.plugins.missing_programs,xdist.plugin",
     )
 
 
@@ -64,7 +65,7 @@ def test_only_the_other_tiers_may_use_a_system_package(
         f"""
         import subprocess
         import pytest
-        from tests.support.servers import find_binary
+        from tests.support.processes.servers import find_binary
 
         def test_default(): {call}
 

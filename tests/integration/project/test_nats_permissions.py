@@ -21,10 +21,10 @@ from smartgw.features.apps.records import app_key, register
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.nats_keys import make_key
 from tests.support.paths import REPO
-from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary
-from tests.support.state_stores import GatewayStore, until
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, find_binary
+from tests.support.state.nats_keys import make_key
+from tests.support.state.state_stores import GatewayStore, until
 
 EXAMPLE = REPO / "infra/nats/nats.conf"
 USERS = ("gateway", "shop-1", "shop-2")

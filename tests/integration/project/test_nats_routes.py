@@ -12,10 +12,10 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 
-from tests.support.gateway import wait_until
-from tests.support.nats_keys import make_key
+from tests.support.gateways.gateway import wait_until
 from tests.support.paths import REPO
-from tests.support.servers import WAIT_TIMEOUT, Nats, find_binary, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, find_binary, free_port
+from tests.support.state.nats_keys import make_key
 
 pytestmark = pytest.mark.needs("openssl")
 

@@ -17,7 +17,7 @@ from infra.release.artifacts import call, unpack
 from infra.release.components import NGHTTP2_VERSIONS
 from tests.support.fuzzing import http2
 from tests.support.paths import DATA_DIR, REPO
-from tests.support.searches import Search
+from tests.support.plugins.searches import Search
 
 pytestmark = [
     pytest.mark.external,

@@ -13,7 +13,7 @@ from infra.release import artifacts, components, gate
 from infra.release.__main__ import REPORT, SUMS, file_report, main
 from smartgw.base.build.record import checksums, hash_files
 from tests.support.paths import REPO
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 needs_scanner = pytest.mark.needs("osv-scanner")
 

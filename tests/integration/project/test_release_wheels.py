@@ -13,8 +13,8 @@ import pytest
 
 from infra.release import artifacts
 from smartgw.base.build import record
-from tests.support.lock_files import pins
 from tests.support.paths import REPO
+from tests.support.project.lock_files import pins
 
 pytestmark = pytest.mark.extended
 

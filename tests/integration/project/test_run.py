@@ -15,8 +15,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from smartgw.base.build.installer import PYTHON_ADVICE
-from tests.support.lock_files import pins
 from tests.support.paths import REPO
+from tests.support.project.lock_files import pins
 
 LOCKS = ("requirements.lock", "requirements-dev.lock")
 OTHER_LOCKS = [str(path.relative_to(REPO)) for path in sorted(REPO.glob("infra/*/*.lock"))]

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.paths import REPO
-from tests.support.searches import FIXED_SEED, LONG_TIMEOUT_SECONDS
+from tests.support.plugins.searches import FIXED_SEED, LONG_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.extended
 
@@ -31,7 +31,7 @@ TESTS = """
 def _project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", str(REPO))
-    plugins = "-p xdist -p timeout -p hypothesispytest -p tests.support.searches"
+    plugins = "-p xdist -p timeout -p hypothesispytest -p tests.support.plugins.searches"
     pytester.makeini(f"[pytest]\naddopts = -rP --strict-markers --assert=plain {plugins}")
     pytester.makepyfile(TESTS)
 

@@ -22,7 +22,7 @@ def test_a_complete_gateway_passes() -> None:
 
 @pytest.mark.parametrize("system", ["darwin", "win32"])
 def test_a_host_passes_on_other_systems_and_without_a_gateways_packages(system: str) -> None:
-    setup = f"from tests.support.other_system import imitate; imitate({system!r})"
+    setup = f"from tests.support.processes.other_system import imitate; imitate({system!r})"
     assert failure_without("host", "acme", "requests", setup=setup) == ""
 
 

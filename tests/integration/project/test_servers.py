@@ -13,7 +13,7 @@ import nats
 import pytest
 
 from tests.support.paths import REPO
-from tests.support.servers import WAIT_TIMEOUT, Nats, Valkey, alive, find_binary
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, Valkey, alive, find_binary
 
 
 async def test_nats_starts_and_stops() -> None:
@@ -67,12 +67,10 @@ def test_a_missing_binary_names_the_variable(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.skipif(sys.platform != "linux", reason="PR_SET_PDEATHSIG is Linux's")
 def test_a_server_dies_with_its_parent(tmp_path: Path) -> None:
     """No process is left behind, even after SIGKILL."""
-    code = (
-        "from tests.support.servers import Nats; import time; print(Nats().start().pid, flush=True)"
-    )
+    code = "from tests.support.processes.servers import Nats; print(Nats().start().pid, flush=True)"
     root = REPO
     with subprocess.Popen(
-        [sys.executable, "-c", f"{code}; time.sleep(60)"],
+        [sys.executable, "-c", f"{code}; import time; time.sleep(60)"],
         cwd=root,
         env=os.environ | {"TMPDIR": str(tmp_path)},
         stdout=subprocess.PIPE,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support import ordering, tiers
+from tests.support.plugins import ordering, tiers
 
 FILES = {
     "tests/unit/test_logic": """

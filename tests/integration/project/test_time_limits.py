@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.time_limits import time_limit_lines
+from tests.support.project.time_limits import time_limit_lines
 
 
 @pytest.mark.parametrize(

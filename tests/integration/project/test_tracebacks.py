@@ -7,7 +7,7 @@ from tests.support.paths import REPO
 TESTS = r"""
 import json, subprocess, sys, traceback
 import pytest
-from tests.support.servers import Server
+from tests.support.processes.servers import Server
 
 pytestmark = pytest.mark.e2e
 TRACEBACK = 'Traceback (most recent call last):\n  File "smartgw/app.py", line 1\n%s: boom\n'
@@ -62,7 +62,7 @@ def test_tracebacks_fail_the_right_tests(
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(REPO))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.setenv("PYTEST_PLUGINS", "tests.support.tracebacks")
+    monkeypatch.setenv("PYTEST_PLUGINS", "tests.support.plugins.tracebacks")
     pytester.makepyfile(TESTS)
     result = pytester.runpytest_subprocess("-rfE")
     summary = [line.split() for line in result.outlines if line.startswith(("FAILED", "ERROR "))]

@@ -7,7 +7,7 @@ import pytest
 
 from smartgw.app import FEATURES
 from smartgw.control.feature import Feature
-from tests.support.features import CORE_FEATURES
+from tests.support.gateways.features import CORE_FEATURES
 from tests.support.paths import REPO
 
 CHECKED = ("app.py", "control/**/*.py", "features/**/*.py", "proxy/worker/*.py", "proxy/proxy.py")

@@ -26,11 +26,11 @@ from smartgw.transport.exchange import Downstream, Exchange
 from smartgw_hosts.http.heads import HeadLimits, parse_request
 from smartgw_hosts.ownership.clusters import parse
 from smartgw_hosts.servers import stop_listening
-from tests.support.gateway import identity_of, seed_file
+from tests.support.clients.raw_peer import cluster_key, entry, list_text
+from tests.support.gateways.gateway import identity_of, seed_file
 from tests.support.hosts.challenges import without_challenges as without_challenges
-from tests.support.local_plane import data_plane, register_apps
-from tests.support.raw_peer import cluster_key, entry, list_text
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.in_process.local_plane import data_plane, register_apps
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("without_challenges")
 

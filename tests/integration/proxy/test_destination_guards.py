@@ -15,10 +15,10 @@ from aiohttp.test_utils import TestServer
 from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import RulesHead, register
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import seed_file
-from tests.support.in_process_gateway import InProcessGateway, in_process_gateway
-from tests.support.local_plane import until
-from tests.support.wired_gateways import wired_gateways
+from tests.support.gateways.gateway import seed_file
+from tests.support.in_process.gateway import InProcessGateway, in_process_gateway
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.wired_gateways import wired_gateways
 
 OFFICE = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
 USERS = {"anna": hash_password(b"secret", bytes(16))}

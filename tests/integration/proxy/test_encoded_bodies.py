@@ -12,8 +12,8 @@ from smartgw.proxy.encoded_bodies import SLICE_BYTES
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.headers import response_names
 from smartgw_hosts.http.heads import HeadLimits, parse_response
-from tests.support.in_process_proxy import InProcessProxy
-from tests.support.state_stores import until
+from tests.support.in_process.proxy import InProcessProxy
+from tests.support.state.state_stores import until
 
 BODY = random.Random(1).randbytes(16 * SLICE_BYTES)
 

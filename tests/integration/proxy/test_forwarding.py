@@ -10,9 +10,9 @@ from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw_hosts.ownership.clusters import owner
 from smartgw_hosts.ownership.source import FetchedList
-from tests.support.local_plane import until
-from tests.support.raw_peer import Forwarder
-from tests.support.wired_gateways import WiredGateway, wired_gateways
+from tests.support.clients.raw_peer import Forwarder
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.wired_gateways import WiredGateway, wired_gateways
 
 FAR = str(owner("shop", ("c1", "c2")))
 NEAR = "c1" if FAR == "c2" else "c2"

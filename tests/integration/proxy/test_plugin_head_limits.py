@@ -10,7 +10,12 @@ from smartgw.base.secrets import MAX_REVEALED_BYTES
 from smartgw.proxy import app_rules
 from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.table import AppUpdate
-from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, static_response_rules
+from tests.support.in_process.local_plane import (
+    LocalPlane,
+    app_with_rules,
+    local_plane,
+    static_response_rules,
+)
 
 RESPOND = static_response_rules("ok")["plugins"][0]
 

@@ -22,10 +22,10 @@ from smartgw.transport.upgrade import UpgradeRelay
 from smartgw.transport.upstream.dialer import Dialer
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.cases.models import Client
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
-from tests.support.servers import WAIT_TIMEOUT, Valkey
-from tests.support.shared_counters import CountersClient, counters_client, direct_endpoints
-from tests.support.state_stores import until
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
+from tests.support.limits.shared_counters import CountersClient, counters_client, direct_endpoints
+from tests.support.processes.servers import WAIT_TIMEOUT, Valkey
+from tests.support.state.state_stores import until
 
 
 @contextlib.asynccontextmanager

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 from smartgw.features.apps.records import register
-from tests.support.http2 import Http2Client
-from tests.support.raw_http import Downstream
-from tests.support.wired_gateways import wired_gateways
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.raw_http import Downstream
+from tests.support.in_process.wired_gateways import wired_gateways
 
 NEIGHBOR, OWN = "https://neighbor.apps.test", "https://shop.apps.test"
 

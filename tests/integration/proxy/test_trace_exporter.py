@@ -15,8 +15,8 @@ from opentelemetry.sdk.trace.export import SpanExportResult
 
 from smartgw.proxy.trace_exporter import TraceExporter, _context
 from smartgw_certs.local import new_local_ca
-from tests.support.collector import Collector
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
+from tests.support.services.collector import Collector
 
 SPANS = [ReadableSpan("GET", _context(1, 1), start_time=1, end_time=2)]
 

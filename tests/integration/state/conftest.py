@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import StoreGroup
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import StoreGroup
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import get_claim
 from smartgw.routing.app_config import AppState
 from smartgw.state.kinds import kind_of
-from tests.support.state_stores import StoreGroup
-from tests.support.tenant_writes import OK, OPERATOR, TenantWrites
+from tests.support.in_process.tenant_writes import OK, OPERATOR, TenantWrites
+from tests.support.state.state_stores import StoreGroup
 
 DOMAIN = "www.example.org"
 

@@ -13,8 +13,8 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
 from smartgw.state.kinds import Record, key_of
 from smartgw.state.parts import MAX_PART_BYTES
-from tests.support.jetstream_api import back_up, mark_as_restored, restore_bucket
-from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, until
+from tests.support.state.jetstream_api import back_up, mark_as_restored, restore_bucket
+from tests.support.state.state_stores import BUCKET, GatewayStore, StoreGroup, until
 
 
 def change_of(*records: Record) -> StateChange:

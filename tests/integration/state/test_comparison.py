@@ -8,8 +8,15 @@ import pytest
 from smartgw.features.apps.records import app_key, register
 from smartgw.state import comparison, jetstream, watcher
 from smartgw.state.problems import BUCKET_LOST
-from tests.support.jetstream_api import mark_as_restored
-from tests.support.state_stores import BUCKET, NatsCluster, StoreGroup, fill, generate_apps, until
+from tests.support.state.jetstream_api import mark_as_restored
+from tests.support.state.state_stores import (
+    BUCKET,
+    NatsCluster,
+    StoreGroup,
+    fill,
+    generate_apps,
+    until,
+)
 
 STREAM = jetstream.stream(BUCKET)
 APPS = 100

@@ -28,7 +28,7 @@ from smartgw.state.interface import ChangeRefused, StateUnavailable
 from smartgw.state.kinds import encode, kind_at
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.state_stores import BUCKET, StoreGroup, until
+from tests.support.state.state_stores import BUCKET, StoreGroup, until
 
 REFUSAL = "written by an incompatible version"
 

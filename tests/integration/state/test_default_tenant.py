@@ -3,8 +3,8 @@
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.state.kinds import decode, encode
-from tests.support.state_stores import StoreGroup
-from tests.support.tenant_writes import OK, OPERATOR, TenantWrites
+from tests.support.in_process.tenant_writes import OK, OPERATOR, TenantWrites
+from tests.support.state.state_stores import StoreGroup
 
 
 def test_a_stored_app_that_names_the_default_tenant_is_normalized() -> None:

@@ -29,11 +29,11 @@ from smartgw.state.disk.bundle import FileRejectReason
 from smartgw.state.disk.folder import BundleFolder, retired_key_file
 from smartgw_hosts import keyfile
 from smartgw_hosts.resolver import CachingResolver
-from tests.support.gateway import identity_of, seed_file
+from tests.support.gateways.gateway import identity_of, seed_file
 from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.hosts.pool import PoolDriver, enrollment
 from tests.support.paths import REPO
-from tests.support.snapshots import HOST
+from tests.support.samples.snapshots import HOST
 
 HOSTS = [encode_host(replace(HOST, host_id=f"h{number}")) for number in range(3)]
 
@@ -235,7 +235,7 @@ def test_one_process_writes(folder: HostsFolder) -> None:
 WRITER_PROGRAM = """
 import os, sys
 from pathlib import Path
-from tests.support.servers import die_with
+from tests.support.processes.servers import die_with
 from tests.integration.state.test_disk import HOSTS, make_hosts_folder
 parent = os.getpid()
 while (start := os.read(0, 1)) and os.fork():

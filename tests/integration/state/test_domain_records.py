@@ -21,8 +21,8 @@ from smartgw.routing.table import RoutingTable, domain_id
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.interface import NameTaken
 from smartgw.state.kinds import Record, UnreadableRecord, decode, describe_key, encode, key_of
-from tests.support.servers import Nats
-from tests.support.state_stores import StoreGroup
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import StoreGroup
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 SHOP = DomainClaim("shop.example.com", "shop", TOKEN, ClaimState.ACTIVE, True, 5.0, 5.0)

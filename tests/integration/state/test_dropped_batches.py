@@ -3,7 +3,7 @@
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.problems import CHANGES_BLOCKED
 from smartgw.state.writer import BucketWriter
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 
 async def test_dropped_batches_are_reported_although_other_writes_succeed(monkeypatch):

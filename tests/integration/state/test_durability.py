@@ -11,8 +11,8 @@ from smartgw.features.apps.records import register
 from smartgw.state.disk.folder import BundleFolder, BundleWriter
 from smartgw.state.service import SharedState
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.servers import Nats, free_port
-from tests.support.state_stores import until
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.state_stores import until
 
 
 def write_config(folder: Path, nats: Nats) -> Path:

@@ -19,9 +19,16 @@ from smartgw.state.jetstream import JetStreamError, entry, parse_delivery_metada
 from smartgw.state.watcher import BucketConsumer, BucketFollower, WatchInterrupted
 from smartgw.state.writer import RESPONSE_TIMEOUT
 from smartgw_hosts.nats_client.queue import Delivery
-from tests.support.jetstream_api import back_up, mark_as_restored, restore_bucket
-from tests.support.reported_errors import problem_lines
-from tests.support.state_stores import BUCKET, GatewayStore, StoreGroup, fill, generate_apps, until
+from tests.support.problems.reported_errors import problem_lines
+from tests.support.state.jetstream_api import back_up, mark_as_restored, restore_bucket
+from tests.support.state.state_stores import (
+    BUCKET,
+    GatewayStore,
+    StoreGroup,
+    fill,
+    generate_apps,
+    until,
+)
 
 STREAM = jetstream.stream(BUCKET)
 

@@ -35,10 +35,10 @@ from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.gateway import identity_of
-from tests.support.servers import Nats
-from tests.support.state_stores import StoreGroup
-from tests.support.tenant_writes import OK, OPERATOR, STAGED, TenantWrites
+from tests.support.gateways.gateway import identity_of
+from tests.support.in_process.tenant_writes import OK, OPERATOR, STAGED, TenantWrites
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import StoreGroup
 
 Change = dict[str, Any]
 WILDCARD = "*.shop.example.org"

@@ -16,9 +16,9 @@ from smartgw.state.config_state import ConfigState, record_of
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.problems import BUCKET_LOST
 from tests.integration.state.test_restore import STATE, settings_for, snapshot
-from tests.support import jetstream_api
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
+from tests.support.processes.servers import Nats
+from tests.support.state import jetstream_api
+from tests.support.state.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
 
 OLD = register(app_id="wiki", label="public")
 NEW = register(app_id="wiki", label="private")

@@ -7,8 +7,8 @@ from smartgw.features.apps.records import register
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.interface import NameTaken, StateUnavailable
-from tests.support.servers import Nats, free_port
-from tests.support.state_stores import BUCKET, StoreGroup, until
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.state_stores import BUCKET, StoreGroup, until
 
 
 async def test_clusters_share_state_through_a_mirror() -> None:

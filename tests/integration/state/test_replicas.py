@@ -13,8 +13,8 @@ from smartgw.state import jetstream
 from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
 from smartgw.state.lease import LeaderLease
 from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.state.state_stores import BUCKET, GatewayStore, NatsCluster, StoreGroup, until
 
 pytestmark = pytest.mark.extended
 

@@ -38,8 +38,8 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.problems import BUCKET_LOST
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import REPO
-from tests.support.servers import Nats
-from tests.support.state_stores import NatsCluster, StoreGroup, until
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import NatsCluster, StoreGroup, until
 
 STATE = BucketKind.STATE
 KEY = Encryptor([Identity.from_seed(bytes(32))])

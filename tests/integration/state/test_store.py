@@ -16,9 +16,9 @@ from smartgw.state.kinds import encode
 from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.reported_errors import problem_lines
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import BUCKET, StoreGroup, fill, generate_apps, until
+from tests.support.problems.reported_errors import problem_lines
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import BUCKET, StoreGroup, fill, generate_apps, until
 
 SHOP = register(app_id="shop", hostnames=["www.shop.example"])
 KEY = Identity.from_seed(bytes(32)).public_key

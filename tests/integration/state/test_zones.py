@@ -22,8 +22,8 @@ from smartgw_dns.zones.zone import RRset, Zone
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.dns.zone_gateways import ORIGIN, ZoneGateway, start, wait_for_zone
 from tests.support.dns.zones import wire, zone
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import BUCKET, until
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import BUCKET, until
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from smartgw.transport.peer_tls import ClusterTls, placeholder_pem
 from smartgw_hosts.key_exchange import has_hello
 from smartgw_hosts.pinned_tls import pinned_client_context
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 Accept = Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls]
 HAS_HYBRID = ssl.OPENSSL_VERSION_INFO >= (3, 5)

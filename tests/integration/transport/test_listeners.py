@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.settings.gateway import Settings
 from smartgw.transport.listeners import ListeningSocket, acquire, activated_sockets, refuse_clients
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 
 def settings(http: list[str], internal: str, peers: str | None = None) -> Settings:

@@ -51,7 +51,7 @@ from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, counter
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.runtime import Runtime
-from tests.support.features import F, find_feature
+from tests.support.gateways.features import F, find_feature
 
 
 @dataclass(frozen=True, slots=True)

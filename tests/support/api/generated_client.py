@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.third_party import install_in_venv
+from tests.support.processes.third_party import install_in_venv
 
 GENERATOR = "openapi-python-client==0.29.1"
 

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from smartgw.control.api.server import serve_on
 from smartgw.settings.sections.timeouts import TimeoutsConfig
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 
 @asynccontextmanager

@@ -7,9 +7,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from tests.support.api import issuer as issuing
-from tests.support.catalogs import open_if_catalog
-from tests.support.gateway import Gateway
-from tests.support.raw_http import RawResponse
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Gateway
+from tests.support.samples.catalogs import open_if_catalog
 
 
 class Service:

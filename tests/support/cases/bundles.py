@@ -8,8 +8,13 @@ from typing import Any
 
 from tests.support.api import issuer as issuing
 from tests.support.cases.files import Outcome, lines
-from tests.support.gateway import Cluster
-from tests.support.tenant_gateways import FileSource, Platform, make_remote_gateway, run_platform
+from tests.support.gateways.gateway import Cluster
+from tests.support.gateways.tenant_gateways import (
+    FileSource,
+    Platform,
+    make_remote_gateway,
+    run_platform,
+)
 
 
 def bundles(file: Path) -> Iterator[Outcome]:

@@ -20,8 +20,8 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.routing.access_config import UnitBudgets
 from tests.support.cases.files import Outcome, lines
-from tests.support.lua_limiter import Script
-from tests.support.servers import Valkey
+from tests.support.limits.lua_limiter import Script
+from tests.support.processes.servers import Valkey
 
 _INPUTS = ("at", "take", "settle", "cost", "budgets")
 

@@ -23,15 +23,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tests.support.apps.upstreams import Connection, Upstream
 from tests.support.cases.corpus_rules import Exchange, check_request_case, check_response_case
 from tests.support.cases.files import Outcome
-from tests.support.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import Downstream, InvalidResponse
-from tests.support.servers import Nats
-from tests.support.tls import TlsDownstream, https_settings
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import Downstream, InvalidResponse
+from tests.support.clients.tls import TlsDownstream, https_settings
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Sidecar, wait_until
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.servers import Nats
 
 APP = "app1"
 LANES = 4

@@ -10,8 +10,8 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.support.raw_http import Downstream, InvalidResponse, RawResponse
-from tests.support.upstreams import Request
+from tests.support.apps.upstreams import Request
+from tests.support.clients.raw_http import Downstream, InvalidResponse, RawResponse
 
 Case = dict[str, Any]
 

@@ -29,7 +29,7 @@ from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import Answer, OwnedRRset, ZoneCatalog
 from smartgw_dns.zones.zone import wire_of
 from tests.support.cases.files import Outcome, lines
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 # Separates the records of an answer. The rdata may also contain a `;`.
 _RECORD_SEPARATOR = re.compile(r";(?=[A-Z][A-Z0-9]*:)")

@@ -24,7 +24,7 @@ from smartgw.transport.exchange import ConnectionPool, Downstream, Exchange
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits, parse_request
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 SETTINGS = {
     "cluster": "c1",

@@ -15,13 +15,13 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from smartgw_certs.local import new_local_ca
+from tests.support.apps.upstreams import Connection, Upstream
 from tests.support.cases.files import Outcome, lines
-from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.process_logs import read_json_log
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats, free_port
-from tests.support.tls import TlsDownstream
-from tests.support.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clients.tls import TlsDownstream
+from tests.support.gateways.gateway import Cluster, Config, Gateway, wait_until
+from tests.support.processes.process_logs import read_json_log
+from tests.support.processes.servers import Nats, free_port
 
 APP, OTHER = "shop", "checkout"
 BASE = "smart-app.example"

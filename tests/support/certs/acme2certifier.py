@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from smartgw_certs.local import LocalCa, new_local_ca
-from tests.support.servers import Server
+from tests.support.processes.servers import Server
 
 PROFILES = {"shortlived": "https://authority.example/shortlived"}
 CAA_IDENTITY = "authority.example"

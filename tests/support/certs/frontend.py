@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Literal
 
 from tests.support.certs.pebble import Pebble
-from tests.support.servers import Server, find_binary
+from tests.support.processes.servers import Server, find_binary
 
 CAA_IDENTITY = "ca.example.net"
 CaFault = Literal["down", "rejecting"]

@@ -10,7 +10,7 @@ from pathlib import Path
 from cryptography import x509
 
 from smartgw_certs.local import new_local_ca
-from tests.support.servers import Server, find_binary, free_port
+from tests.support.processes.servers import Server, find_binary, free_port
 
 
 class Pebble(Server):

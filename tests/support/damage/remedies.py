@@ -12,8 +12,8 @@ from smartgw.client.errors import CommandError
 from smartgw.features.gateways.local.status import read_status
 from tests.support.damage.files import missing_records
 from tests.support.damage.site import Site
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 PATIENCE_SECONDS = 60
 """How long a fault may last without a message that has a remedy."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from tests.support.cases.dns import SocketBackend
 from tests.support.dns.servers import Knot
 from tests.support.paths import DATA_DIR
-from tests.support.servers import find_binary
+from tests.support.processes.servers import find_binary
 
 ZONE = DATA_DIR / "dns/smart-app.test.zone"
 ORIGIN = "smart-app.test"

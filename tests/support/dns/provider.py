@@ -7,8 +7,8 @@ import dns.message
 import dns.query
 
 from tests.support.dns.servers import Authoritative, find_daemon
-from tests.support.servers import free_port
-from tests.support.system_packages import find_file
+from tests.support.processes.servers import free_port
+from tests.support.processes.system_packages import find_file
 
 API_KEY = "provider-secret-4f1c9a"
 _SCHEMA = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql"

@@ -16,7 +16,7 @@ import dns.name
 import dns.query
 import dns.rdatatype
 
-from tests.support.servers import Server, find_binary
+from tests.support.processes.servers import Server, find_binary
 
 
 class Authoritative(Server):

@@ -4,8 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.support.gateway import Gateway
-from tests.support.servers import find_binary
+from tests.support.gateways.gateway import Gateway
+from tests.support.processes.servers import find_binary
 
 NEEDS_ROOT = "needs root and a mount namespace, because the system resolver only uses port 53"
 _IN_NAMESPACE = ("unshare", "--mount", "sh", "-c")

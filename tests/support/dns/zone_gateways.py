@@ -15,8 +15,8 @@ from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.zone import Zone
 from tests.support.dns.zones import lookup_text, wire
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import GatewayStore, until
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import GatewayStore, until
 
 ORIGIN = wire("z.")
 

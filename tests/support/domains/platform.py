@@ -10,10 +10,15 @@ from typing import Any
 import pytest
 
 from smartgw.client.client import ApiClient, ApiEndpoint, ApiResponse, Body
-from tests.support import echo_backend
+from tests.support.apps import echo_backend
 from tests.support.certs.frontend import CaFrontend
-from tests.support.guides import TOKEN
-from tests.support.internet import Internet, LinuxMachine, can_create_namespaces, run_internet
+from tests.support.guides.reader import TOKEN
+from tests.support.machines.internet import (
+    Internet,
+    LinuxMachine,
+    can_create_namespaces,
+    run_internet,
+)
 
 BASE_DOMAIN = "apps.example.com"
 APP_PORT = 3000

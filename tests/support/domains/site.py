@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from tests.support.certs.pebble import Pebble
-from tests.support.programs import run
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import TlsDownstream
+from tests.support.clients.tls import TlsDownstream
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.programs import run
+from tests.support.processes.servers import free_port
 
 ZONE = "dns/zones/example.com"
 

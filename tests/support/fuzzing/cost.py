@@ -33,12 +33,12 @@ from smartgw_hosts.protocol import messages
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import encode64
 from tests.bench import proc
+from tests.support.apps.upstreams import Connection
+from tests.support.clients.raw_http import Downstream, InvalidResponse
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.costly_inputs import APP, GATEWAY_HOSTNAME, Input, request
 from tests.support.fuzzing.dns import make_responder
-from tests.support.gateway import Cluster, Config, Gateway, identity_of
-from tests.support.raw_http import Downstream, InvalidResponse
-from tests.support.upstreams import Connection
+from tests.support.gateways.gateway import Cluster, Config, Gateway, identity_of
 
 load_kinds()
 

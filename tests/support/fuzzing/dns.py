@@ -35,7 +35,7 @@ from smartgw_dns.zones import master
 from smartgw_dns.zones.catalog import ANY, ZoneCatalog
 from tests.support.dns.oracle import generate
 from tests.support.paths import DATA_DIR, REPO
-from tests.support.servers import die_with
+from tests.support.processes.servers import die_with
 
 DATA = DATA_DIR / "dns"
 ZONES = 12

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from infra.generate.api import openapi
 from tests.support.api import issuer as issuing
-from tests.support.gateway import Gateway
+from tests.support.gateways.gateway import Gateway
 
 CHECKS = (
     *("not_a_server_error", "status_code_conformance", "content_type_conformance"),

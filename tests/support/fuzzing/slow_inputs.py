@@ -18,8 +18,8 @@ from tests.support.fuzzing import cost as work
 from tests.support.fuzzing import costly_inputs as work_inputs
 from tests.support.fuzzing.cost import MAX_COST, Meter
 from tests.support.fuzzing.costly_inputs import Input
-from tests.support.gateway import Cluster, identity_of
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import Cluster, identity_of
+from tests.support.processes.servers import Nats
 
 CORPUS_SIZE = 6
 """The number of inputs kept per length class."""

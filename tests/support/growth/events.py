@@ -26,14 +26,14 @@ from smartgw_hosts.protocol.addresses import MAX_ADDRESS_CHARACTERS
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.tunnel import handshake
-from tests.support import http2_frames as frames
-from tests.support.gateway import BASE_DOMAIN, identity_of, wait_until
+from tests.support.clients import http2_frames as frames
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clients.raw_peer import Forwarder, cluster_key
+from tests.support.clients.tls import TlsDownstream, client_context
+from tests.support.gateways.gateway import BASE_DOMAIN, identity_of, wait_until
 from tests.support.growth.site import ANNOUNCING_HOST, API, DIALING_HOSTS, DIRECT, Site
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.raw_peer import Forwarder, cluster_key
-from tests.support.resources import metrics
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import TlsDownstream, client_context
+from tests.support.processes.resources import metrics
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 NATS_BATCH = 50
 """Messages that are published together. The gateway's queues hold them all."""

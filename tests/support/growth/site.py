@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.apps.upstreams import Connection, Upstream, accept_websocket
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.growth import probe
-from tests.support.raw_peer import entry, write_list
-from tests.support.servers import WAIT_TIMEOUT, Nats, Server, free_port
-from tests.support.tls import write_certificate
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Upstream, accept_websocket
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, Server, free_port
 
 API = f"api.{BASE_DOMAIN}"
 DIRECT = f"direct.{BASE_DOMAIN}"

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from smartgw_hosts.protocol import challenge
-from tests.support.hosts.challenges import is_valid_proof, new_challenge
-from tests.support.hosts.sidecars import RunningSidecar, sidecar
-from tests.support.raw_http import Downstream
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     Script,
     Upstream,
     serve,
 )
+from tests.support.clients.raw_http import Downstream
+from tests.support.hosts.challenges import is_valid_proof, new_challenge
+from tests.support.hosts.sidecars import RunningSidecar, sidecar
 
 GET = b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n"
 

@@ -15,10 +15,10 @@ from smartgw_hosts.sidecar import server as sidecar_module
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.write_guard import WriteGuard
-from tests.support.gateway import wait_until
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.challenges import responder
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 class Clock:

@@ -23,9 +23,9 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, encode64
 from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent
 from smartgw_hosts.tunnel.handshake import NONCE_BYTES, Greeting, handshake_length, read_handshake
-from tests.support.http2 import Http2Client
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.raw_http import Downstream
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 CLUSTER, HOST, APP = "eu-1", "gpu-7", "shop"
 IDENTITY = Identity.from_seed(b"7" * 32)

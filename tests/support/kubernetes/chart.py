@@ -10,9 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
 
-from tests.support.downloads import conda_program
-from tests.support.gateway import wait_until
-from tests.support.image import IMAGE, image_archive
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes.node import (
     DNS_ADDRESS,
     NODE_NAME,
@@ -21,8 +19,10 @@ from tests.support.kubernetes.node import (
     run_node,
 )
 from tests.support.paths import REPO
-from tests.support.servers import find_binary
-from tests.support.system_packages import PACKAGES
+from tests.support.processes.downloads import conda_program
+from tests.support.processes.servers import find_binary
+from tests.support.processes.system_packages import PACKAGES
+from tests.support.release.image import IMAGE, image_archive
 
 DOMAIN = "apps.test"
 GATEWAYS = "--selector app.kubernetes.io/name=smartgw"

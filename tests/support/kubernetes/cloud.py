@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.certs.pebble import Pebble
-from tests.support.gateway import wait_until
-from tests.support.guides import Command, Guide
-from tests.support.image import IMAGE
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import Command, Guide
 from tests.support.kubernetes.chart import COREFILE, helm_program, prepare_release
 from tests.support.kubernetes.node import BUSYBOX_IMAGE, DNS_ADDRESS, NODE_ADDRESS, TIMEOUT, Node
 from tests.support.paths import REPO
+from tests.support.release.image import IMAGE
 
 LOAD_BALANCER = "203.0.113.10"
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.support.kubernetes.node import ADMIN_TOKEN, kubernetes_folder
-from tests.support.servers import Server
+from tests.support.processes.servers import Server
 
 
 class Etcd(Server):

@@ -25,8 +25,9 @@ from smartgw.kubernetes.status import ObjectStatuses
 from smartgw.kubernetes.translation import translate
 from smartgw_hosts.containers.kubernetes.backends import find_port
 from smartgw_hosts.containers.model import Container
-from tests.support.container_agent import ScriptedAgent, scripted_agent
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file
+from tests.support.hosts.container_agent import ScriptedAgent, scripted_agent
 from tests.support.kubernetes import echo
 from tests.support.kubernetes.ingresses import objects_of
 from tests.support.kubernetes.runner import Target
@@ -38,8 +39,7 @@ from tests.support.kubernetes.scenarios import (
     base_objects,
     split_name,
 )
-from tests.support.servers import Nats, free_port, free_port_range
-from tests.support.tls import write_certificate
+from tests.support.processes.servers import Nats, free_port, free_port_range
 
 _POOL_SIZE = 32
 _ADDRESS = "192.0.2.1"

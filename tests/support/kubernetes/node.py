@@ -27,12 +27,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.downloads import conda_program, debian_files
-from tests.support.gateway import wait_until
-from tests.support.internet import can_create_namespaces
-from tests.support.networks import Machine
-from tests.support.servers import find_binary
-from tests.support.system_packages import find_file
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import can_create_namespaces
+from tests.support.machines.networks import Machine
+from tests.support.processes.downloads import conda_program, debian_files
+from tests.support.processes.servers import find_binary
+from tests.support.processes.system_packages import find_file
 
 NODE_NAME = "n1"
 NODE_ADDRESS = "10.244.0.1"

@@ -9,7 +9,7 @@ from pathlib import Path
 import h2
 
 from smartgw.kubernetes.model import CONTROLLER_NAME
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 from tests.support.kubernetes import echo
 from tests.support.kubernetes.node import BUSYBOX_IMAGE, NODE_NAME, TIMEOUT
 from tests.support.kubernetes.runner import Target

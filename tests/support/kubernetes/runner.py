@@ -27,7 +27,7 @@ from tests.support.kubernetes.scenarios import (
     expand,
     split_name,
 )
-from tests.support.servers import WAIT_TIMEOUT, poll_interval
+from tests.support.processes.servers import WAIT_TIMEOUT, poll_interval
 
 _CONSECUTIVE_SUCCESSES = 3
 _SHARE_TOLERANCE = 0.05

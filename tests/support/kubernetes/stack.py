@@ -19,15 +19,15 @@ import yaml
 
 from smartgw.kubernetes.load_balancers import service_name
 from smartgw.kubernetes.model import CONTROLLER_NAME
-from tests.support.downloads import DownloadError, download_file
-from tests.support.gateway import Cluster, Config, Gateway, seed_file, wait_until
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import Cluster, Config, Gateway, seed_file, wait_until
 from tests.support.kubernetes.api import Api, Object, path_of
 from tests.support.kubernetes.node import NODE_ADDRESS, NODE_NAME, Node, run_node
 from tests.support.kubernetes.objects import namespace
 from tests.support.paths import DOWNLOADS
-from tests.support.programs import run
-from tests.support.servers import Nats, Server, free_port
-from tests.support.tls import write_certificate
+from tests.support.processes.downloads import DownloadError, download_file
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Nats, Server, free_port
 
 CRDS_VARIABLE = "GATEWAY_API_CRDS"
 RELEASE = "smartgw"

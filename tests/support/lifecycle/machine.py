@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from smartgw.client.client import ApiResponse
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 from tests.support.lifecycle.site import Host, Page, Site, server
 
 T = TypeVar("T")

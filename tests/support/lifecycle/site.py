@@ -23,12 +23,12 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.tunnel.agent import TunnelAgent, TunnelClient, TunnelOptions
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.handshake import HandshakeReason
-from tests.support.container_agent import container
-from tests.support.gateway import identity_of, operator_token, wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import shared_ca
-from tests.support.upstreams import Upstream, per_request
+from tests.support.apps.upstreams import Upstream, per_request
+from tests.support.clients.tls import shared_ca
+from tests.support.gateways.gateway import identity_of, operator_token, wait_until
+from tests.support.hosts.container_agent import container
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 _RATE_LIMITS = ("requests", "unknown_hostname_requests", "service_requests")
 

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from tests.support.guides import Command, Guide, Operator
-from tests.support.internet import Job, LinuxMachine
+from tests.support.guides.reader import Command, Guide, Operator
+from tests.support.machines.internet import Job, LinuxMachine
 from tests.support.paths import REPO
-from tests.support.servers import find_binary
+from tests.support.processes.servers import find_binary
 
 PEERS = {"shop-1": "shop-2", "shop-2": "shop-1"}
 """The guides' database servers, each with the server that `PEER` stands for there."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import aiohttp
 import uvloop
 
-from tests.support.internet import LinuxMachine
+from tests.support.machines.internet import LinuxMachine
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.telemetry.problem import Problem
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.reported_errors import GATEWAY
+from tests.support.problems.reported_errors import GATEWAY
 
 KEY = Identity.from_seed(bytes(32)).public_key
 

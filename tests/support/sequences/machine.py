@@ -22,8 +22,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.cookie_client import CookieClient
-from tests.support.gateway import BROWSER_DOMAIN, Host, wait_until
+from tests.support.clients.cookie_client import CookieClient
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Host, wait_until
+from tests.support.hosts.tunnel_hosts import TunneledHost
 from tests.support.sequences import model
 from tests.support.sequences.model import (
     ADMITTED,
@@ -43,7 +44,6 @@ from tests.support.sequences.model import (
     Verdict,
 )
 from tests.support.sequences.site import API_HOSTNAME, Answer, Observation, Site
-from tests.support.tunnel_hosts import TunneledHost
 
 _log = logging.getLogger(__name__)
 

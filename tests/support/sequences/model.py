@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 import bcrypt
 from hypothesis import strategies as st
 
-from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN
+from tests.support.gateways.gateway import BASE_DOMAIN, BROWSER_DOMAIN
 
 APPS = ("shop", "blog")
 POLICIES = ("staff", "office")

@@ -10,9 +10,12 @@ from typing import Any, NamedTuple
 from smartgw.cli.main import main
 from smartgw.state.disk.bundle import GENERATION_HEADER
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.api_keys import make_key
-from tests.support.gateway import BROWSER_DOMAIN, Gateway, Host, wait_until
-from tests.support.raw_http import Downstream, RawResponse
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection, Script
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Gateway, Host, wait_until
+from tests.support.hosts.tunnel_hosts import TunneledHost
+from tests.support.processes.servers import WAIT_TIMEOUT
 from tests.support.sequences.model import (
     APPS,
     BLOCKED_STATUS,
@@ -22,9 +25,6 @@ from tests.support.sequences.model import (
     Probe,
     Verdict,
 )
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import TunneledHost
-from tests.support.upstreams import Connection, Script
 
 API_HOSTNAME = f"api.{BROWSER_DOMAIN}"
 """The hostname of the form, which needs no HTTPS below localhost."""

@@ -22,9 +22,9 @@ from pathlib import Path
 from random import Random
 from typing import Self
 
-from tests.support.gateway import wait_until
-from tests.support.networks import Machine
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.networks import Machine
+from tests.support.processes.servers import WAIT_TIMEOUT
 from tests.support.workload.app import PREFIX
 from tests.support.workload.client import CLIENT_ERRORS, PROTOCOLS, Address, Client, Totals
 from tests.support.workload.unruly import KINDS, Tally, Visitor

@@ -10,7 +10,7 @@ from smartgw.base.encryption import DecryptionError, Encryptor, RemoteEncryptor
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.gateway import identity_of, seed_file
+from tests.support.gateways.gateway import identity_of, seed_file
 
 OLD, NEW = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2))
 

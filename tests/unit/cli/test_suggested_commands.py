@@ -13,7 +13,7 @@ from smartgw.cli.main import make_parser
 from smartgw.client.parser import Parser
 from smartgw.machine.supervisor.systemd import UNIT
 from tests.support.paths import REPO
-from tests.support.suggested_commands import (
+from tests.support.project.suggested_commands import (
     javascript_texts,
     product_texts,
     python_strings,

@@ -4,7 +4,7 @@ import pytest
 
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_source
-from tests.support.stdin import piped
+from tests.support.cli.stdin import piped
 
 
 @pytest.mark.parametrize("text", ['\n {"plugins": [{"a": 1}]}', "# office\n[[plugins]]\na = 1\n"])

@@ -18,7 +18,7 @@ from smartgw.settings.scope import setting_scopes, value_type
 from smartgw.state.config_state import ConfigState, Draft, parse_bundle_value
 from smartgw.state.kinds import encode
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
-from tests.support.reported_errors import problem_lines
+from tests.support.problems.reported_errors import problem_lines
 
 
 def settings(**changes: Any) -> Settings:

@@ -7,7 +7,7 @@ import pytest
 from smartgw_hosts.http import chunked, heads
 from tests.support.fuzzing import http1_readers as fuzz_readers
 from tests.support.fuzzing.http1 import ALLOWED, Run, shrink
-from tests.support.searches import FIXED_SEED, Search
+from tests.support.plugins.searches import FIXED_SEED, Search
 
 INPUTS = 4_000
 SHORT_SEARCH_INPUTS = 60_000

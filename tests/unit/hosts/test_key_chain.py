@@ -7,7 +7,7 @@ import pytest
 
 from smartgw_hosts.tunnel.key_chain import MAX_LINKS, KeyLink, encode_chain, read_chain
 from smartgw_hosts.tunnel.pins import KeyNotPinned, PinnedKeys
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 
 def key(name):

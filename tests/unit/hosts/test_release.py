@@ -8,7 +8,7 @@ from smartgw.base.build import record
 from smartgw_hosts.protocol.messages import Description, description_to_json, read_description
 from smartgw_hosts.protocol.release import is_outdated
 from smartgw_hosts.version import own_release
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 
 @pytest.mark.parametrize(

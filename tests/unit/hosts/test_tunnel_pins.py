@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.features.hosts.tunnels.keys import PinState, pin_state
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 OLD, NEW, NEWER = (identity_of(name).public_key for name in ("old", "new", "newer"))
 

@@ -11,7 +11,7 @@ from smartgw.machine.supervisor.integrity import check_keys, repair_files, resto
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.workers import configured_workers
 from smartgw_hosts import keyfile
-from tests.support.golden import RELEASES, private_copy
+from tests.support.release.golden import RELEASES, private_copy
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import REPO
-from tests.support.tiers import LEVELS
+from tests.support.plugins.tiers import LEVELS
 
 WITHOUT_SOURCE = {"guides", "project", "release"}
 SEPARATE_PACKAGES = {"certs", "dns", "hosts"}

@@ -9,7 +9,7 @@ from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.wellknown import PROBE_PATH
 from smartgw.telemetry.labels import TokenKind
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy, key_id_of
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy, key_id_of
 
 INTERNAL = {"exposure": "internal"}
 KEYS = {"callers": ["keys"]}

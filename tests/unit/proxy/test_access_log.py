@@ -30,8 +30,8 @@ from smartgw.telemetry.recent_requests import (
     RETENTION_SECONDS,
     RecentRequestLog,
 )
-from tests.support.access_log import entry
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.samples.access_log import entry
 
 
 def one_line(value: Entry, *, offset: float = 0.0) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits, parse_response
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.raw_peer import entry, list_text
+from tests.support.clients.raw_peer import entry, list_text
 
 SETTINGS = {
     "cluster": "c1",

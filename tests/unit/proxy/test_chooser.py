@@ -7,7 +7,7 @@ from smartgw.proxy.chooser import MAX_HOSTS_TRIED
 from smartgw.routing.clusters.failover import AttemptOutcome
 from smartgw.routing.clusters.retries import AttemptFailure
 from smartgw.transport.exchange import Sent
-from tests.support.scripted_router import Scenario, Script, ScriptedPool
+from tests.support.in_process.scripted_router import Scenario, Script, ScriptedPool
 
 
 def current_and_other(script: Script) -> tuple[ScriptedPool, ScriptedPool]:

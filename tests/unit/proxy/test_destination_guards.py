@@ -10,8 +10,8 @@ import pytest
 from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer
-from tests.support.local_plane import until
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy, bearer
 
 Json = dict[str, Any]
 STAFF = "10.0.0.1"

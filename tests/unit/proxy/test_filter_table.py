@@ -9,7 +9,7 @@ from smartgw.proxy.hooks import ExplanationRecorder, Filter
 from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
 
 
 async def explain(gateway: InProcessProxy, app_id: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from smartgw.proxy.load_balancer import pick
 from smartgw.routing.host_score import HostFault
-from tests.support.balancer_simulation import APP, Candidate
+from tests.support.routing.balancer_simulation import APP, Candidate
 
 
 def failing_host(name: int, app: str = APP) -> Candidate:

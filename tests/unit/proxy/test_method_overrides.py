@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy, bearer
 
 OVERRIDES = dict.fromkeys(
     ("X-HTTP-Method-Override", "x_http_method_override", "X-HTTP-Method", "X-Method-Override"),

@@ -27,7 +27,7 @@ from smartgw.telemetry.recent_requests import (
     RecentRequestLog,
 )
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from tests.support.access_log import entry
+from tests.support.samples.access_log import entry
 
 
 def kept(entries: Iterable[Entry]) -> list[FinishedRequest]:

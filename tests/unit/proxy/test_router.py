@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from smartgw.base.errors import Reason
 from smartgw.proxy.chooser import MAX_HOSTS_TRIED
 from smartgw.routing.clusters.retries import MAX_RESETS, MAX_TUNNEL_FAILURES
-from tests.support.scripted_router import TIMEOUT, Scenario, Script, view_owned_by
+from tests.support.in_process.scripted_router import TIMEOUT, Scenario, Script, view_owned_by
 
 READ = Scenario(b"GET")
 WRITE = Scenario(b"POST")
@@ -283,7 +283,7 @@ def test_a_retry_is_not_forwarded_once_the_app_has_another_tenant() -> None:
 def test_a_read_that_is_stuck_twice_leaves_a_peer_that_answers_handshakes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    responds = "tests.support.scripted_router.ScriptedPool.has_other_endpoint"
+    responds = "tests.support.in_process.scripted_router.ScriptedPool.has_other_endpoint"
     monkeypatch.setattr(responds, lambda _, since: True)
     script = Script(replace(READ, owner="c2"))
     script.play("send stuck send stuck send 200")

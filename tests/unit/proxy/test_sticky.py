@@ -15,7 +15,7 @@ from smartgw.routing.app_config import AppConfig, read_sticky, write_sticky
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.transport import headers
 from smartgw_hosts.http.heads import HeadLimits, RequestHead, parse_request
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 CALLERS = [b"caller-%d" % number for number in range(4_000)]
 

@@ -4,7 +4,7 @@ import pytest
 
 from smartgw.features.apps.records import register
 from smartgw.routing.table import AppUpdate
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
 
 COOKIE = {"Cookie": "session=anna"}
 NEIGHBOR = "https://neighbor.apps.example"

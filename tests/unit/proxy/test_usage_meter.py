@@ -16,7 +16,7 @@ from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upgrade import UpgradeRelay
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer, key_id_of
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy, bearer, key_id_of
 
 SHOP = UsageKey("shop", ANONYMOUS, tenant="acme", hostname="shop.apps.example")
 

@@ -4,7 +4,7 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.transport.exchange import Exchange
-from tests.support.scripted_router import Scenario, Script
+from tests.support.in_process.scripted_router import Scenario, Script
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from smartgw.routing.clusters.placement import DrainedApp, is_pinned_in_place, w
 from smartgw.routing.clusters.recent_moves import MissedMoves, app_digest
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import ClusterList
-from tests.support.scripted_router import Scenario, Script, view_owned_by
+from tests.support.in_process.scripted_router import Scenario, Script, view_owned_by
 
 LOCAL = Scenario(b"POST", hosts=1, restart_timeout=10, moves=True)
 REMOTE = replace(LOCAL, owner="c2")

@@ -8,8 +8,8 @@ import pytest
 
 from smartgw.proxy.load_balancer import pick_for_session
 from smartgw.routing.host_score import HostFault, HostScore
-from tests.support.balancer_search import how_much_worse, random_scenario
-from tests.support.balancer_simulation import APP, Candidate, Host, Simulation, Visitors
+from tests.support.routing.balancer_search import how_much_worse, random_scenario
+from tests.support.routing.balancer_simulation import APP, Candidate, Host, Simulation, Visitors
 
 GOOD = Host()
 FAULTS = {

@@ -9,7 +9,7 @@ from smartgw.routing.restarts import Restarts
 from smartgw.routing.rules.document import HostSubset
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.routing.table import HostUpdate
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 KEY = identity_of("h1").public_key
 HEALTHY = HostEntry("h1", "tunnel", KEY, weight=1, version=b"v1")

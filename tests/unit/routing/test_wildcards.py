@@ -13,7 +13,7 @@ from smartgw.routing.snapshot import Snapshot
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode, encode, key_of
-from tests.support.in_process_proxy import InProcessProxy
+from tests.support.in_process.proxy import InProcessProxy
 
 INTERNAL = read_access_config({"exposure": "internal"})
 APPS = (

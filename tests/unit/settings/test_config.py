@@ -20,7 +20,7 @@ from smartgw.settings.model import settings_model
 from smartgw.settings.scope import nest, setting_scopes
 from smartgw.settings.sections.discovery import DiscoveryConfig
 from tests.support.paths import REPO
-from tests.support.settings import combined_settings
+from tests.support.samples.settings import combined_settings
 
 VALID_SETTINGS: dict[str, Any] = {
     "cluster": "eu-1",

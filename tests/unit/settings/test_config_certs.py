@@ -6,8 +6,8 @@ import pytest
 
 from smartgw.cli.config import load_config
 from smartgw.settings.load import ConfigError
-from tests.support.settings import combined_settings
-from tests.support.tls import write_certificate
+from tests.support.clients.tls import write_certificate
+from tests.support.samples.settings import combined_settings
 
 BASE = 'cluster = "c"\nhost_networks = ["10.0.0.0/8"]\n'
 

@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.settings.load import ConfigError
 from tests.support.api.issuer import key_set
-from tests.support.settings import combined_settings
+from tests.support.samples.settings import combined_settings
 
 JWKS = key_set("k1").decode()
 

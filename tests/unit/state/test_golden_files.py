@@ -24,8 +24,8 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership import clusters
 from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys
-from tests.support.golden import GOLDEN, RELEASES, backup_in, private_copy
 from tests.support.paths import REPO
+from tests.support.release.golden import GOLDEN, RELEASES, backup_in, private_copy
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -44,7 +44,7 @@ def tokens(release: Path) -> dict[str, str]:
 
 
 def test_the_current_version_is_recorded() -> None:
-    """If this fails, run `./run python -m tests.support.golden`."""
+    """If this fails, run `./run python -m tests.support.release.golden`."""
     version = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]["version"]
     assert GOLDEN / version in RELEASES
 

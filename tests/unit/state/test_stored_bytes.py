@@ -6,7 +6,7 @@ import pytest
 
 from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
 from smartgw.state.kinds import UnreadableRecord, all_kinds, decode, encode, kind_of
-from tests.support.golden import GOLDEN, RELEASES
+from tests.support.release.golden import GOLDEN, RELEASES
 
 # Each line is a key and its stored value. Never edit a line that was part of a release.
 FILES = [GOLDEN.parent / "records.txt", *(release / "state.txt" for release in RELEASES)]

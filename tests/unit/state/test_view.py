@@ -7,7 +7,7 @@ from smartgw.features.apps.records import register
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
 from smartgw.state.view import BATCH_DELAY, StateCache
-from tests.support.fast_clock import FastClock
+from tests.support.clocks.fast_clock import FastClock
 
 
 def test_awaited_write_is_applied_immediately() -> None:

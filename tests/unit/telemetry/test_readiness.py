@@ -7,7 +7,7 @@ import pytest
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
 from smartgw.telemetry.problem import Finding, render_finding
 from smartgw.telemetry.readiness import FILL_SECONDS, InitialTableWait, Phase, evaluate_readiness
-from tests.support.reported_errors import GATEWAY
+from tests.support.problems.reported_errors import GATEWAY
 
 HEALTHY_FACTS: dict[str, Any] = {
     "phase": Phase.SERVING,

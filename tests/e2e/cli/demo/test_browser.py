@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import Chromium
-from tests.support.demo_page import DemoHost, exercise_demo_page
-from tests.support.gateway import BROWSER_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.servers import free_port
-from tests.support.tls import write_certificate
+from tests.support.browsers.browser import Chromium
+from tests.support.clients.tls import write_certificate
+from tests.support.demo.demo_page import DemoHost, exercise_demo_page
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.processes.servers import free_port
 
 
 @pytest.fixture

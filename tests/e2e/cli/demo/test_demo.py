@@ -17,10 +17,10 @@ import pytest
 from aiohttp import ClientSession, WSMsgType
 
 from smartgw.cli.main import main
-from tests.support.demo import Demo, demo_request, is_open, leaked_resources, pids
-from tests.support.gateway import wait_until
-from tests.support.programs import run
-from tests.support.servers import WAIT_TIMEOUT, alive
+from tests.support.demo.running_demo import Demo, demo_request, is_open, leaked_resources, pids
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT, alive
 
 
 @pytest.fixture(scope="module")

@@ -18,14 +18,19 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw_hosts.ownership.clusters import owner, parse
-from tests.support.demo import demo_request, demo_request_with_headers, leaked_resources, pids
-from tests.support.demo_tutorial import follow_demo_tutorial
-from tests.support.gateway import wait_until
-from tests.support.guides import Guide
-from tests.support.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
-from tests.support.programs import run
-from tests.support.servers import WAIT_TIMEOUT, alive, free_port
-from tests.support.walkthroughs import Demo
+from tests.support.apps.plain_app import EXPECTED_APP_RESULTS, PlainApp, exercise_app
+from tests.support.demo.demo_tutorial import follow_demo_tutorial
+from tests.support.demo.running_demo import (
+    demo_request,
+    demo_request_with_headers,
+    leaked_resources,
+    pids,
+)
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import Guide
+from tests.support.guides.walkthroughs import Demo
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT, alive, free_port
 
 pytestmark = pytest.mark.timeout(300)
 

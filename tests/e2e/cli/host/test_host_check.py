@@ -9,11 +9,11 @@ import pytest
 from smartgw.cli import main
 from smartgw_hosts.nats_client.user_key import user_key
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.gateway import Cluster, seed_file, wait_until
+from tests.support.apps.upstreams import Connection, Upstream, serve
+from tests.support.gateways.gateway import Cluster, seed_file, wait_until
 from tests.support.hosts.enrollment import printed_enrollment
-from tests.support.programs import SMARTGW, Program
-from tests.support.servers import Nats, free_port
-from tests.support.upstreams import Connection, Upstream, serve
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import Nats, free_port
 
 STEPS = ["app", "key", "port", "nats", "announced", "enrolled", "challenged", "owner"]
 

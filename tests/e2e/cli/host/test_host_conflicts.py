@@ -18,8 +18,8 @@ from smartgw.client import terminal
 from smartgw_hosts.sidecar.options import read_app_address
 from tests.e2e.cli.host.test_host_service import calls
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.upstreams import Upstream, serve
 
 __all__ = ["calls", "tunnel_setup"]
 

@@ -27,11 +27,11 @@ from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
 from smartgw_hosts.sidecar.options import read_app_address
 from tests.e2e.cli.host.test_host_service import calls, command_of, listen_for_notifications
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, tunnel_setup
-from tests.support.container_agent import listing_engine
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.http2_hosts import Http2HostConnection
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.hosts.container_agent import listing_engine
+from tests.support.hosts.http2_hosts import Http2HostConnection
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 __all__ = ["calls", "tunnel_setup"]
 

@@ -18,11 +18,11 @@ from smartgw.client import terminal
 from smartgw.features.apps.holders import TEMPORARY
 from tests.e2e.cli.host.test_host_service import calls, command_of
 from tests.support.api.issuer import token
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.stdin import piped
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Upstream, serve
+from tests.support.cli.stdin import piped
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 __all__ = ["calls"]
 

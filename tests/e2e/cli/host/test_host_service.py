@@ -18,10 +18,10 @@ from smartgw.cli.main import main
 from smartgw.client import systemd
 from smartgw_hosts.joining.token import JoinToken
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, smartgw, tunnel_setup
-from tests.support.container_agent import listing_engine
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Upstream
+from tests.support.apps.upstreams import Upstream
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.hosts.container_agent import listing_engine
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 __all__ = ["tunnel_setup"]
 

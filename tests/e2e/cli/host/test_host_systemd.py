@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.guide_shell import run_failing
-from tests.support.guides import EXTERNAL_MARKS, Command, new_operator
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.guide_shell import run_failing
+from tests.support.guides.reader import EXTERNAL_MARKS, Command, new_operator
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze")]
 

@@ -22,14 +22,21 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.ids import to_label
 from smartgw_hosts.tunnel.agent import TunnelAgent
-from tests.support import servers
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, identity_of, wait_until
-from tests.support.rules_clusters import TlsServer
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import node_example, tls_tunnel_settings
-from tests.support.upstreams import Upstream, serve
+from tests.support.clusters.rules_clusters import TlsServer
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Sidecar,
+    identity_of,
+    wait_until,
+)
+from tests.support.hosts.tunnel_hosts import node_example, tls_tunnel_settings
+from tests.support.processes import servers
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,10 +20,10 @@ from infra.generate.api import openapi
 from smartgw.machine.supervisor.start import wait_until_ready
 from smartgw_hosts.tunnel.handshake import PATH as TUNNEL_PATH
 from smartgw_hosts.tunnel.handshake import PROTOCOL
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.installer_bundle import WHEEL_PATH, bundle_environment
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.release.installer_bundle import WHEEL_PATH, bundle_environment
 
 API = f"api.{DOMAIN}"
 APP = f"payroll.{DOMAIN}"

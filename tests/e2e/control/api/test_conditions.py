@@ -11,9 +11,9 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api import issuer
-from tests.support.servers import WAIT_TIMEOUT, free_port_range
-from tests.support.tenant_gateways import GatewayApi, Platform, run_platform
-from tests.support.tls import shared_ca
+from tests.support.clients.tls import shared_ca
+from tests.support.gateways.tenant_gateways import GatewayApi, Platform, run_platform
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port_range
 
 CREATE = {"If-None-Match": "*"}
 FALSE_CONDITIONS = ({"If-Match": '"0-0"'}, CREATE)

@@ -12,12 +12,12 @@ import pytest
 
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
-from tests.support.faulty_networks import respond_as
+from tests.support.clusters.faulty_networks import respond_as
 from tests.support.fuzzing import openapi as api_cases
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.process_logs import read_json_log
-from tests.support.searches import Search
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.plugins.searches import Search
+from tests.support.processes.process_logs import read_json_log
+from tests.support.processes.servers import Nats
 
 CLIENT = "127.0.0.1"
 

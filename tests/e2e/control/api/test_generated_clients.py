@@ -10,9 +10,9 @@ import pytest
 
 from tests.support.api import issuer
 from tests.support.api.generated_client import generate_python_client
-from tests.support.gateway import BASE_DOMAIN
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.third_party import npm_install
+from tests.support.gateways.gateway import BASE_DOMAIN
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.third_party import npm_install
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(900)]
 

@@ -6,10 +6,10 @@ from typing import Any
 
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
-from tests.support.federation import Federation
-from tests.support.gateway import Cluster, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Cluster, wait_until
+from tests.support.processes.servers import Nats
 
 
 def test_nats_outage_allows_reads_and_rejects_writes(tmp_path: Path) -> None:

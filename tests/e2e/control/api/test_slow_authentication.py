@@ -11,11 +11,11 @@ import pytest
 
 from smartgw.proxy.plugins.scrypt import MAX_BCRYPT_COST, hash_password
 from tests.support.api import issuer as issuing
-from tests.support.gateway import wait_until
-from tests.support.oidc import VERIFIER, ScriptedProvider, oidc_settings
-from tests.support.raw_http import Downstream
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import serve
+from tests.support.apps.upstreams import serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.services.oidc import VERIFIER, ScriptedProvider, oidc_settings
 
 API = "api.test"
 FORM_PATH = "/sign-in/password"

@@ -19,11 +19,11 @@ from smartgw.features.webhooks.records import webhook_key
 from smartgw.state.kinds import MAX_BYTES, encode
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service, reason
+from tests.support.clients.raw_http import RawResponse
 from tests.support.dns.zones import wire
-from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
-from tests.support.generations import metric
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.processes.servers import Nats
 
 ENROLLMENT = {"key": identity_of("spoilt").public_key.text, "apps": ["spoilt"]}
 ZONE_FILE_TEXT = (

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.api_keys import register
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, Host, MakeHost, identity_of, wait_until
-from tests.support.generations import FAST_SHUTDOWN, signal_and_wait
-from tests.support.servers import free_port
-from tests.support.upstreams import Connection
+from tests.support.api.api_keys import register
+from tests.support.apps.upstreams import Connection
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, Host, MakeHost, identity_of, wait_until
+from tests.support.gateways.generations import FAST_SHUTDOWN, signal_and_wait
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.slow
 

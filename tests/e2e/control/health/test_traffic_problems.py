@@ -11,11 +11,11 @@ from cryptography.hazmat.primitives import hashes
 
 from smartgw.cli.main import main
 from smartgw_certs.local import new_local_ca
+from tests.support.apps.upstreams import Upstream, per_request
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
-from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.rollout_gateways import call
-from tests.support.servers import Nats, free_port
-from tests.support.upstreams import Upstream, per_request
+from tests.support.gateways.gateway import Cluster, Gateway, Host, seed_file, wait_until
+from tests.support.gateways.rollout_gateways import call
+from tests.support.processes.servers import Nats, free_port
 
 ISSUER = "https://login.example"
 

@@ -7,13 +7,18 @@ from pathlib import Path
 
 from smartgw.cli.main import main
 from smartgw_hosts.ownership.clusters import owner
-from tests.support.cluster_lists import cluster_list_entry, config
-from tests.support.directory_server import list_text
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
-from tests.support.rollout_gateways import call
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.state_stores import BUCKET
+from tests.support.clusters.cluster_lists import cluster_list_entry, config
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.generations import (
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+)
+from tests.support.gateways.rollout_gateways import call
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.services.directory_server import list_text
+from tests.support.state.state_stores import BUCKET
 
 RESTRICTED_NATS_CONFIG = """
 no_auth_user: a

@@ -21,8 +21,8 @@ import pytest
 
 from smartgw.control.readiness import ReadinessTracker
 from smartgw_hosts import keyfile
-from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.generations import (
+from tests.support.gateways.gateway import Cluster, Gateway, Host, seed_file, wait_until
+from tests.support.gateways.generations import (
     FAST_SHUTDOWN,
     SocketActivatedGateway,
     Successor,
@@ -32,7 +32,7 @@ from tests.support.generations import (
     signal_and_wait,
     workers,
 )
-from tests.support.servers import WAIT_TIMEOUT, die_with, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, die_with, free_port
 
 CONNECTIONS = 2_000
 HANDOVERS = 2
@@ -66,7 +66,7 @@ def start_load(gateway: Gateway, host: Host) -> Load:
     parent = os.getpid()
     process = subprocess.Popen(
         [
-            *(sys.executable, "-m", "tests.support.load"),
+            *(sys.executable, "-m", "tests.support.clients.load"),
             *("--cluster", host.cluster.cluster_id, "--host-id", host.host_id),
             *("--host-port", str(port), "--gateway-port", str(gateway.port)),
             *("--hostname", host.hostname, "--handler-ms", "10"),

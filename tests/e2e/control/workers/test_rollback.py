@@ -9,11 +9,15 @@ import pytest
 
 from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
 from smartgw.state.kinds import encode
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import Successor, exit_code
-from tests.support.next_version import VersionedGateway, build_next_version, refused_takeover
-from tests.support.programs import run
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import Successor, exit_code
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Nats
+from tests.support.release.next_version import (
+    VersionedGateway,
+    build_next_version,
+    refused_takeover,
+)
 
 SHOP = "/api/v3/apps/shop"
 

@@ -20,20 +20,20 @@ import pytest
 from smartgw.control.health.heartbeat import GatewayReport, decode, subject_of
 from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw_hosts.tunnel.dial import GatewayDialer
-from tests.support.crashing_gateway import NEW_STEPS, OLD_STEPS
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.generations import (
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.crashing_gateway import NEW_STEPS, OLD_STEPS
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateways.generations import (
     Successor,
     clean_up_gateways,
     exit_code,
     gateway_with_handover,
     signal_and_wait,
 )
-from tests.support.raw_http import Downstream
-from tests.support.rollout_gateways import call
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.tunnel_hosts import StartAnyHost, TunnelHostProcess, tunneled_host
-from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.gateways.rollout_gateways import call
+from tests.support.hosts.tunnel_hosts import StartAnyHost, TunnelHostProcess, tunneled_host
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +63,7 @@ class CrashingGateway(Successor):
 
     def command(self) -> list[str]:
         arguments = [str(self.folder / "crash-at"), "serve", "--config", str(self.config)]
-        return [sys.executable, "-m", "tests.support.crashing_gateway", *arguments]
+        return [sys.executable, "-m", "tests.support.gateways.crashing_gateway", *arguments]
 
     def crash_at(self, step: str) -> None:
         (self.folder / "crash-at").write_text(step)

@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.client_swarm import ClientSwarm
-from tests.support.config_changes import apply
-from tests.support.gateway import Cluster, Config, Gateway, wait_until
-from tests.support.generations import (
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clients.client_swarm import ClientSwarm
+from tests.support.gateways.config_changes import apply
+from tests.support.gateways.gateway import Cluster, Config, Gateway, wait_until
+from tests.support.gateways.generations import (
     children,
     clean_up_gateways,
     drain,
@@ -26,9 +27,8 @@ from tests.support.generations import (
     wait_for_exit,
     workers,
 )
-from tests.support.servers import alive, command
-from tests.support.tunnel_hosts import StartAnyHost, revoke
-from tests.support.upstreams import Upstream, serve
+from tests.support.hosts.tunnel_hosts import StartAnyHost, revoke
+from tests.support.processes.servers import alive, command
 
 TWO_WORKERS: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2.0}}
 

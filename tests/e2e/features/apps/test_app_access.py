@@ -9,9 +9,9 @@ from typing import Any
 import bcrypt
 import pytest
 
-from tests.support.gateway import Host, wait_until
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import Host, wait_until
+from tests.support.gateways.plugin_gateway import PluginGateway
 
 KEY = {"require_caller": {"any": True}}
 PASSWORD = {"basic_auth": {"users": {"anna": bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()}}}

@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.container_agent import listing_engine
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import SMARTGW, Program
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Upstream, serve
+from tests.support.apps.upstreams import Connection, Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.hosts.container_agent import listing_engine
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.smoke
 

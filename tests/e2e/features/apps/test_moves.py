@@ -13,12 +13,12 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.features.apps.records import App
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.moving_app import Shop
-from tests.support.raw_http import RawResponse
-from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
-from tests.support.state_stores import put
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.clusters.moving_app import Shop
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.rollout_gateways import gateway_name, wait_for_all_reports
+from tests.support.state.state_stores import put
 
 Cli = Callable[..., tuple[int, str]]
 

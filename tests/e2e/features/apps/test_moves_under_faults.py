@@ -20,9 +20,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.faulty_networks import FaultyRelay
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.move_history import (
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import InvalidResponse
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.clusters.faulty_networks import FaultyRelay
+from tests.support.clusters.move_history import (
     AppliedWrite,
     History,
     Move,
@@ -31,13 +33,18 @@ from tests.support.move_history import (
     Span,
     violations,
 )
-from tests.support.programs import SMARTGW, Program
-from tests.support.raw_http import InvalidResponse
-from tests.support.raw_peer import entry, write_list
-from tests.support.servers import WAIT_TIMEOUT, Nats, Server
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Sidecar,
+    seed_file,
+    wait_until,
+)
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, Server
+from tests.support.state.state_stores import BUCKET
 
 pytestmark = pytest.mark.slow
 

@@ -12,13 +12,13 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.container_agent import container, scripted_agent
-from tests.support.federation import Federation
-from tests.support.gateway import BROWSER_DOMAIN, Gateway, wait_until
-from tests.support.guides import documented_commands
-from tests.support.stdin import piped
-from tests.support.upstreams import Upstream, serve
-from tests.support.walkthroughs import read
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.cli.stdin import piped
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Gateway, wait_until
+from tests.support.guides.reader import documented_commands
+from tests.support.guides.walkthroughs import read
+from tests.support.hosts.container_agent import container, scripted_agent
 
 Cli = Callable[..., str]
 

@@ -20,8 +20,10 @@ from smartgw.state.kinds import encode
 from smartgw_hosts.ownership.clusters import directory_hash, owner
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.placement import Notice, Placement
-from tests.support.container_agent import container, scripted_agent
-from tests.support.gateway import (
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.gateways.gateway import (
     BASE_DOMAIN,
     Cluster,
     Config,
@@ -31,12 +33,10 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.raw_peer import entry, write_list
-from tests.support.relays import Relay
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
-from tests.support.upstreams import Upstream, serve
+from tests.support.hosts.container_agent import container, scripted_agent
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.services.relays import Relay
 
 IDS = ("c1", "c2")
 

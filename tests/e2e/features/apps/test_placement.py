@@ -14,11 +14,11 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw_hosts.ownership.clusters import owner
-from tests.support.federation import Federation
-from tests.support.gateway import identity_of, wait_until
-from tests.support.plain_app import PlainApp
-from tests.support.programs import SMARTGW, Program
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.apps.plain_app import PlainApp
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import identity_of, wait_until
+from tests.support.processes.programs import SMARTGW, Program
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 CLUSTERS = ("east", "north", "west")
 KEY = identity_of("placement").public_key.text

@@ -11,11 +11,11 @@ from smartgw.cli.main import main
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api import issuer as issuing
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.raw_http import Downstream
-from tests.support.rollout_gateways import RolloutDriver, marked_rules, served_markers
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateways.rollout_gateways import RolloutDriver, marked_rules, served_markers
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port
 
 PRIVATE_PORT = free_port()
 OFFICE = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}

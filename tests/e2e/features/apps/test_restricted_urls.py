@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from smartgw_certs.local import new_local_ca
-from tests.support.gateway import BASE_DOMAIN
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import BASE_DOMAIN
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 
 @dataclass(frozen=True)

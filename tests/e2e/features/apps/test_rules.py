@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from smartgw.cli import main
-from tests.support.gateway import Host, wait_until
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.process_logs import read_json_log
+from tests.support.gateways.gateway import Host, wait_until
+from tests.support.gateways.plugin_gateway import PluginGateway
+from tests.support.processes.process_logs import read_json_log
 
 pytestmark = pytest.mark.smoke
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway import Cluster
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import Cluster
+from tests.support.processes.servers import Nats
 
 VERSIONS = 100
 CLIENTS = 4

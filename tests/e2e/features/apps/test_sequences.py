@@ -10,8 +10,8 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.support.gateway import Cluster
-from tests.support.searches import Search
+from tests.support.gateways.gateway import Cluster
+from tests.support.plugins.searches import Search
 from tests.support.sequences.machine import GatewayMachine
 from tests.support.sequences.model import GUARDS, App, Rules
 from tests.support.sequences.site import API_HOSTNAME, Site

@@ -17,12 +17,12 @@ import pytest
 
 from smartgw.routing.clusters.peer_hello import HelloResult, hello
 from smartgw.routing.clusters.peer_hello import finish as finish_hello
-from tests.support.faulty_networks import FaultyRelay
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.moving_app import Shop
-from tests.support.raw_peer import HELLO_NONCE, Forwarder
-from tests.support.rollout_gateways import gateway_name, wait_for_all_reports
+from tests.support.clients.raw_peer import HELLO_NONCE, Forwarder
+from tests.support.clusters.faulty_networks import FaultyRelay
+from tests.support.clusters.federation import Federation
+from tests.support.clusters.moving_app import Shop
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.rollout_gateways import gateway_name, wait_for_all_reports
 
 MAX_REQUESTS = 64
 

@@ -11,13 +11,13 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.features.gateways.records import NO_DOMAIN
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.certs.pebble import Pebble
-from tests.support.container_agent import container, join_token, scripted_agent
+from tests.support.clients.tls import TlsDownstream
 from tests.support.dns.provider import API_KEY, PdnsProvider
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import Nats, free_port
-from tests.support.tls import TlsDownstream
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.hosts.container_agent import container, join_token, scripted_agent
+from tests.support.processes.servers import Nats, free_port
 
 CAN_BIND_PORT_53 = os.geteuid() == 0
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from smartgw_certs.local import new_local_ca
-from tests.support.cdn import Cdn, CdnConfig, Mode
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
+from tests.support.services.cdn import Cdn, CdnConfig, Mode
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,8 @@ import pytest
 
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key, root_key
 from smartgw_certs.local import new_local_ca
-from tests.support.gateway import (
+from tests.support.clients.tls import TlsDownstream
+from tests.support.gateways.gateway import (
     BASE_DOMAIN,
     BROWSER_DOMAIN,
     Cluster,
@@ -20,8 +21,7 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.servers import Nats, free_port
-from tests.support.tls import TlsDownstream
+from tests.support.processes.servers import Nats, free_port
 
 KEY = certificate_key(BASE_DOMAIN)
 

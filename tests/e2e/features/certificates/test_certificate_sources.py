@@ -14,11 +14,11 @@ from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS
 from smartgw.features.certificates.api.models import CertificateList
 from tests.support.api.issuer import token
 from tests.support.certs.acme2certifier import EXTERNAL_KEY, Acme2Certifier
-from tests.support.gateway import BASE_DOMAIN, seed_file, wait_until
-from tests.support.servers import free_port
-from tests.support.shared_state import SecretReference
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import TlsDownstream, shared_ca, write_certificate
+from tests.support.clients.tls import TlsDownstream, shared_ca, write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, seed_file, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port
+from tests.support.state.shared_state import SecretReference
 
 SHOP = f"shop.{BASE_DOMAIN}"
 FILED = f"filed.{BASE_DOMAIN}"

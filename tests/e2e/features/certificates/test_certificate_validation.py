@@ -13,9 +13,9 @@ import pytest
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
-from tests.support.servers import Nats, free_port
-from tests.support.shared_state import SecretReference
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, seed_file, wait_until
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.shared_state import SecretReference
 
 pytestmark = pytest.mark.slow
 

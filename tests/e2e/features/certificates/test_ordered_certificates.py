@@ -25,10 +25,12 @@ from smartgw.cli import main
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw_certs.local import new_local_ca
 from smartgw_hosts import keyfile
+from tests.support.apps.upstreams import Connection, Upstream
 from tests.support.certs.acme2certifier import CAA_IDENTITY, Acme2Certifier
 from tests.support.certs.pebble import Pebble
+from tests.support.clients.tls import TlsDownstream, write_certificate
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
-from tests.support.gateway import (
+from tests.support.gateways.gateway import (
     BASE_DOMAIN,
     Cluster,
     Config,
@@ -36,10 +38,8 @@ from tests.support.gateway import (
     seed_file,
     wait_until,
 )
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.shared_state import read_values
-from tests.support.tls import TlsDownstream, write_certificate
-from tests.support.upstreams import Connection, Upstream
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.state.shared_state import read_values
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,8 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.control.health.heartbeat import GatewayReport, subject_of
 from smartgw.state.interface import MAX_CHANGE
-from tests.support.config_changes import (
+from tests.support.clients.raw_peer import cluster_key
+from tests.support.gateways.config_changes import (
     ROLLBACKS,
     apply,
     call,
@@ -24,10 +25,9 @@ from tests.support.config_changes import (
     gateways_with_shared_state,
     respond_with,
 )
-from tests.support.gateway import Gateway, wait_until
+from tests.support.gateways.gateway import Gateway, wait_until
 from tests.support.paths import REPO
-from tests.support.process_logs import read_json_log
-from tests.support.raw_peer import cluster_key
+from tests.support.processes.process_logs import read_json_log
 
 GATEWAY_NAMES = ["c1/gw-0", "c1/gw-1"]
 Run = Callable[[str], tuple[int, str]]

@@ -15,15 +15,15 @@ from pathlib import Path
 import pytest
 
 from smartgw.state import jetstream
-from tests.support.config_changes import (
+from tests.support.gateways.config_changes import (
     apply,
     gateway_reports,
     gateways_with_shared_state,
     respond_with,
 )
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.jetstream_api import jetstream_request
-from tests.support.state_stores import BUCKET, NatsCluster
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.state.jetstream_api import jetstream_request
+from tests.support.state.state_stores import BUCKET, NatsCluster
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.client.client import ApiClient, ApiResponse
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.stdin import piped
+from tests.support.cli.stdin import piped
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
 
 V3 = "/api/v3"
 Cli = Callable[..., str]

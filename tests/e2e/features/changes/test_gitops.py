@@ -11,9 +11,9 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api import issuer as issuing
-from tests.support.config_changes import fetch_text, respond_with
-from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.gateways.config_changes import fetch_text, respond_with
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.smoke
 

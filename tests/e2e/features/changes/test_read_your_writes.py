@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.plugin_gateway import PluginGateway
+from tests.support.gateways.plugin_gateway import PluginGateway
 
 
 @pytest.mark.parametrize("workers", [1, 2])

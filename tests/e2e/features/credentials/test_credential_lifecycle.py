@@ -18,10 +18,10 @@ from infra.generate.api import openapi
 from smartgw.client.client import ApiClient, ApiResponse
 from smartgw.state.interface import MAX_CHANGE
 from tests.support.api import issuer
-from tests.support.gateway import identity_of, wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import run
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.gateways.gateway import identity_of, wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.smoke
 

@@ -22,12 +22,12 @@ from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.sidecar.server import Sidecar
 from smartgw_hosts.tunnel.dial import TunnelRefused
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import identity_of, wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.state_stores import until
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import identity_of, wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.state.state_stores import until
 
 pytestmark = pytest.mark.smoke
 

@@ -12,10 +12,10 @@ from smartgw.cli.main import main
 from smartgw.features.credentials.join_tokens import MAX_SUSPENDED_TOKENS
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.api.issuer import token
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 ACME, BETA = (token(tenants=[name], exp=1 << 34) for name in ("acme", "beta"))
 

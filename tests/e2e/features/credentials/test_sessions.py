@@ -15,12 +15,12 @@ from urllib.parse import quote_plus
 import pytest
 
 from tests.support.api.issuer import key_set
-from tests.support.gateway import wait_until
-from tests.support.oidc import CLIENT_SECRET, VERIFIER, ScriptedProvider, oidc_settings
-from tests.support.programs import run
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
-from tests.support.tls import client_context, https_settings, write_certificate
+from tests.support.clients.tls import client_context, https_settings, write_certificate
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import Platform, PlatformResponse, run_platform
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.oidc import CLIENT_SECRET, VERIFIER, ScriptedProvider, oidc_settings
 
 pytestmark = pytest.mark.smoke
 

@@ -13,11 +13,11 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.client.contexts import contexts_file
 from tests.support.api.issuer import token as jwt
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.stdin import piped
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import https_settings, shared_ca, write_certificate
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.cli.stdin import piped
+from tests.support.clients.tls import https_settings, shared_ca, write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.smoke
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
-from tests.support.browser import Chromium
-from tests.support.dashboard import Dashboard, open_dashboard
-from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import Dashboard, open_dashboard
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.slow
 

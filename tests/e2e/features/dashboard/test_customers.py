@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.browser import Chromium
-from tests.support.dashboard import PHONE_WIDTH, open_dashboard
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, open_dashboard
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.slow
 

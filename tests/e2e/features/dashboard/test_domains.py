@@ -10,12 +10,12 @@ import pytest
 
 from smartgw_certs.local import new_local_ca
 from tests.support.api.issuer import token
-from tests.support.browser import Chromium
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
 from tests.support.certs.chains import leaf
-from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
+from tests.support.clients.tls import shared_ca
 from tests.support.domains.site import ZONE, Site, run_site
-from tests.support.gateway import wait_until
-from tests.support.tls import shared_ca
+from tests.support.gateways.gateway import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.browser import Chromium
-from tests.support.dashboard import Dashboard, open_url
-from tests.support.gateway import wait_until
-from tests.support.internet import (
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import Dashboard, open_url
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import (
     COMMAND_TIMEOUT,
     Internet,
     LinuxMachine,

@@ -9,10 +9,10 @@ from smartgw.cli.main import main
 from smartgw.features.apps.rules_toml import format_rules
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api import issuer
-from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, open_dashboard
-from tests.support.federation import Federation
-from tests.support.gateway import wait_until
-from tests.support.rollout_gateways import (
+from tests.support.browsers.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, open_dashboard
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.rollout_gateways import (
     STICKY,
     UNMATCHED_RULES,
     RolloutDriver,

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.browser import Chromium
-from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.programs import run
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.programs import run
 
 pytestmark = pytest.mark.slow
 

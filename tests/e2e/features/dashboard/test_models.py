@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from tests.support.api import issuer
-from tests.support.browser import Chromium
-from tests.support.budget_gateway import CHAT, model, stream
-from tests.support.dashboard import PHONE_WIDTH, open_dashboard
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.programs import run
-from tests.support.tenant_gateways import GatewayApi
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, open_dashboard
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT, model, stream
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateways.tenant_gateways import GatewayApi
+from tests.support.processes.programs import run
 
 pytestmark = pytest.mark.slow
 

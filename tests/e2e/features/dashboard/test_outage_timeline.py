@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.api.issuer import token
-from tests.support.browser import Chromium
-from tests.support.dashboard import PHONE_WIDTH, THEMES, open_dashboard
-from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import run_platform
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, THEMES, open_dashboard
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import run_platform
 
 pytestmark = pytest.mark.slow
 

@@ -11,16 +11,21 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.proxy.log_line import MAX_SUCCESSES_PER_APP
 from tests.support.api import issuer
-from tests.support.browser import Chromium
+from tests.support.apps.upstreams import Upstream, respond_raw, serve
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
 from tests.support.cli.host import host as run_host
-from tests.support.config_changes import apply, fetch_text, gateways_with_shared_state, respond_with
-from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.installer_bundle import bundle_environment
-from tests.support.rollout_gateways import call, register, wait_for_all_reports
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Upstream, respond_raw, serve
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.config_changes import (
+    apply,
+    fetch_text,
+    gateways_with_shared_state,
+    respond_with,
+)
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateways.rollout_gateways import call, register, wait_for_all_reports
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.release.installer_bundle import bundle_environment
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import pytest
 
 from smartgw.proxy.plugins.scrypt import verify_password
-from tests.support.browser import Chromium
-from tests.support.dashboard import Dashboard, open_dashboard
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import Dashboard, open_dashboard
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 PASSWORD = "open-sesame-1234"
 

@@ -8,8 +8,8 @@ import pytest
 
 from smartgw.control.api.authentication import TOKEN_SECONDS, DashboardSignIn
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.dashboard import PHONE_WIDTH, open_dashboard
-from tests.support.tenant_gateways import SIGNER, Platform, run_platform
+from tests.support.browsers.dashboard import PHONE_WIDTH, open_dashboard
+from tests.support.gateways.tenant_gateways import SIGNER, Platform, run_platform
 
 PASSWORD = "open-sesame-1234"
 PEOPLE = {"plugins": [{"sign_in": {"users": {"anna": hash_password(b"old", b"a" * 16)}}}]}

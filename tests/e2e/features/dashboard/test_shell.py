@@ -9,13 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import Chromium
-from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, TOKEN_KEY, open_dashboard, open_url
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.programs import run
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import tunneled_host
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import (
+    DESKTOP_WIDTH,
+    PHONE_WIDTH,
+    TOKEN_KEY,
+    open_dashboard,
+    open_url,
+)
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET
 
 VIEWS = (
     *("", "apps", "add-app", "hosts", "requests", "domains", "certificates", "keys", "usage"),

@@ -7,11 +7,17 @@ from typing import Any
 import pytest
 
 from tests.support.api.issuer import token as jwt
-from tests.support.browser import Chromium
-from tests.support.dashboard import PHONE_WIDTH, TOKEN_KEY, Dashboard, open_url, sign_in_at_provider
-from tests.support.oidc import NodeProvider, oidc_settings
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import https_settings, write_certificate
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import (
+    PHONE_WIDTH,
+    TOKEN_KEY,
+    Dashboard,
+    open_url,
+    sign_in_at_provider,
+)
+from tests.support.clients.tls import https_settings, write_certificate
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.services.oidc import NodeProvider, oidc_settings
 
 pytestmark = pytest.mark.external
 

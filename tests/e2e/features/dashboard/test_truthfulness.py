@@ -11,11 +11,11 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api import issuer
-from tests.support.browser import Chromium
-from tests.support.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.rollout_gateways import call, register, wait_for_all_reports
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.rollout_gateways import call, register, wait_for_all_reports
 
 pytestmark = pytest.mark.slow
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.api.issuer import token
-from tests.support.browser import Chromium
-from tests.support.budget_gateway import CHAT, model
-from tests.support.dashboard import PHONE_WIDTH, THEMES, Dashboard, open_dashboard
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.programs import run
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import per_request
+from tests.support.apps.upstreams import per_request
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import PHONE_WIDTH, THEMES, Dashboard, open_dashboard
+from tests.support.gateways.budget_gateway import CHAT, model
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.programs import run
 
 pytestmark = pytest.mark.slow
 

@@ -16,11 +16,12 @@ from smartgw.cli.main import main
 from smartgw.client.client import ApiEndpoint, response_body, send_api_request
 from smartgw.features.apps.rules_toml import format_rules
 from tests.support.api import issuer
-from tests.support.browser import Chromium
-from tests.support.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.rollout_gateways import (
+from tests.support.apps.upstreams import Connection, Request, Script, per_request
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import DESKTOP_WIDTH, PHONE_WIDTH, Dashboard, open_dashboard
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.rollout_gateways import (
     STICKY,
     RolloutDriver,
     call,
@@ -29,7 +30,6 @@ from tests.support.rollout_gateways import (
     served_markers,
     wait_for_all_reports,
 )
-from tests.support.upstreams import Connection, Request, Script, per_request
 
 pytestmark = pytest.mark.slow
 

@@ -26,9 +26,9 @@ from smartgw.features.distribution.api import MAX_MIB_PER_MINUTE
 from smartgw.features.distribution.commands import checksum_command, install_script, short_command
 from smartgw.features.distribution.downloads import load_downloads
 from smartgw_hosts.version import own_release
-from tests.support.installation import InstalledMachine
-from tests.support.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.machines.installation import InstalledMachine
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.release.installer_bundle import WHEEL, WHEEL_MIB, WHEEL_PATH, bundle_environment
 
 pytestmark = pytest.mark.needs("curl")
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.browser import Chromium
-from tests.support.dashboard import open_url
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.installer_bundle import WHEEL_MIB, bundle_environment
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import open_url
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.release.installer_bundle import WHEEL_MIB, bundle_environment
 
 pytestmark = pytest.mark.needs("curl", "openssl")
 

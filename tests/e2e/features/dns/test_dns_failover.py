@@ -21,11 +21,11 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.features.gateways.records import Ports
+from tests.support.clusters.federation import Federation
 from tests.support.dns.servers import Unbound
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
-from tests.support.guides import new_operator
-from tests.support.servers import free_port
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
+from tests.support.guides.reader import new_operator
+from tests.support.processes.servers import free_port
 
 ZONE = f"{BASE_DOMAIN}."
 ANY_APP = f"anything.{ZONE}"

@@ -13,13 +13,13 @@ import dns.rcode
 import pytest
 
 from tests.support.api import issuer as issuing
+from tests.support.clients.raw_http import RawResponse
 from tests.support.dns.reported_cases import REPORTS
 from tests.support.dns.resolvers import Resolver
 from tests.support.dns.resolvers import respond_with_address as resolve
 from tests.support.dns.zones import NS, SOA
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
 
 ZONES = "/api/v3/dns/zones"
 ZONE_FILE_TEXT = f"$TTL 300\n{SOA}{NS}www A 192.0.2.1\n"

@@ -17,16 +17,16 @@ from smartgw.features.dns.records import ZoneHead, head_key
 from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.dns.zones import wire, zone
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import (
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import (
     FAST_SHUTDOWN,
     Successor,
     exit_code,
     gateway_with_handover,
     signal_and_wait,
 )
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.state_stores import delete, put
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
+from tests.support.state.state_stores import delete, put
 
 
 @pytest.fixture(scope="module")

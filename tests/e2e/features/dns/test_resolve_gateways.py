@@ -11,12 +11,12 @@ import pytest
 from smartgw.features.dns.records import ZoneHead
 from smartgw_dns.zones.zone_storage import pack
 from tests.support.api import issuer as issuing
+from tests.support.clients.raw_http import RawResponse
 from tests.support.dns.zones import zone
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import metric
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats, Valkey
-from tests.support.state_stores import put
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.processes.servers import Nats, Valkey
+from tests.support.state.state_stores import put
 
 RESOLVE = "/api/v3/dns/resolve?name=www.z"
 LIMITS = {

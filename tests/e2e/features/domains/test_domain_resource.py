@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.api.issuer import token
 from tests.support.domains.site import Site, run_site
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 
 
 class Backend:

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.processes.servers import Nats
 
 ZONE = "/api/v3/dns/zones/example.com"
 

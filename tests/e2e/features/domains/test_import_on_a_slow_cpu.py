@@ -18,8 +18,8 @@ import pytest
 
 from tests.bench import proc
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
-from tests.support.gateway import wait_until
-from tests.support.servers import command
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.servers import command
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(2400)]
 

@@ -23,8 +23,8 @@ from smartgw_certs.local import new_local_ca
 from tests.bench import proc
 from tests.support.domains import seed
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
-from tests.support.gateway import wait_until
-from tests.support.servers import command
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.servers import command
 
 # Its 27,000 events take minutes of CPU time, which the gateway does not get next to other tests.
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800)]

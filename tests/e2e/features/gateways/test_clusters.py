@@ -12,11 +12,11 @@ import pytest
 
 from smartgw.transport.upstream.peer_addresses import PEER_CHECK_INTERVAL
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.cluster_lists import cluster_list_entry, config
-from tests.support.directory_server import list_text
-from tests.support.federation import Federation
-from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
-from tests.support.servers import Nats
+from tests.support.clusters.cluster_lists import cluster_list_entry, config
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.processes.servers import Nats
+from tests.support.services.directory_server import list_text
 
 CLUSTERS = "/api/v3/discovery/clusters"
 

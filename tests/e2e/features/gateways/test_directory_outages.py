@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.directory_server import LiveValidator, chunked, http_response, list_text
-from tests.support.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
-from tests.support.raw_http import Downstream
-from tests.support.servers import Nats, free_port
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import Cluster, Gateway, identity_of, seed_file, wait_until
+from tests.support.processes.servers import Nats, free_port
+from tests.support.services.directory_server import LiveValidator, chunked, http_response, list_text
 
 IDS = ("c1", "c2")
 APPS = tuple(f"app-{number}" for number in range(1, 9))

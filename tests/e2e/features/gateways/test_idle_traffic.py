@@ -10,11 +10,16 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.federation import Federation
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import drain
-from tests.support.nats_faults import PartitionableNats, Traffic, degraded_servers, nats_status
-from tests.support.state_stores import BUCKET, until
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import drain
+from tests.support.state.nats_faults import (
+    PartitionableNats,
+    Traffic,
+    degraded_servers,
+    nats_status,
+)
+from tests.support.state.state_stores import BUCKET, until
 
 REPLICATED = {"state": {"bucket": BUCKET, "replicas": 3}}
 GATEWAYS = 2

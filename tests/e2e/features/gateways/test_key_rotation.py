@@ -15,13 +15,25 @@ from smartgw.cli.main import main
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.identity import PublicKey
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, seed_file, wait_until
-from tests.support.generations import Successor, exit_code, gateway_with_handover, signal_and_wait
-from tests.support.raw_peer import entry, write_list
-from tests.support.servers import Nats, free_port
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clients.raw_peer import entry, write_list
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Sidecar,
+    seed_file,
+    wait_until,
+)
+from tests.support.gateways.generations import (
+    Successor,
+    exit_code,
+    gateway_with_handover,
+    signal_and_wait,
+)
+from tests.support.hosts.tunnel_hosts import TunneledHost, TunnelHostProcess
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.state_stores import BUCKET
 
 
 class JoinedHost(TunnelHostProcess):

@@ -13,13 +13,13 @@ import pytest
 from smartgw.cli.main import main
 from smartgw_hosts import keyfile
 from tests.support.api import issuer as issuing
-from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
-from tests.support.generations import Successor, exit_code, gateway_with_handover
-from tests.support.http2 import Http2Client
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import free_port_range
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import TlsDownstream, https_settings, shared_ca, write_certificate
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clients.tls import TlsDownstream, https_settings, shared_ca, write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
+from tests.support.gateways.generations import Successor, exit_code, gateway_with_handover
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port_range
 
 SHOP = "shop.example.test"
 API_HOSTNAME = "api.own.test"

@@ -9,18 +9,18 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.support.container_agent import ScriptedAgent, container, scripted_agent
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import (
+from tests.support.apps.upstreams import Connection, Request, Script, Upstream, per_request, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.generations import (
     Successor,
     clean_up_gateways,
     exit_code,
     gateway_with_handover,
     metric,
 )
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import BUCKET
-from tests.support.upstreams import Connection, Request, Script, Upstream, per_request, serve
+from tests.support.hosts.container_agent import ScriptedAgent, container, scripted_agent
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import BUCKET
 
 pytestmark = pytest.mark.smoke
 

@@ -11,11 +11,11 @@ import pytest
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.tunnel.dial import TunnelRefused
-from tests.support.container_agent import container, scripted_agent
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.servers import Server
-from tests.support.tunnel_hosts import TunnelHostProcess
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.hosts.container_agent import container, scripted_agent
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
+from tests.support.processes.servers import Server
 
 WAITING = "this process waits until"
 

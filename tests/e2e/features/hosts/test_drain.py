@@ -13,13 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, Sidecar, wait_until
-from tests.support.generations import drain, workers
-from tests.support.programs import run
-from tests.support.servers import Server, Valkey
-from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -28,6 +22,12 @@ from tests.support.upstreams import (
     per_request,
     serve,
 )
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, Sidecar, wait_until
+from tests.support.gateways.generations import drain, workers
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Server, Valkey
 from tests.support.workload.traffic import Workload
 
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.container_agent import listing_engine
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.programs import SMARTGW, Program
-from tests.support.raw_http import Downstream
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
+from tests.support.hosts.container_agent import listing_engine
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.programs import SMARTGW, Program
 
 pytestmark = pytest.mark.extended
 

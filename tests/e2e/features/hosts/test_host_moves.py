@@ -8,8 +8,8 @@ import pytest
 
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import Gateway, Host, MakeHost, wait_until
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import Gateway, Host, MakeHost, wait_until
 
 CLIENTS = 8
 MOVES = 3

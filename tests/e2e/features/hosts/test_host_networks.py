@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.internet import (
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import (
     COMMAND_TIMEOUT,
     Internet,
     LinuxMachine,

@@ -10,10 +10,10 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.container_agent import ScriptedAgent, container, join_token, scripted_agent
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.hosts.container_agent import ScriptedAgent, container, join_token, scripted_agent
 
 
 @pytest.fixture(scope="module")

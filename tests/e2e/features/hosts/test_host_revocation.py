@@ -19,11 +19,11 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.nats_client.credentials import NatsCredentials, NKey
 from smartgw_hosts.tunnel.dial import TunnelRefused
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.host import host
-from tests.support.gateway import wait_until
-from tests.support.installation import InstalledMachine
-from tests.support.state_stores import until
-from tests.support.upstreams import Upstream, serve
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import InstalledMachine
+from tests.support.state.state_stores import until
 
 TOKENS = "/api/v3/join-tokens"
 

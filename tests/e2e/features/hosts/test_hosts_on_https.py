@@ -9,9 +9,9 @@ import pytest
 
 from smartgw_hosts.pinned_tls import host_client_context, peer_public_key, pinned_client_context
 from smartgw_hosts.tunnel.handshake import PATH
-from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost, identity_of, seed_file
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import write_certificate
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, MakeHost, identity_of, seed_file
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 API = f"api.{BASE_DOMAIN}"
 PROXY_HEADER = b"PROXY TCP4 192.0.2.1 192.0.2.99 5 443\r\n"

@@ -20,8 +20,8 @@ from smartgw_hosts.protocol.challenge import (
 )
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import Gateway, Host, MakeHost, identity_of, wait_until
-from tests.support.upstreams import Connection, respond_raw
+from tests.support.apps.upstreams import Connection, respond_raw
+from tests.support.gateways.gateway import Gateway, Host, MakeHost, identity_of, wait_until
 
 Fields = Sequence[tuple[bytes, bytes]]
 

@@ -11,10 +11,10 @@ from smartgw.cli.main import main
 from smartgw.features.apps.records import REGISTERED_BY
 from smartgw_hosts.containers.model import LabelProblem
 from smartgw_hosts.ownership.clusters import owner
-from tests.support.container_agent import ScriptedAgent, container, join_token, scripted_agent
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.hosts.container_agent import ScriptedAgent, container, join_token, scripted_agent
 
 pytestmark = pytest.mark.smoke
 

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.nats_faults import (
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.state.nats_faults import (
     PartitionableNats,
     SidecarWithServers,
     Traffic,
@@ -21,8 +22,7 @@ from tests.support.nats_faults import (
     nats_status,
     status_output,
 )
-from tests.support.state_stores import BUCKET
-from tests.support.upstreams import Upstream, serve
+from tests.support.state.state_stores import BUCKET
 
 
 @dataclass

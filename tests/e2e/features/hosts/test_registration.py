@@ -13,10 +13,10 @@ from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.former_hosts import MAX_LATER_GRANTS
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.api import issuer as issuing
-from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.shared_state import write_records
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tunnel_hosts import tunneled_host
+from tests.support.gateways.gateway import BASE_DOMAIN, Host, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.state.shared_state import write_records
 
 pytestmark = pytest.mark.extended
 

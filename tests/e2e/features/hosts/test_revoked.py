@@ -10,12 +10,18 @@ from itertools import product
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
-from tests.support.generations import metric
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import AnyHost, MakeAnyHost, revoke
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, MakeHost, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.tunnel_hosts import AnyHost, MakeAnyHost, revoke
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def serve_endless_streams(connection: Connection, request: Request) -> None:

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.budget_gateway import BudgetGateway
-from tests.support.gateway import Config
-from tests.support.servers import Valkey
+from tests.support.gateways.budget_gateway import BudgetGateway
+from tests.support.gateways.gateway import Config
+from tests.support.processes.servers import Valkey
 
 PATH = "/.well-known/smartgw/budgets"
 

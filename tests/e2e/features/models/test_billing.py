@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from tests.support.api_keys import make_key
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, Sidecar, wait_until
-from tests.support.generations import Successor, exit_code, signal_and_wait
+from tests.support.api.api_keys import make_key
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, Sidecar, wait_until
+from tests.support.gateways.generations import Successor, exit_code, signal_and_wait
 from tests.support.workload.app import add_routes
 from tests.support.workload.traffic import Workload
 from tests.support.workload.unruly import KINDS

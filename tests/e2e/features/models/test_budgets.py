@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from smartgw.cli.main import main
-from tests.support.api_keys import change_key, make_key
-from tests.support.budget_gateway import CHAT, BudgetGateway
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, Publisher, wait_until
-from tests.support.servers import Sentinel, Valkey
-from tests.support.tenant_gateways import run_platform
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.api.api_keys import change_key, make_key
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT, BudgetGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, Publisher, wait_until
+from tests.support.gateways.tenant_gateways import run_platform
+from tests.support.processes.servers import Sentinel, Valkey
 
 pytestmark = pytest.mark.slow
 

@@ -14,14 +14,20 @@ import pytest
 from h2.settings import SettingCodes
 
 from smartgw.proxy.worker.drain import DrainStep
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import CHAT, BudgetGateway, model, remaining_budget, stream
-from tests.support.gateway import Host, wait_until
-from tests.support.generations import FAST_SHUTDOWN, drain, signal_and_wait
-from tests.support.http2 import Http2Client
-from tests.support.raw_http import RawResponse
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, per_request, serve
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection, Request, per_request, serve
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.budget_gateway import (
+    CHAT,
+    BudgetGateway,
+    model,
+    remaining_budget,
+    stream,
+)
+from tests.support.gateways.gateway import Host, wait_until
+from tests.support.gateways.generations import FAST_SHUTDOWN, drain, signal_and_wait
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 CHAT_REQUEST = {"model": "m", "messages": [{"role": "user", "content": "hi"}]}
 BUDGET = {"app": 100_000, "caller": 20_000}

@@ -11,10 +11,17 @@ from typing import Any
 import pytest
 
 from tests.support.api.services import reason
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import Nats, free_port
-from tests.support.upstreams import Connection
+from tests.support.apps.upstreams import Connection
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    Host,
+    seed_file,
+    wait_until,
+)
+from tests.support.processes.servers import Nats, free_port
 
 pytestmark = pytest.mark.smoke
 

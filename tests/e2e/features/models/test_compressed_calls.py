@@ -13,8 +13,8 @@ import brotli
 import pytest
 
 from smartgw.features.models.data.decompression import CODINGS
-from tests.support.budget_gateway import CHAT, BudgetGateway
-from tests.support.gateway import Host
+from tests.support.gateways.budget_gateway import CHAT, BudgetGateway
+from tests.support.gateways.gateway import Host
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.containers.model import Container
-from tests.support.budget_gateway import CHAT
-from tests.support.catalogs import open_if_catalog
-from tests.support.container_agent import ScriptedAgent, container, scripted_agent
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.hosts.container_agent import ScriptedAgent, container, scripted_agent
+from tests.support.samples.catalogs import open_if_catalog
 
 RESPONSES = "/v1/responses"
 

@@ -15,11 +15,11 @@ import pytest
 from smartgw.cli.main import main
 from smartgw_certs.local import new_local_ca
 from tests.support.api.issuer import token
-from tests.support.budget_gateway import CHAT, remaining_budget
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.budget_gateway import CHAT, remaining_budget
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 KEY = "sk-provider-key"
 CALL = b'{"model": "m", "cache_salt": "mine"}'

@@ -11,11 +11,11 @@ import pytest
 
 from smartgw.settings.sections.limits import LimitsConfig
 from tests.support.api.services import reason
-from tests.support.budget_gateway import CHAT, BudgetGateway
-from tests.support.gateway import BASE_DOMAIN, Gateway
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.upstreams import Connection, Request, per_request
-from tests.support.upstreams import serve as serve_echo
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import serve as serve_echo
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.budget_gateway import CHAT, BudgetGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway
 
 MIB = 1 << 20
 _LINE = b'She said \\"hello\\", and went on with what she had to say about the weather.\\n'

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from smartgw.features.models.data.model_list import MAX_BYTES
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import CHAT, BudgetGateway, stream
-from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Connection
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.budget_gateway import CHAT, BudgetGateway, stream
+from tests.support.gateways.gateway import BASE_DOMAIN, Host, wait_until
 
 ACCOUNT_HEADERS = (
     *("Set-Cookie", "openai-organization", "OpenAI_Project", "anthropic-organization-id"),

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
-from tests.support.api_keys import make_key, register
-from tests.support.budget_gateway import CHAT, remaining_budget, stream
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_for_log_entries, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Connection, Upstream
+from tests.support.api.api_keys import make_key, register
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT, remaining_budget, stream
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_for_log_entries, wait_until
+from tests.support.hosts.tunnel_hosts import tunneled_host
 
 USED = 50
 DAY = 1_000_000

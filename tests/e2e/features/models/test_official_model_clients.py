@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import BudgetGateway, model
-from tests.support.gateway import BASE_DOMAIN, Host, wait_until
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection, per_request
+from tests.support.gateways.budget_gateway import BudgetGateway, model
+from tests.support.gateways.gateway import BASE_DOMAIN, Host, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import ANTHROPIC, OPENAI, install
-from tests.support.upstreams import Connection, per_request
+from tests.support.processes.third_party import ANTHROPIC, OPENAI, install
 
 pytestmark = pytest.mark.external
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import BudgetGateway
-from tests.support.gateway import Sidecar, wait_until
+from tests.support.api.api_keys import make_key
+from tests.support.gateways.budget_gateway import BudgetGateway
+from tests.support.gateways.gateway import Sidecar, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import (
+from tests.support.processes.third_party import (
     GGUF,
     CommandServer,
     install,

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import BudgetGateway
-from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Connection
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.budget_gateway import BudgetGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, Host, wait_until
 
 TEXT = {"response": "Hi", "done": False}
 DONE = {"done": True, "prompt_eval_count": 7, "eval_count": 3}

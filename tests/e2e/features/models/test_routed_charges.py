@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.api_keys import register
-from tests.support.budget_gateway import CHAT, remaining_budget, stream
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.upstreams import Connection
+from tests.support.api.api_keys import register
+from tests.support.apps.upstreams import Connection
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT, remaining_budget, stream
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
 
 pytestmark = pytest.mark.smoke
 

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from smartgw_hosts.protocol.messages import MessageKind
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import CHAT, BudgetGateway, model, remaining_budget
-from tests.support.gateway import BASE_DOMAIN, Gateway, Host, wait_until
-from tests.support.resources import metrics
-from tests.support.servers import Valkey
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.gateways.budget_gateway import CHAT, BudgetGateway, model, remaining_budget
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, Host, wait_until
+from tests.support.processes.resources import metrics
+from tests.support.processes.servers import Valkey
 
 CALLS = 200
 DAILY_BUDGET = 20_000

@@ -10,18 +10,18 @@ import pytest
 
 from smartgw.features.models.data.body_reader import TEMPLATE_TOKENS
 from smartgw.features.models.data.interruption import MARGIN_TOKENS
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import BudgetGateway
-from tests.support.gateway import BASE_DOMAIN, wait_until
+from tests.support.api.api_keys import make_key
+from tests.support.gateways.budget_gateway import BudgetGateway
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess
 from tests.support.paths import DATA_DIR
-from tests.support.third_party import (
+from tests.support.processes.third_party import (
     ANTHROPIC,
     GGUF,
     OPENAI,
     CommandServer,
     install,
 )
-from tests.support.tunnel_hosts import TunnelHostProcess
 
 STREAMS = 200
 MODEL_WIDTH = 1_024

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from smartgw.features.models.data.response_ids import parse_id, tag_of
-from tests.support.api_keys import make_key
-from tests.support.budget_gateway import BudgetGateway, stream
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Connection, Request, Script, Upstream, per_request
+from tests.support.api.api_keys import make_key
+from tests.support.apps.upstreams import Connection, Request, Script, Upstream, per_request
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import BudgetGateway, stream
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, seed_file, wait_until
 
 RESPONSES = "/v1/responses"
 JSON = "Content-Type: application/json"

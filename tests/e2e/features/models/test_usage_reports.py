@@ -11,11 +11,11 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.client.client import ApiEndpoint, ApiResponse, send_api_request
 from tests.support.api import issuer as issuing
-from tests.support.api_keys import make_key, register
-from tests.support.budget_gateway import CHAT, model
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.upstreams import per_request
+from tests.support.api.api_keys import make_key, register
+from tests.support.apps.upstreams import per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.budget_gateway import CHAT, model
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
 
 CALLS = 6
 """The number of calls per model and gateway. Each call has 2 input and 3 output tokens."""

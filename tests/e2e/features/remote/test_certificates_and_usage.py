@@ -17,14 +17,14 @@ from smartgw.features.models.remote_api import DOCUMENTS_PER_GATEWAY, DOCUMENTS_
 from smartgw.features.models.service import today
 from smartgw_hosts import keyfile
 from tests.support.api import issuer as issuing
-from tests.support.budget_gateway import CHAT, model
+from tests.support.apps.upstreams import per_request
 from tests.support.certs.pebble import Pebble
+from tests.support.clients.tls import TlsDownstream, shared_ca, write_certificate
 from tests.support.dns.provider import PdnsProvider
-from tests.support.gateway import BASE_DOMAIN, Gateway, identity_of, wait_until
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import SIGNER, Platform, PlatformResponse, run_platform
-from tests.support.tls import TlsDownstream, shared_ca, write_certificate
-from tests.support.upstreams import per_request
+from tests.support.gateways.budget_gateway import CHAT, model
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, identity_of, wait_until
+from tests.support.gateways.tenant_gateways import SIGNER, Platform, PlatformResponse, run_platform
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -26,18 +26,18 @@ from smartgw.state.disk.bundle import BundleScope
 from smartgw_certs.local import new_local_ca
 from tests.support.api import issuer as issuing
 from tests.support.api.services import reason
-from tests.support.gateway import BASE_DOMAIN, Gateway, Sidecar, identity_of, wait_until
-from tests.support.paths import REPO
-from tests.support.raw_http import Downstream
-from tests.support.servers import Server, find_binary
-from tests.support.tenant_gateways import (
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, Sidecar, identity_of, wait_until
+from tests.support.gateways.tenant_gateways import (
     SIGNER,
     FileSource,
     Platform,
     make_remote_gateway,
     run_platform,
 )
-from tests.support.upstreams import Upstream, serve
+from tests.support.paths import REPO
+from tests.support.processes.servers import Server, find_binary
 
 BUNDLES_DOC = REPO / "docs/features/remote-gateways.md"
 SHOP = f"shop.{BASE_DOMAIN}"

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from smartgw.features.apps.records import App
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.many_apps import fill, wait_until_suspended
-from tests.support.nats_keys import make_key
-from tests.support.servers import Nats
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateways.many_apps import fill, wait_until_suspended
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import Nats
+from tests.support.state.nats_keys import make_key
 
 OWN, FOREIGN = "ownname", "foreignname"
 USERS = """

@@ -8,11 +8,16 @@ from typing import Any
 import pytest
 
 from tests.support.api import issuer as issuing
-from tests.support.gateway import wait_until
-from tests.support.generations import Successor, clean_up_gateways, exit_code, gateway_with_handover
-from tests.support.rollout_gateways import gateway_name
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.generations import (
+    Successor,
+    clean_up_gateways,
+    exit_code,
+    gateway_with_handover,
+)
+from tests.support.gateways.rollout_gateways import gateway_name
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 
 @pytest.fixture(scope="module")

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from tests.support.budget_gateway import CHAT, model
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import run_platform
-from tests.support.upstreams import per_request
+from tests.support.apps.upstreams import per_request
+from tests.support.gateways.budget_gateway import CHAT, model
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import run_platform
+from tests.support.processes.servers import free_port
 
 
 def https_listener() -> dict[str, list[str]]:

@@ -4,10 +4,10 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.config_changes import gateways_with_shared_state
-from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import InvalidResponse
-from tests.support.rollout_gateways import (
+from tests.support.clients.raw_http import InvalidResponse
+from tests.support.gateways.config_changes import gateways_with_shared_state
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.rollout_gateways import (
     RolloutDriver,
     call,
     markers_by_user,

@@ -10,8 +10,8 @@ import pytest
 from smartgw.features.rollouts.records import HEAD_PIECE, piece_key, rollout_in
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import decode
-from tests.support.gateway import Cluster, Gateway, Publisher, wait_until
-from tests.support.rollout_gateways import (
+from tests.support.gateways.gateway import Cluster, Gateway, Publisher, wait_until
+from tests.support.gateways.rollout_gateways import (
     RolloutDriver,
     call,
     gateway_name,
@@ -21,8 +21,8 @@ from tests.support.rollout_gateways import (
     served_markers,
     wait_for_all_reports,
 )
-from tests.support.servers import Nats
-from tests.support.shared_state import read_history
+from tests.support.processes.servers import Nats
+from tests.support.state.shared_state import read_history
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 from smartgw.features.rollouts.data.traffic import has_new_rules
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.programs import run
-from tests.support.rollout_gateways import (
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.rollout_gateways import (
     STICKY,
     UNMATCHED_RULES,
     USERS,
@@ -27,7 +26,8 @@ from tests.support.rollout_gateways import (
     served_markers,
     wait_for_all_reports,
 )
-from tests.support.servers import Nats
+from tests.support.processes.programs import run
+from tests.support.processes.servers import Nats
 
 Pair = list[Gateway]
 HALF_OF_CALLERS = {"waves": [{"gateways": "100%", "callers": 50}]}

@@ -8,8 +8,8 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.features.certificates.data.probe_nonce import PATH
 from tests.support.api import issuer as issuing
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.rollout_gateways import (
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.rollout_gateways import (
     STICKY,
     RolloutDriver,
     gateway_name,
@@ -18,7 +18,7 @@ from tests.support.rollout_gateways import (
     served_markers,
     wait_for_all_reports,
 )
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 NEARLY_ALL_CALLERS = {"waves": [{"gateways": "100%", "callers": 99}]}
 

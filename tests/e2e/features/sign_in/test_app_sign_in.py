@@ -19,12 +19,12 @@ from smartgw.base.encryption import Encryptor
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens.oidc import code_challenge
 from smartgw.features.sign_in.data.tickets import Purpose, Ticket, Tickets
-from tests.support.gateway import Gateway, identity_of, wait_until
-from tests.support.oidc import CLIENT_ID, ScriptedProvider, oidc_settings
-from tests.support.programs import run
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Script, accept_websocket, respond_raw, serve
+from tests.support.apps.upstreams import Connection, Script, accept_websocket, respond_raw, serve
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import Gateway, identity_of, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.programs import run
+from tests.support.services.oidc import CLIENT_ID, ScriptedProvider, oidc_settings
 
 pytestmark = pytest.mark.smoke
 

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.browser import Chromium
-from tests.support.dashboard import open_url
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import write_certificate
-from tests.support.upstreams import serve
+from tests.support.apps.upstreams import serve
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import open_url
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port
 
 pytestmark = [pytest.mark.extended, pytest.mark.needs("chromium")]
 

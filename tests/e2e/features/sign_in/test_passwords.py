@@ -18,11 +18,11 @@ from smartgw.features.sign_in.failures import AUDITED_PER_MINUTE
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.telemetry.app_refusal import AppRefusal, encode_refusal
 from tests.support.api import issuer
-from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Script, Upstream, serve
+from tests.support.apps.upstreams import Connection, Script, Upstream, serve
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.smoke
 

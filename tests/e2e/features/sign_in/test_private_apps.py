@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.dashboard import Dashboard
-from tests.support.docker_engine import Engine
+from tests.support.browsers.dashboard import Dashboard
+from tests.support.browsers.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
-from tests.support.gateway import wait_until
-from tests.support.guides import EXTERNAL_MARKS
-from tests.support.internet import COMMAND_TIMEOUT, Job
-from tests.support.oidc import CLIENT_ID, CLIENT_SECRET, NodeProvider
-from tests.support.third_party import install
-from tests.support.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
+from tests.support.gateways.gateway import wait_until
+from tests.support.guides.reader import EXTERNAL_MARKS
+from tests.support.machines.internet import COMMAND_TIMEOUT, Job
+from tests.support.processes.third_party import install
+from tests.support.services.docker_engine import Engine
+from tests.support.services.oidc import CLIENT_ID, CLIENT_SECRET, NodeProvider
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("chromium", "node", "npm")]
 

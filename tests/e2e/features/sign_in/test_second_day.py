@@ -12,13 +12,20 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from tests.support.browser import Chromium
-from tests.support.dashboard import Dashboard, open_url
-from tests.support.oidc import ScriptedProvider, oidc_settings
-from tests.support.private_site import API, DAY, HOUR, PASSWORD, PrivateSite, run_private_site
-from tests.support.servers import WAIT_TIMEOUT, find_binary
-from tests.support.third_party import npm_install
-from tests.support.upstreams import Connection, Script
+from tests.support.apps.upstreams import Connection, Script
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import Dashboard, open_url
+from tests.support.gateways.private_site import (
+    API,
+    DAY,
+    HOUR,
+    PASSWORD,
+    PrivateSite,
+    run_private_site,
+)
+from tests.support.processes.servers import WAIT_TIMEOUT, find_binary
+from tests.support.processes.third_party import npm_install
+from tests.support.services.oidc import ScriptedProvider, oidc_settings
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("chromium")]
 

@@ -8,9 +8,11 @@ from urllib.parse import urlsplit
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.cookie_client import CookieClient
-from tests.support.gateway import wait_until
-from tests.support.private_site import (
+from tests.support.apps.upstreams import Connection
+from tests.support.clients.cookie_client import CookieClient
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.private_site import (
     API,
     API_HOSTNAME,
     DAY,
@@ -20,8 +22,6 @@ from tests.support.private_site import (
     PrivateSite,
     run_private_site,
 )
-from tests.support.raw_http import Downstream
-from tests.support.upstreams import Connection
 
 pytestmark = pytest.mark.slow
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.rollout_gateways import call, wait_for_all_reports
-from tests.support.servers import free_port
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.gateways.rollout_gateways import call, wait_for_all_reports
+from tests.support.processes.servers import free_port
 
 
 @pytest.fixture(scope="module")

@@ -10,11 +10,11 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api import issuer
-from tests.support.container_agent import container, scripted_agent
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.servers import Valkey
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.hosts.container_agent import container, scripted_agent
+from tests.support.processes.servers import Valkey
 
 ACME = issuer.token(tenants=["acme"], exp=1 << 34)
 OTHER = issuer.token(tenants=["other"], exp=1 << 34)

@@ -5,10 +5,10 @@ from pathlib import Path
 
 from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw_certs.local import LEAF_LIFETIME
-from tests.support.gateway import Cluster, wait_until
-from tests.support.rollout_gateways import call
-from tests.support.servers import Nats
-from tests.support.tls import https_settings, write_certificate
+from tests.support.clients.tls import https_settings, write_certificate
+from tests.support.gateways.gateway import Cluster, wait_until
+from tests.support.gateways.rollout_gateways import call
+from tests.support.processes.servers import Nats
 
 
 def test_expired_certificates_are_one_critical_problem(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.domains.platform import run_platform
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 
 pytestmark = pytest.mark.slow
 

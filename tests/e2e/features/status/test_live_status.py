@@ -16,11 +16,11 @@ import pytest
 
 from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS
 from smartgw_certs.local import _CLOCK_SKEW, LEAF_LIFETIME
-from tests.support.cdn import Cdn, CdnConfig, Mode
 from tests.support.certs.frontend import CAA_IDENTITY, CaFault
 from tests.support.domains.platform import BASE_DOMAIN, Platform, run_platform
-from tests.support.gateway import wait_until
-from tests.support.internet import LinuxMachine
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.internet import LinuxMachine
+from tests.support.services.cdn import Cdn, CdnConfig, Mode
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("curl"), pytest.mark.timeout(900)]
 

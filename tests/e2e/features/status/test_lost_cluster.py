@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.demo import Demo, demo_request
-from tests.support.demo_faults import RunningDemo
-from tests.support.gateway import wait_until
-from tests.support.programs import run
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.demo.demo_faults import RunningDemo
+from tests.support.demo.running_demo import Demo, demo_request
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.programs import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

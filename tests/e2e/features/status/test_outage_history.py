@@ -14,11 +14,11 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.support.api.issuer import token
-from tests.support.gateway import Gateway, Host, wait_until
-from tests.support.programs import run
-from tests.support.rollout_gateways import wait_for_all_reports
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import respond_raw
+from tests.support.apps.upstreams import respond_raw
+from tests.support.gateways.gateway import Gateway, Host, wait_until
+from tests.support.gateways.rollout_gateways import wait_for_all_reports
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.programs import run
 
 ACME = token(tenants=["acme"], exp=1 << 34)
 RIVAL = token(tenants=["rival"], exp=1 << 34)

@@ -4,8 +4,8 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.client.tables import MAX_PROBLEMS
-from tests.support.gateway import Cluster, wait_until
-from tests.support.rollout_gateways import call
+from tests.support.gateways.gateway import Cluster, wait_until
+from tests.support.gateways.rollout_gateways import call
 
 
 def test_apps_that_are_not_live_are_named(capsys: pytest.CaptureFixture[str]) -> None:

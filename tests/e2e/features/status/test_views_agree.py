@@ -15,9 +15,9 @@ from functools import partial
 import pytest
 
 from smartgw_certs.local import LEAF_LIFETIME
-from tests.support.observed_apps import App, Behavior, Site, Views, respond, run_site
-from tests.support.tls import write_certificate
-from tests.support.upstreams import Connection, Request
+from tests.support.apps.upstreams import Connection, Request
+from tests.support.clients.tls import write_certificate
+from tests.support.machines.observed_apps import App, Behavior, Site, Views, respond, run_site
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

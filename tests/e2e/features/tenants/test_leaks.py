@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tests.support.api.issuer import token
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Upstream, respond_raw, serve
+from tests.support.apps.upstreams import Connection, Upstream, respond_raw, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 _numbers = count()
 SESSION = token("session", exp=1 << 34)

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.support.gateway import wait_until
+from tests.support.gateways.gateway import wait_until
 from tests.support.lifecycle.machine import Lifecycle
 from tests.support.lifecycle.site import Site, running_site
-from tests.support.searches import Search
+from tests.support.plugins.searches import Search
 
 # Shrinking would take hundreds of runs of several seconds each.
 _SEARCH = settings(

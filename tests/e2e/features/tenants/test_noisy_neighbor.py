@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from tests.support.api.issuer import token
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.local_plane import static_response_rules
-from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import Platform, PlatformResponse, run_platform
+from tests.support.in_process.local_plane import static_response_rules
 
 LOW_QUOTAS = {"api_keys": 5, "domains": 5, "secrets": 5, "remote_gateways": 2, "rollouts": 1}
 """Quotas that take one API call per unit."""

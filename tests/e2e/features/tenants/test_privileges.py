@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.rules_clusters import RulesFederation, TlsServer
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.clusters.rules_clusters import RulesFederation, TlsServer
+from tests.support.gateways.gateway import wait_until
 
 LOOPBACK = "127.0.0.0/8"
 

@@ -11,8 +11,8 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api.issuer import token
-from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import Platform, run_platform
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.smoke
 

@@ -4,9 +4,9 @@ import pytest
 
 from smartgw.cli.main import main
 from tests.support.api.issuer import token
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.local_plane import static_response_rules
-from tests.support.tenant_gateways import run_platform
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.tenant_gateways import run_platform
+from tests.support.in_process.local_plane import static_response_rules
 
 
 def test_a_suspended_tenant_is_not_served_and_cannot_write(

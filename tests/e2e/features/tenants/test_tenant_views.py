@@ -15,10 +15,10 @@ import pytest
 from infra.generate.api import openapi
 from smartgw.cli.main import main
 from tests.support.api.issuer import token
-from tests.support.gateway import BASE_DOMAIN, Host, wait_until
-from tests.support.servers import free_port
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tls import TlsDownstream, write_certificate
+from tests.support.clients.tls import TlsDownstream, write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Host, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import free_port
 
 HIDDEN = "zebra"
 """Part of every name that the tenant acme must not learn."""

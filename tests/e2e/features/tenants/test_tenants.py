@@ -13,11 +13,11 @@ from smartgw.base.permissions import Permission
 from smartgw.cli.main import main
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api.issuer import token
-from tests.support.gateway import seed_file, wait_until
-from tests.support.rollout_gateways import marked_rules
-from tests.support.stdin import piped
-from tests.support.tenant_gateways import Platform, PlatformResponse, run_platform
-from tests.support.upstreams import Connection
+from tests.support.apps.upstreams import Connection
+from tests.support.cli.stdin import piped
+from tests.support.gateways.gateway import seed_file, wait_until
+from tests.support.gateways.rollout_gateways import marked_rules
+from tests.support.gateways.tenant_gateways import Platform, PlatformResponse, run_platform
 
 ACME, BETA = (token(tenants=[name], exp=1 << 34) for name in ("acme", "beta"))
 

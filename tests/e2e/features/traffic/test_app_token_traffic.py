@@ -5,9 +5,9 @@ import json
 import pytest
 
 from smartgw.cli.main import main
-from tests.support.gateway import wait_until
-from tests.support.tenant_gateways import run_platform
-from tests.support.upstreams import per_request
+from tests.support.apps.upstreams import per_request
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.tenant_gateways import run_platform
 
 
 def test_an_app_token_sees_only_its_apps_traffic(capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,12 +14,12 @@ import pytest
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.proxy.plugins.scrypt import hash_password
 from tests.support.api import issuer
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
-from tests.support.raw_http import RawResponse
-from tests.support.rollout_gateways import call
-from tests.support.servers import Valkey, free_port
-from tests.support.tls import https_get, write_certificate
+from tests.support.clients.raw_http import RawResponse
+from tests.support.clients.tls import https_get, write_certificate
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.plugin_gateway import FAILING_PLUGINS, PluginGateway
+from tests.support.gateways.rollout_gateways import call
+from tests.support.processes.servers import Valkey, free_port
 
 SETTINGS: dict[str, dict[str, Any]] = {
     "basic_auth": {"users": {"ann": hash_password(b"right", bytes(16))}},

@@ -17,18 +17,18 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.features.traffic.service import FILE_NAME, SAVE_SECONDS
 from tests.support.api import issuer
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
-from tests.support.generations import (
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.gateways.generations import (
     Successor,
     clean_up_gateways,
     exit_code,
     gateway_with_handover,
     signal_and_wait,
 )
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tenant_gateways import GatewayApi, PlatformResponse
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.gateways.tenant_gateways import GatewayApi, PlatformResponse
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 

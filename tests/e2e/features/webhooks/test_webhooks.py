@@ -13,10 +13,10 @@ from standardwebhooks import Webhook
 
 from smartgw.cli.main import main
 from tests.support.api import issuer
-from tests.support.gateway import seed_file, wait_until
-from tests.support.servers import Valkey
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.gateways.gateway import seed_file, wait_until
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.processes.servers import Valkey
 
 pytestmark = pytest.mark.extended
 

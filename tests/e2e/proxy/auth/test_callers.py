@@ -15,13 +15,9 @@ import bcrypt
 import pytest
 
 from tests.support.api import issuer as issuing
+from tests.support.api.api_keys import change_key, make_key, register
 from tests.support.api.services import reason
-from tests.support.api_keys import change_key, make_key, register
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
-from tests.support.programs import run
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import WAIT_TIMEOUT, Nats, free_port
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -29,6 +25,10 @@ from tests.support.upstreams import (
     per_request,
     respond_raw,
 )
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.processes.programs import run
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, free_port
 
 pytestmark = pytest.mark.smoke
 

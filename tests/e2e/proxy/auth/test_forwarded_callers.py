@@ -8,14 +8,20 @@ from typing import Any
 
 import pytest
 
+from tests.support.api.api_keys import change_key, make_key, register
 from tests.support.api.services import reason
-from tests.support.api_keys import change_key, make_key, register
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.raw_http import Downstream
-from tests.support.raw_peer import Forwarder
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.raw_peer import Forwarder
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 CLUSTER_IDS = ("c1", "c2", "c3")
 PRIVATE_PORTS = {cluster_id: free_port() for cluster_id in CLUSTER_IDS}

@@ -6,9 +6,9 @@ from itertools import count
 
 import pytest
 
-from tests.support.raw_http import Downstream
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.upstreams import HANDSHAKE, Connection, accept_websocket
+from tests.support.apps.upstreams import HANDSHAKE, Connection, accept_websocket
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 DENY = {"plugins": [{"ip_filter": {"deny": ["127.0.0.0/8"]}}]}
 _NUMBERS = count()

@@ -9,12 +9,12 @@ import pytest
 from smartgw.control.health.redis_health import RedisHealth
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
-from tests.support.concurrent_requests import send_concurrently
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import (
+from tests.support.clients.concurrent_requests import send_concurrently
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import (
     status,
 )
-from tests.support.reported_errors import problem_lines
+from tests.support.problems.reported_errors import problem_lines
 
 GATEWAY_SETTINGS = {
     "processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 1.0},

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import wait_until
-from tests.support.rate_limits import rate_limit_values, send_gets, statuses
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import wait_until
+from tests.support.limits.rate_limits import rate_limit_values, send_gets, statuses
 
 LIMIT = 12
 

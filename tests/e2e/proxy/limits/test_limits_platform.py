@@ -9,9 +9,9 @@ import pytest
 
 from tests.support.api import issuer as issuing
 from tests.support.api.services import Service
-from tests.support.gateway import Cluster, wait_until
-from tests.support.rate_limits import rate_limit_values, send_gets, statuses
-from tests.support.servers import Nats
+from tests.support.gateways.gateway import Cluster, wait_until
+from tests.support.limits.rate_limits import rate_limit_values, send_gets, statuses
+from tests.support.processes.servers import Nats
 
 # The guaranteed two seconds, plus a margin for a busy machine.
 APPLY_TIMEOUT = 6.0

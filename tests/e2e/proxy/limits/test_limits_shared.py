@@ -8,13 +8,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.concurrent_requests import send_concurrently
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import metric
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.rate_limits import new_caller, rate_limit_values, send_gets, statuses
-from tests.support.relays import Relay
-from tests.support.servers import Valkey
+from tests.support.clients.concurrent_requests import send_concurrently
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.limits.rate_limits import new_caller, rate_limit_values, send_gets, statuses
+from tests.support.processes.servers import Valkey
+from tests.support.services.relays import Relay
 
 TRUSTED_PROXY_SETTINGS = {"proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
 

@@ -11,12 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.api import issuer as issuing
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
-from tests.support.generations import metric
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.rate_limits import new_caller, rate_limit_values, send_gets, statuses
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -24,6 +19,11 @@ from tests.support.upstreams import (
     per_request,
     respond_raw,
 )
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.limits.rate_limits import new_caller, rate_limit_values, send_gets, statuses
 
 # These limits are exhausted quickly and stay exhausted for the rest of a test.
 LOW_LIMITS: dict[str, Any] = {

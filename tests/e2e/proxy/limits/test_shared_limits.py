@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import wait_until
-from tests.support.installation import DOMAIN, InstalledMachine
-from tests.support.servers import alive
+from tests.support.gateways.gateway import wait_until
+from tests.support.machines.installation import DOMAIN, InstalledMachine
+from tests.support.processes.servers import alive
 
 pytestmark = pytest.mark.slow
 

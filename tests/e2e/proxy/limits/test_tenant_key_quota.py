@@ -2,11 +2,11 @@
 
 from ipaddress import IPv4Address
 
-from tests.support.gateway import BASE_DOMAIN, wait_until
-from tests.support.generations import metric
-from tests.support.local_plane import static_response_rules
-from tests.support.servers import Valkey
-from tests.support.tenant_gateways import run_platform
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.gateways.tenant_gateways import run_platform
+from tests.support.in_process.local_plane import static_response_rules
+from tests.support.processes.servers import Valkey
 
 QUOTA = 1_000
 

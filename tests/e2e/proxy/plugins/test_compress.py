@@ -13,13 +13,13 @@ import pytest
 from backports import zstd
 
 from smartgw.proxy.plugins.compress import MAX_ENCODERS, coding_for, new_encoder
-from tests.support.browser import Chromium
-from tests.support.gateway import BROWSER_DOMAIN, Host
-from tests.support.http2 import Http2Client
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.raw_http import RawResponse
-from tests.support.servers import find_binary
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.browsers.browser import Chromium
+from tests.support.clients.http2 import Http2Client
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import BROWSER_DOMAIN, Host
+from tests.support.gateways.plugin_gateway import PluginGateway
+from tests.support.processes.servers import find_binary
 
 TEXT = " ".join(random.Random(7).choices(["one", "two", "drei", "vier", "œuf"], k=25_000)).encode()
 DECOMPRESSORS: dict[str, Callable[[bytes], bytes]] = {

@@ -7,9 +7,9 @@ import pytest
 
 from smartgw_hosts.protocol.refusals import error_body
 from smartgw_hosts.sidecar.replies import APP_ERRORS, error_headers, local_reply
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.rollout_gateways import call
-from tests.support.upstreams import respond_raw
+from tests.support.apps.upstreams import respond_raw
+from tests.support.gateways.plugin_gateway import PluginGateway
+from tests.support.gateways.rollout_gateways import call
 
 BROWSER = "Accept: text/html,*/*;q=0.8"
 ROUTES = [{"name": "only", "match": [{"path": "/only"}]}]

@@ -9,10 +9,10 @@ from typing import Any
 import bcrypt
 import pytest
 
-from tests.support.gateway import Host
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Upstream, respond_raw
+from tests.support.apps.upstreams import Upstream, respond_raw
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Host
+from tests.support.gateways.plugin_gateway import PluginGateway
 
 pytestmark = pytest.mark.smoke
 

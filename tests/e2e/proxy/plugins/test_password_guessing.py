@@ -12,10 +12,10 @@ import pytest
 
 from smartgw.proxy.plugins.password_failures import MAX_FAILURES
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import Nats, Valkey
-from tests.support.upstreams import serve
+from tests.support.apps.upstreams import serve
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.processes.servers import Nats, Valkey
 
 PROXY = "127.0.9.1"
 RIGHT = "anna:right"

@@ -14,11 +14,7 @@ from typing import Any
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import Host, wait_for_log_entries, wait_until
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.raw_http import RawResponse
-from tests.support.servers import WAIT_TIMEOUT, Valkey
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -27,6 +23,10 @@ from tests.support.upstreams import (
     per_request,
     respond_raw,
 )
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Host, wait_for_log_entries, wait_until
+from tests.support.gateways.plugin_gateway import PluginGateway
+from tests.support.processes.servers import WAIT_TIMEOUT, Valkey
 
 APP_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Own: 1\r\nVary: Accept\r\n\r\nok"
 

@@ -7,9 +7,9 @@ from typing import Any
 import bcrypt
 import pytest
 
-from tests.support.plugin_gateway import PluginGateway
-from tests.support.raw_http import RawResponse
-from tests.support.upstreams import Connection, Request, Upstream, per_request
+from tests.support.apps.upstreams import Connection, Request, Upstream, per_request
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.plugin_gateway import PluginGateway
 
 PUBLIC = "public, max-age=60, s-maxage=600"
 CDN_HEADERS = ("CDN-Cache-Control", "Surrogate-Control", "Edge-Control", "X-Accel-Expires")

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from smartgw.proxy.plugins.python.circuit import CIRCUIT_SECONDS, MAX_FAILURES, Circuit
-from tests.support.gateway import wait_until
-from tests.support.generations import metric
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.generations import metric
+from tests.support.gateways.plugin_gateway import FAILING_PLUGINS, PluginGateway
 from tests.support.paths import REPO
-from tests.support.plugin_gateway import FAILING_PLUGINS, PluginGateway
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 TEMPLATE = REPO / "infra/plugins/template.py"
 

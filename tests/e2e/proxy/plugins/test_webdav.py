@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Cluster, Sidecar, wait_until
-from tests.support.raw_http import RawResponse
-from tests.support.servers import Nats, Server, find_binary
+from tests.support.clients.raw_http import RawResponse
+from tests.support.gateways.gateway import Cluster, Sidecar, wait_until
+from tests.support.processes.servers import Nats, Server, find_binary
 
 pytestmark = pytest.mark.slow
 

@@ -14,16 +14,16 @@ import pytest
 from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.faulty_networks import (
+from tests.support.apps.upstreams import Connection, Script, Upstream, per_request
+from tests.support.clients.raw_peer import list_text
+from tests.support.clusters.faulty_networks import (
     RESPONSE_TIMEOUT,
     TIMEOUTS,
     FaultyFederation,
     request_count,
     respond_as,
 )
-from tests.support.gateway import Sidecar, wait_until
-from tests.support.raw_peer import list_text
-from tests.support.upstreams import Connection, Script, Upstream, per_request
+from tests.support.gateways.gateway import Sidecar, wait_until
 
 READS = ("GET", "HEAD", "OPTIONS")
 WRITES = ("POST", "PUT", "PATCH", "DELETE", "PROPFIND")

@@ -14,19 +14,25 @@ import pytest
 from smartgw.routing.clusters.failover import Failover
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import directory_hash, parse
-from tests.support import federation
-from tests.support.faulty_networks import (
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.clients.raw_peer import Forwarder, list_text, write_list
+from tests.support.clusters import federation
+from tests.support.clusters.faulty_networks import (
     RESPONSE_TIMEOUT,
     TIMEOUTS,
     FaultyFederation,
     request_count,
     respond_as,
 )
-from tests.support.gateway import wait_for_log_entries, wait_until
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_peer import Forwarder, list_text, write_list
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.gateways.gateway import wait_for_log_entries, wait_until
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 # Tolerance for a late timeout. It is small enough to detect a request that waits for two deadlines.
 TIMING_TOLERANCE = 0.5 * RESPONSE_TIMEOUT
@@ -687,7 +693,7 @@ def test_drained_host_gets_no_requests_that_started_earlier(mesh: FaultyFederati
 
 def test_hosts_whose_syn_is_dropped_leave_time_for_peers(mesh: FaultyFederation) -> None:
     """R23 through peers: with three unresponsive hosts, the request still meets the deadline."""
-    from tests.support.upstreams import blackhole
+    from tests.support.apps.upstreams import blackhole
 
     app = mesh.app("c1")
     sockets = [sock for _ in range(3) for sock in blackhole(mesh.host("c1", app).upstream)]

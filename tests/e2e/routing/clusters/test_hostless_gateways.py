@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.servers import free_port
-from tests.support.tunnel_hosts import TunneledHost, tunneled_host
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import TunneledHost, tunneled_host
+from tests.support.processes.servers import free_port
 
 
 @pytest.fixture(scope="module")

@@ -8,9 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import Host
-from tests.support.large_bodies import (
+from tests.support.clients.large_bodies import (
     LARGE_BODY_BYTES,
     MAX_GROWTH_MIB,
     MIB,
@@ -19,6 +17,8 @@ from tests.support.large_bodies import (
     sink_and_source,
     upload_to_stalled_host,
 )
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Host
 
 
 @pytest.fixture(scope="module", params=["plain", "tls"])

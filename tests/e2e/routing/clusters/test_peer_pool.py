@@ -18,12 +18,18 @@ from smartgw.transport import peer_tls
 from smartgw.transport.upstream.peer_pool import INITIAL_DIAL_WINDOW
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, Host, wait_until
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.relays import Relay
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, Host, wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.services.relays import Relay
 
 UNLISTED_IDENTITY = Identity.from_seed(b"unlisted".ljust(32, b"."))
 

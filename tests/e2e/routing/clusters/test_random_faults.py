@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.faulty_networks import FaultyFederation
-from tests.support.searches import Search
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, Script
+from tests.support.apps.upstreams import Connection, Request, Script
+from tests.support.clusters.faulty_networks import FaultyFederation
+from tests.support.plugins.searches import Search
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 

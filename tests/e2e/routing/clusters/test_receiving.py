@@ -1,7 +1,7 @@
 """Receiving forwarded requests: which peers and forward tokens a gateway accepts.
 
-The sender is simulated with raw bytes (tests/support/raw_peer.py). The receiving gateway and its
-hosts are real.
+The sender is simulated with raw bytes (tests/support/clients/raw_peer.py). The receiving gateway
+and its hosts are real.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from smartgw.routing.clusters.peer_hello import hello
 from smartgw.telemetry.labels import TokenKind
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.gateway import Cluster, Gateway, Host, seed_file, wait_until
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.raw_peer import HELLO_NONCE, Forwarder, cluster_key, entry, write_list
-from tests.support.servers import free_port
-from tests.support.tls import write_certificate
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clients.raw_peer import HELLO_NONCE, Forwarder, cluster_key, entry, write_list
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import Cluster, Gateway, Host, seed_file, wait_until
+from tests.support.processes.servers import free_port
 
 UNLISTED_IDENTITY = Identity.from_seed(b"unlisted".ljust(32, b"."))
 CLIENT_ADDRESS = "203.0.113.9"

@@ -12,12 +12,12 @@ import grpc
 import pytest
 from websockets.sync.client import connect
 
-from tests.support.federation import Federation
-from tests.support.gateway import Config, Gateway, wait_until
-from tests.support.relays import Relay
-from tests.support.servers import WAIT_TIMEOUT, Valkey, free_port
-from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess, tunneled_host
-from tests.support.upstreams import Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import Connection, Request, accept_websocket, per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Config, Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import TunneledHost, TunnelHostProcess, tunneled_host
+from tests.support.processes.servers import WAIT_TIMEOUT, Valkey, free_port
+from tests.support.services.relays import Relay
 
 TEXT_FRAME = b"\x81\x02hi"
 

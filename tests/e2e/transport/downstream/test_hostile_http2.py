@@ -10,9 +10,7 @@ from enum import StrEnum
 
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
-from tests.support.generations import metric
-from tests.support.http2_frames import (
+from tests.support.clients.http2_frames import (
     CONTINUATION,
     DATA,
     END_HEADERS,
@@ -28,9 +26,11 @@ from tests.support.http2_frames import (
     frame,
     literal,
 )
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import TlsDownstream, client_context, https_settings
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import TlsDownstream, client_context, https_settings
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Host, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 HOSTNAME = f"shop.{BASE_DOMAIN}".encode()
 SECONDS = 1.0

@@ -15,10 +15,10 @@ from pathlib import Path
 import h2.settings
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
-from tests.support.http2 import Http2Client
-from tests.support.tunnel_hosts import StartAnyHost
-from tests.support.upstreams import Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import Connection, Request, accept_websocket, per_request
+from tests.support.clients.http2 import Http2Client
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
+from tests.support.hosts.tunnel_hosts import StartAnyHost
 
 
 @pytest.fixture(scope="module")

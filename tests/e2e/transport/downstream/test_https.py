@@ -13,13 +13,19 @@ from pathlib import Path
 import pytest
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.gateway import BASE_DOMAIN, Cluster, MakeHost, wait_until
-from tests.support.policy_gateway import PolicyGateway
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tenant_gateways import run_platform
-from tests.support.tls import TlsDownstream, client_context, https_get, write_certificate
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.clients.raw_http import Downstream
+from tests.support.clients.tls import TlsDownstream, client_context, https_get, write_certificate
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, MakeHost, wait_until
+from tests.support.gateways.policy_gateway import PolicyGateway
+from tests.support.gateways.tenant_gateways import run_platform
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.smoke
 

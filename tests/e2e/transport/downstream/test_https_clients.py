@@ -10,9 +10,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.support.gateway import Cluster, Host
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import client_context, shared_ca, write_certificate
+from tests.support.clients.tls import client_context, shared_ca, write_certificate
+from tests.support.gateways.gateway import Cluster, Host
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 NODE = """
 const http2 = require("http2"), fs = require("fs");

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import Firefox
-from tests.support.demo_page import DemoHost, exercise_demo_page
-from tests.support.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
+from tests.support.browsers.browser import Firefox
+from tests.support.clients.tls import https_settings, shared_ca, write_certificate
+from tests.support.demo.demo_page import DemoHost, exercise_demo_page
+from tests.support.gateways.gateway import BASE_DOMAIN, BROWSER_DOMAIN, Cluster, wait_until
 from tests.support.paths import DATA_DIR
-from tests.support.servers import find_binary
-from tests.support.tls import https_settings, shared_ca, write_certificate
+from tests.support.processes.servers import find_binary
 
 pytestmark = pytest.mark.slow
 

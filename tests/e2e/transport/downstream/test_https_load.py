@@ -15,19 +15,19 @@ import pytest
 
 from smartgw.proxy.log_line import MAX_SUCCESSES_PER_APP
 from smartgw.telemetry.recent_requests import MAX_REQUESTS_PER_KIND
-from tests.support.client_swarm import addresses
-from tests.support.dns.resolvers import Resolver, respond_nxdomain
-from tests.support.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
-from tests.support.resources import raise_file_limit, resident
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.tls import (
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clients.client_swarm import addresses
+from tests.support.clients.tls import (
     TlsDownstream,
     client_context,
     https_settings,
     shared_ca,
     write_certificate,
 )
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.dns.resolvers import Resolver, respond_nxdomain
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, seed_file, wait_until
+from tests.support.processes.resources import raise_file_limit, resident
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
 
 pytestmark = pytest.mark.slow
 

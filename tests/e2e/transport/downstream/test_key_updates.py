@@ -7,9 +7,9 @@ import ctypes
 import socket
 from pathlib import Path
 
-from tests.support.gateway import Cluster
-from tests.support.servers import WAIT_TIMEOUT, free_port
-from tests.support.tls import write_certificate
+from tests.support.clients.tls import write_certificate
+from tests.support.gateways.gateway import Cluster
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 _KEY_UPDATE_REQUESTED = 1
 _KEY_UPDATE_COUNT = 5_000

@@ -12,7 +12,7 @@ from smartgw.transport.downstream.proxy_protocol import (
     ProxyHeader,
     parse_proxy_header,
 )
-from tests.support.gateway import Cluster, Gateway, MakeHost
+from tests.support.gateways.gateway import Cluster, Gateway, MakeHost
 
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 

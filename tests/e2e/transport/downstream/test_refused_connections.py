@@ -13,9 +13,9 @@ import pytest
 from smartgw.base.errors import Reason
 from smartgw.transport.client_address import ClientAddress
 from smartgw.transport.downstream.listener import slows_connection
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.http2 import Http2Client
-from tests.support.process_logs import read_json_log
+from tests.support.clients.http2 import Http2Client
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.processes.process_logs import read_json_log
 
 CONNECTIONS = 60
 UNKNOWN = "unknown.example"

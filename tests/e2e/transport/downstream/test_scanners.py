@@ -16,12 +16,12 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.bench.proxies import nginx_command
-from tests.support.gateway import BASE_DOMAIN, Cluster, Host, wait_until
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clients.tls import https_settings, shared_ca
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Host, wait_until
 from tests.support.paths import REPO
-from tests.support.servers import die_with, find_binary, free_port
-from tests.support.third_party import install_in_venv
-from tests.support.tls import https_settings, shared_ca
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.processes.servers import die_with, find_binary, free_port
+from tests.support.processes.third_party import install_in_venv
 
 pytestmark = pytest.mark.external
 

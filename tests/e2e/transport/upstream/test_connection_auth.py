@@ -7,10 +7,10 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.support.gateway import BASE_DOMAIN, Sidecar
-from tests.support.tenant_gateways import Platform, run_platform
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Sidecar
+from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.hosts.tunnel_hosts import tunneled_host
 
 
 def authenticate_connection(connection: Connection) -> None:

@@ -16,10 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.transport.upstream.fair_queue import FairQueue, Shares
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import Connection, Request, Script, per_request
+from tests.support.apps.upstreams import Connection, Request, Script, per_request
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 POOL_SIZE = 40
 SMALL_POOL_SETTINGS = {"upstream": {"max_connections_per_host": POOL_SIZE}}

@@ -16,12 +16,12 @@ import pytest
 from hpack import NeverIndexedHeaderTuple
 
 from smartgw_hosts.token_bucket import TokenBucket
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
-from tests.support.generations import metric
-from tests.support.http2 import Http2Client
-from tests.support.http2_hosts import Http2HostConnection, http2_script
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import HANDSHAKE, serve
+from tests.support.apps.upstreams import HANDSHAKE, serve
+from tests.support.clients.http2 import Http2Client
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.http2_hosts import Http2HostConnection, http2_script
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 _REFUSED, _CANCEL = 7, 8
 

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.federation import Federation
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
-from tests.support.generations import metric
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tunnel_hosts import TunnelHostProcess, tunneled_host
-from tests.support.upstreams import GUID, HANDSHAKE, Connection, Request, Script, per_request
+from tests.support.apps.upstreams import GUID, HANDSHAKE, Connection, Request, Script, per_request
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.tunnel_hosts import TunnelHostProcess, tunneled_host
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 LIMIT = 4
 SMALL = {"upstream": {"max_connections_per_host": LIMIT}, "tunnels": {"max_streams": LIMIT}}

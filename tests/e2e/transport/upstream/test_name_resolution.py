@@ -16,7 +16,6 @@ import dns.rdatatype
 import dns.rrset
 import pytest
 
-from tests.support.config_changes import apply
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.dns.system_resolver import (
     NEEDS_ROOT,
@@ -24,8 +23,9 @@ from tests.support.dns.system_resolver import (
     can_replace_resolver,
     name_server_address,
 )
-from tests.support.gateway import Cluster, Gateway, Host, wait_until
-from tests.support.servers import Valkey
+from tests.support.gateways.config_changes import apply
+from tests.support.gateways.gateway import Cluster, Gateway, Host, wait_until
+from tests.support.processes.servers import Valkey
 
 
 class NamedGateway(GatewayWithResolver):

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.os.exhaustion import exhausted
-from tests.support.federation import Federation
-from tests.support.gateway import Gateway, wait_until
-from tests.support.networks import Machine
-from tests.support.raw_http import Downstream, RawResponse
-from tests.support.servers import Valkey
+from tests.support.clients.raw_http import Downstream, RawResponse
+from tests.support.clusters.federation import Federation
+from tests.support.gateways.gateway import Gateway, wait_until
+from tests.support.machines.networks import Machine
+from tests.support.processes.servers import Valkey
 
 FIRST_PORT, PORTS = 61_000, 64
 IDLE = 1.0

@@ -13,12 +13,12 @@ import h2.events
 import pytest
 
 from smartgw.transport.sockets import tcp_state
-from tests.support.faulty_networks import FaultyFederation, request_count, respond_as
-from tests.support.gateway import Gateway, MakeHost, wait_until
-from tests.support.http2_hosts import Http2HostConnection, http2_script
-from tests.support.packet_filter import drop_incoming
-from tests.support.tunnel_hosts import invited_host
-from tests.support.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.clusters.faulty_networks import FaultyFederation, request_count, respond_as
+from tests.support.gateways.gateway import Gateway, MakeHost, wait_until
+from tests.support.hosts.http2_hosts import Http2HostConnection, http2_script
+from tests.support.hosts.tunnel_hosts import invited_host
+from tests.support.machines.packet_filter import drop_incoming
 
 LARGE_TARGET = "/" + secrets.token_hex(2_000)
 MTU = 1_500

@@ -10,10 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from tests.support.gateway import Gateway, Host, MakeHost, wait_until
-from tests.support.generations import metric
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.upstreams import HANDSHAKE, Connection, Request, accept_websocket, per_request
+from tests.support.apps.upstreams import (
+    HANDSHAKE,
+    Connection,
+    Request,
+    accept_websocket,
+    per_request,
+)
+from tests.support.gateways.gateway import Gateway, Host, MakeHost, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 MIB = 1 << 20
 

@@ -9,7 +9,7 @@ import pytest
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.telemetry.counters import Counters
-from tests.support.reported_errors import problem_lines
+from tests.support.problems.reported_errors import problem_lines
 
 
 @pytest.mark.parametrize(

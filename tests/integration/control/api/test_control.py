@@ -22,7 +22,7 @@ from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
-from tests.support.process_logs import read_json_log
+from tests.support.processes.process_logs import read_json_log
 
 KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
 FULL_APP = {

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from smartgw.control.api import server
 from smartgw.settings.sections.timeouts import TimeoutsConfig
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 REQUEST = b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n"
 

@@ -4,8 +4,8 @@ import pytest
 import pytest_asyncio
 
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.in_process_gateway import in_process_gateway
-from tests.support.machine_setup import seed_file
+from tests.support.gateways.machine_setup import seed_file
+from tests.support.in_process.gateway import in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -12,9 +12,9 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.interface import StateUnavailable
 from smartgw.state.keyvalue import KeyValue
 from tests.support.api import issuer as issuing
-from tests.support.in_process_gateway import in_process_gateway
-from tests.support.machine_setup import seed_file
-from tests.support.servers import Nats
+from tests.support.gateways.machine_setup import seed_file
+from tests.support.in_process.gateway import in_process_gateway
+from tests.support.processes.servers import Nats
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

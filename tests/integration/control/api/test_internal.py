@@ -30,8 +30,8 @@ from tests.support.api.fakes import (
     make_fake_api,
 )
 from tests.support.api.server import serving
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.state_stores import until
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.state.state_stores import until
 
 RFC3339 = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z")
 

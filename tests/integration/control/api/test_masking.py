@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from smartgw.proxy.plugins.scrypt import hash_password
-from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

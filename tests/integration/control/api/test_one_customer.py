@@ -18,18 +18,18 @@ from smartgw.features.credentials.tokens.records import ApiToken
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.kinds import encode, key_of
-from tests.support.customers import (
+from tests.support.gateways.gateway import seed_file
+from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
+from tests.support.processes.servers import free_port
+from tests.support.project.line_counts import LineCounter
+from tests.support.samples.customers import (
     Customer,
     add_customers,
     certificate_entries,
     connect_hosts,
     store_entries,
 )
-from tests.support.gateway import seed_file
-from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
-from tests.support.line_counts import LineCounter
-from tests.support.servers import free_port
-from tests.support.state_stores import until
+from tests.support.state.state_stores import until
 
 FEW, ADDED = 5, 300
 ATTEMPTS = 6

@@ -12,7 +12,7 @@ from smartgw.control.health.heartbeat import GatewayReport, Presence
 from smartgw.control.health.queries import GatewayQueries, GatewayQuery
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 MAX_PAYLOAD = 64 << 10
 

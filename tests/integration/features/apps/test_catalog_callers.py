@@ -3,7 +3,7 @@
 import asyncio
 
 from smartgw.cli.main import main
-from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
+from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 
 CATALOG = {"protocol": "llm", "catalog": {"models": {"m": [{"id": "a", "app": "gpu"}]}}}
 ISSUER = {"issuer": "https://id.example", "role": "invoker"}

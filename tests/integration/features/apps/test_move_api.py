@@ -31,8 +31,8 @@ from tests.support.api.fakes import (
 )
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
-from tests.support.directory_server import entry, list_text
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
+from tests.support.services.directory_server import entry, list_text
 
 Placement = tuple[str | None, int, str | None]
 UNMOVED: Placement = ("east", 0, None)

@@ -14,8 +14,8 @@ from smartgw.features.apps.moves.confirmations import draining_digests
 from smartgw.proxy.worker import topics
 from smartgw.routing.clusters.placement import DrainedApp
 from smartgw.state.interface import StateUnavailable
-from tests.support.local_plane import until
-from tests.support.wired_gateways import WiredGateway, wired_gateways
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.wired_gateways import WiredGateway, wired_gateways
 
 DRAINED = {"shop": DrainedApp(owner_epoch=1, ended_writes=2)}
 

@@ -5,7 +5,7 @@ import time
 
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.records import Policy, RulesHead
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 DENY = {"plugins": [{"ip_filter": {"deny": ["::ffff:10.0.0.1"]}}]}
 ADMIN = {

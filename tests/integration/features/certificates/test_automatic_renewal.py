@@ -68,10 +68,10 @@ from tests.support.certs.acme2certifier import Acme2Certifier
 from tests.support.certs.pebble import Pebble
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
 from tests.support.dns.servers import KEY_NAME, SECRET, DynamicKnot
-from tests.support.gateway import seed_file, wait_until
-from tests.support.jetstream_api import jetstream_request
-from tests.support.servers import Nats, free_port
-from tests.support.state_stores import until
+from tests.support.gateways.gateway import seed_file, wait_until
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.jetstream_api import jetstream_request
+from tests.support.state.state_stores import until
 
 pytestmark = pytest.mark.needs("pebble")
 

@@ -24,9 +24,9 @@ from smartgw.state.config_state import FullSync, KeyValueEntry
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.jetstream_api import back_up, restore_bucket
-from tests.support.servers import Nats
-from tests.support.state_stores import until
+from tests.support.processes.servers import Nats
+from tests.support.state.jetstream_api import back_up, restore_bucket
+from tests.support.state.state_stores import until
 
 BUCKET = "records"
 WRITER = """

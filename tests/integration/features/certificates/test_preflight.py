@@ -15,7 +15,7 @@ from smartgw.features.domains import prober
 from smartgw.features.domains.proofs import HttpAnswer
 from smartgw_certs.caa import CaaIssuer, CaaVerdict
 from smartgw_dns.dns_answer import DnsAnswer
-from tests.support.servers import free_port
+from tests.support.processes.servers import free_port
 
 NAME = "shop.example.com"
 

@@ -18,9 +18,9 @@ from smartgw.settings.model import settings_model
 from smartgw.state import comparison, jetstream, watcher
 from smartgw_hosts import keyfile
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway
-from tests.support.servers import Nats, free_port
-from tests.support.state_stores import until
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.processes.servers import Nats, free_port
+from tests.support.state.state_stores import until
 
 BUCKET = "smartgw-certs"
 SHOP = f"shop.{BASE_DOMAIN}"

@@ -13,9 +13,9 @@ from cryptography import x509
 from smartgw.cli.main import main
 from tests.support.api.issuer import token
 from tests.support.certs.chains import ISSUER_LINK, Issued, authority, leaf
-from tests.support.gateway import seed_file
-from tests.support.in_process_gateway import InProcessGateway, in_process_gateway
-from tests.support.servers import free_port
+from tests.support.gateways.gateway import seed_file
+from tests.support.in_process.gateway import InProcessGateway, in_process_gateway
+from tests.support.processes.servers import free_port
 
 PUBLIC, PRIVATE = authority("Public Root"), authority("Private Root")
 ISSUER = authority("R1", PUBLIC)

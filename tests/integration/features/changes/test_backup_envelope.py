@@ -12,7 +12,7 @@ from smartgw.features.changes.backup.envelope import EnvelopeError, decrypt, enc
 from smartgw.features.gateways.local.backup_key import BackupKey, Recipient
 from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.machine_setup import seed_file
+from tests.support.gateways.machine_setup import seed_file
 
 GATEWAY = Encryptor([Identity.from_seed(bytes(32))])
 

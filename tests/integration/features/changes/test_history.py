@@ -10,8 +10,8 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.keyvalue import KeyValue
 from tests.support.api import issuer
-from tests.support.in_process_gateway import in_process_gateway
-from tests.support.servers import Nats
+from tests.support.in_process.gateway import in_process_gateway
+from tests.support.processes.servers import Nats
 
 ACME = issuer.token(sub="anna", tenants=["acme"])
 HASHES = [hash_password(b"password", bytes([number]) * 16) for number in range(2)]

@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.features.apps.records import app_key
 from smartgw.features.changes.managers import INVENTORIES, ManagedRecords, Manager
-from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
+from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 
 GUARD = {"plugins": [{"ip_filter": {"allow": ["198.51.100.0/24"]}}]}
 ZONE = {"text": "@ 60 SOA ns hostmaster 1 60 60 60 60\n@ 60 NS ns.example.net.\n"}

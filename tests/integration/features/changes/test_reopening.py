@@ -14,7 +14,7 @@ from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.records import active_rollouts
 from smartgw.features.rollouts.service import advance
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway, until
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -5,7 +5,7 @@ import time
 from smartgw.features.credentials.keys.api import REVOKED_RETENTION_SECONDS
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.kinds import key_of
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 
 async def test_a_new_key_deletes_only_the_keys_whose_retention_has_ended():

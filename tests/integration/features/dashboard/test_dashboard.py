@@ -29,7 +29,7 @@ from smartgw.features.traffic.feature import TrafficFeature
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 from tests.support.problems.hosts import host, problems
 
 

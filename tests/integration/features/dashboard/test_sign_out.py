@@ -7,7 +7,7 @@ import pytest_asyncio
 
 from smartgw.control.api.authentication import Operator
 from smartgw.state.interface import StateUnavailable
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

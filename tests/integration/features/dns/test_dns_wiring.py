@@ -24,9 +24,9 @@ from smartgw.settings.values import split_host_port
 from smartgw.transport.exchange import Exchange
 from tests.support.api import issuer as issuing
 from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_loopback
-from tests.support.features import find_feature
-from tests.support.in_process_gateway import InProcessGateway, Response, in_process_gateway
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.gateways.features import find_feature
+from tests.support.in_process.gateway import InProcessGateway, Response, in_process_gateway
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.features.dns.pool import Member, MemberState
 from smartgw.features.dns.pool_file import PoolFile
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 POOL = (Member("east/1", ("192.0.2.1",), MemberState.DOWN, "https://192.0.2.1:7443", hold=40),)
 

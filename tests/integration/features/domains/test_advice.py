@@ -9,9 +9,9 @@ import pytest_asyncio
 
 from smartgw.features.domains import lifecycle
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
-from tests.support.gateway import seed_file
-from tests.support.in_process_gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
-from tests.support.servers import free_port
+from tests.support.gateways.gateway import seed_file
+from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

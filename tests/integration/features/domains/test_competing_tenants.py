@@ -20,8 +20,8 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateDiff
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.domains.fake_prober import FakeProber
-from tests.support.servers import Nats
-from tests.support.state_stores import GatewayStore, StoreGroup, until
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import GatewayStore, StoreGroup, until
 
 OPERATOR = Caller(Role.SERVICE, "operator", "test", "test")
 

@@ -24,16 +24,16 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import key_of
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing
-from tests.support.cluster_lists import cluster_list_entry
+from tests.support.clusters.cluster_lists import cluster_list_entry
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
-from tests.support.features import find_feature
-from tests.support.in_process_gateway import (
+from tests.support.gateways.features import find_feature
+from tests.support.in_process.gateway import (
     BASE_DOMAIN,
     InProcessGateway,
     Response,
     in_process_gateway,
 )
-from tests.support.local_plane import static_response_rules, until
+from tests.support.in_process.local_plane import static_response_rules, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -30,8 +30,8 @@ from smartgw.state.kinds import Record, encode, key_of
 from smartgw_dns import authority
 from smartgw_dns.public_suffixes import is_public_suffix
 from smartgw_dns.zones.catalog import ZoneCatalog
+from tests.support.clocks.fast_clock import FastClock
 from tests.support.domains.stores import WatchedStore
-from tests.support.fast_clock import FastClock
 
 BASE = "smart-app.example"
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"

@@ -13,8 +13,8 @@ from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.going_back import go_back
 from smartgw.state.kinds import key_of
 from tests.support.api import issuer as issuing
-from tests.support.in_process_gateway import in_process_gateway
-from tests.support.local_plane import static_response_rules
+from tests.support.in_process.gateway import in_process_gateway
+from tests.support.in_process.local_plane import static_response_rules
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

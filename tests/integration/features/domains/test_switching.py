@@ -20,9 +20,9 @@ from smartgw.features.status.domain_propagation import Revisions, has_reached_al
 from smartgw.features.webhooks.sources import DomainEvents
 from tests.support.certs.chains import ISSUER_LINK, authority, leaf
 from tests.support.dns.resolvers import Resolver, respond_nxdomain
-from tests.support.gateway import seed_file
-from tests.support.in_process_gateway import InProcessGateway, in_process_gateway
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.gateways.gateway import seed_file
+from tests.support.in_process.gateway import InProcessGateway, in_process_gateway
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 NAME = "blog.example.org"
 PATH = f"apps/shop/domains/{NAME}"

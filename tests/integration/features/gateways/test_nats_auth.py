@@ -35,7 +35,7 @@ from smartgw.machine.supervisor.nats_config import render_nats_config
 from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.nats_client.credentials import NatsCredentials, NKey
-from tests.support.servers import WAIT_TIMEOUT, find_binary, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, find_binary, free_port
 
 ACCOUNT, SYSTEM_ACCOUNT = new_accounts()
 INSTALLATION = Installation(

@@ -21,7 +21,7 @@ from smartgw.state.config_state import ConfigState
 from smartgw_hosts import keyfile
 from tests.support.api.fakes import SETTINGS
 from tests.support.api.stores import MemoryStore
-from tests.support.gateway import seed_file
+from tests.support.gateways.gateway import seed_file
 
 KEY = secret_key(None, "stripe")
 

@@ -30,8 +30,8 @@ from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.handshake import TunnelHandshake
 from tests.integration.app.test_lifecycle import settings_in
-from tests.support.features import find_feature
-from tests.support.gateway import identity_of
+from tests.support.gateways.features import find_feature
+from tests.support.gateways.gateway import identity_of
 from tests.support.hosts.enrollments import StoredRecords
 
 KEY, OTHER_KEY = identity_of("one").public_key, identity_of("other").public_key

@@ -9,7 +9,7 @@ from tests.support.api import issuer
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.server import serving
 from tests.support.api.stores import MemoryStore
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 FIRST, SECOND = identity_of("h1").public_key, identity_of("h2").public_key
 

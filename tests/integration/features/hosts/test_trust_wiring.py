@@ -19,9 +19,9 @@ from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.placement import parse_notice
 from smartgw_hosts.write_guard import WriteGuard
-from tests.support.gateway import identity_of
-from tests.support.local_plane import until
-from tests.support.wired_gateways import APPS, WiredGateway, WiredHost, wired_gateways
+from tests.support.gateways.gateway import identity_of
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.wired_gateways import APPS, WiredGateway, WiredHost, wired_gateways
 
 BOTH_KINDS = pytest.mark.parametrize("tunneled", [False, True], ids=["direct", "tunneled"])
 OTHER = identity_of("another host")

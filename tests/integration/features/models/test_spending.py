@@ -13,8 +13,8 @@ from smartgw.proxy.limits.window import EPOCH
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import ANONYMOUS, MeteredUsage
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.servers import Nats
-from tests.support.usage import book_of, documents_of, metered
+from tests.support.processes.servers import Nats
+from tests.support.samples.usage import book_of, documents_of, metered
 
 FIRST = date(2027, 1, 1)
 DAY = (FIRST - EPOCH).days

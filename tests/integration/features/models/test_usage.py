@@ -28,9 +28,9 @@ from smartgw.features.models.usage_book import UsageBook
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.servers import Nats
-from tests.support.state_stores import until
-from tests.support.usage import DAY, book_of, documents_of, metered, read_day, rows_of
+from tests.support.processes.servers import Nats
+from tests.support.samples.usage import DAY, book_of, documents_of, metered, read_day, rows_of
+from tests.support.state.state_stores import until
 
 KEY = UsageKey("chat", "key1", "llama", "acme", hostname="chat.a.example")
 SUMS = UsageSums(2, 1, 90, 60, 0, 30, 1, 700, bytes_received=11, bytes_sent=22)

@@ -12,8 +12,8 @@ from smartgw.features.models.service import UsageLedger, today
 from smartgw.features.models.usage import UsageKey, UsageUnavailable
 from smartgw.telemetry.traffic_counts import ANONYMOUS
 from tests.support.api import issuer as issuing
-from tests.support.in_process_gateway import in_process_gateway
-from tests.support.usage import metered
+from tests.support.in_process.gateway import in_process_gateway
+from tests.support.samples.usage import metered
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

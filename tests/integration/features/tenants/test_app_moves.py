@@ -10,7 +10,7 @@ from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -11,9 +11,9 @@ import pytest
 from smartgw.features.dns.api.import_limits import ImportLimits
 from smartgw.features.tenants.feature import TenantsFeature
 from smartgw_dns.zones import master
-from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway
-from tests.support.local_plane import until
-from tests.support.servers import Nats
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.in_process.local_plane import until
+from tests.support.processes.servers import Nats
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body")
 

@@ -3,7 +3,7 @@
 import pytest
 import pytest_asyncio
 
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

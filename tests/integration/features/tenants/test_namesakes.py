@@ -15,8 +15,8 @@ from smartgw.features.status.outages import tracker
 from smartgw.features.traffic.feature import TrafficFeature
 from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.hosts.pool import PoolDriver, enrollment
-from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway
-from tests.support.servers import Nats
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.processes.servers import Nats
 
 HOST_KEY = "ed25519:11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"
 RULES = {"plugins": [{"respond": {"status": 503}}]}

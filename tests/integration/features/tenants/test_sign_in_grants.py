@@ -1,7 +1,7 @@
 """Dashboard grants that name no tenant."""
 
 from smartgw.state.settings import stored_settings
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 OPERATORS = {"claim": "groups", "value": "ops"}
 CUSTOMERS = {"claim": "groups", "value": "acme"}

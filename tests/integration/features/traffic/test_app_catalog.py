@@ -1,6 +1,6 @@
 """The list of apps follows each change, although only the changed apps are read again."""
 
-from tests.support.in_process_gateway import in_process_gateway
+from tests.support.in_process.gateway import in_process_gateway
 
 
 async def test_the_list_follows_new_changed_and_deleted_apps():

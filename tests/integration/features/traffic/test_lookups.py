@@ -6,8 +6,8 @@ from urllib.parse import quote
 import pytest
 import pytest_asyncio
 
-from tests.support.in_process_gateway import BASE_DOMAIN, in_process_gateway
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -3,9 +3,9 @@
 import asyncio
 
 from smartgw.base import pacing
-from tests.support.customers import Customer, add_customers, connect_hosts
-from tests.support.in_process_gateway import in_process_gateway
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.in_process.gateway import in_process_gateway
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.samples.customers import Customer, add_customers, connect_hosts
 
 CUSTOMERS = 30
 """More than a call evaluates by itself."""

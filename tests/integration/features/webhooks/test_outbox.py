@@ -15,7 +15,7 @@ from smartgw.features.webhooks.queue import Event, Queue, queue_bucket
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
 
 SOURCE = EventSource(name="lamp", states=("on", "off"), final_state="gone", observe=Mock())
 

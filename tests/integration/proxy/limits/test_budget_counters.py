@@ -15,9 +15,9 @@ from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.telemetry.counters import StoreFault
-from tests.support.servers import WAIT_TIMEOUT, Valkey
-from tests.support.shared_counters import CountersClient, counters_client, direct_endpoints
-from tests.support.state_stores import until
+from tests.support.limits.shared_counters import CountersClient, counters_client, direct_endpoints
+from tests.support.processes.servers import WAIT_TIMEOUT, Valkey
+from tests.support.state.state_stores import until
 
 DAY = 100_000
 

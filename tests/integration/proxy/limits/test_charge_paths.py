@@ -17,10 +17,10 @@ from smartgw.settings.gateway import Settings
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport.client_address import PeerConnectionState
 from smartgw.transport.listeners import HTTP, ListeningSocket
-from tests.support.gateway import identity_of
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
-from tests.support.local_plane import SETTINGS, LocalPlane
-from tests.support.servers import Valkey
+from tests.support.gateways.gateway import identity_of
+from tests.support.in_process.local_plane import SETTINGS, LocalPlane
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
+from tests.support.processes.servers import Valkey
 
 CLIENT, PEER = "192.0.2.1", "198.51.100.1"
 

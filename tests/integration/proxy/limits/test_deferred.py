@@ -15,9 +15,14 @@ from smartgw.proxy.limits.deferred import DeferredCounter
 from smartgw.proxy.limits.redis_counter import RedisCounter
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
-from tests.support.servers import Valkey
-from tests.support.shared_counters import CountersClient, Verdict, counters_client, direct_endpoints
-from tests.support.state_stores import until
+from tests.support.limits.shared_counters import (
+    CountersClient,
+    Verdict,
+    counters_client,
+    direct_endpoints,
+)
+from tests.support.processes.servers import Valkey
+from tests.support.state.state_stores import until
 
 LIMIT = 1_000
 TOLERANCE = 20

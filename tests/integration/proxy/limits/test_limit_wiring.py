@@ -18,15 +18,15 @@ from smartgw.proxy.limits.deferred import MAX_EXACT_LIMIT
 from smartgw.state.config_state import StateDiff
 from tests.support.api import issuer as issuing
 from tests.support.api.stores import MemoryStore
-from tests.support.features import find_feature
-from tests.support.in_process_gateway import (
+from tests.support.gateways.features import find_feature
+from tests.support.in_process.gateway import (
     BASE_DOMAIN,
     InProcessGateway,
     Response,
     in_process_gateway,
 )
-from tests.support.local_plane import static_response_rules
-from tests.support.servers import Valkey
+from tests.support.in_process.local_plane import static_response_rules
+from tests.support.processes.servers import Valkey
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

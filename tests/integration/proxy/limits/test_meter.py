@@ -24,9 +24,9 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import DAY
 from smartgw.telemetry.counters import Counters
-from tests.support.servers import Valkey
-from tests.support.shared_counters import counters_client, direct_endpoints
-from tests.support.state_stores import until
+from tests.support.limits.shared_counters import counters_client, direct_endpoints
+from tests.support.processes.servers import Valkey
+from tests.support.state.state_stores import until
 
 ADDRESS = ("gateway", "", "192.0.2.1")
 SESSION = ("session", "", identity_key("https://id.example", "sid-1"))

@@ -29,11 +29,11 @@ from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait
+from tests.support.limits.shared_counters import counters_client
 from tests.support.paths import REPO
-from tests.support.servers import Sentinel, Valkey, free_port
-from tests.support.shared_counters import counters_client
-from tests.support.state_stores import until
-from tests.support.tcp_servers import listening
+from tests.support.processes.servers import Sentinel, Valkey, free_port
+from tests.support.services.tcp_servers import listening
+from tests.support.state.state_stores import until
 
 SLOT = key_slot(b"c1")
 TIMEOUT = 30.0

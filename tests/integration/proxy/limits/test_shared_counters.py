@@ -16,16 +16,16 @@ from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters, StoreFault
 from tests.support.api.fakes import SETTINGS
-from tests.support.gateway import wait_until
-from tests.support.relays import Relay
-from tests.support.servers import Valkey, free_port
-from tests.support.shared_counters import (
+from tests.support.gateways.gateway import wait_until
+from tests.support.limits.shared_counters import (
     MINUTE,
     counters_client,
     direct_endpoints,
     relayed_endpoints,
 )
-from tests.support.state_stores import until
+from tests.support.processes.servers import Valkey, free_port
+from tests.support.services.relays import Relay
+from tests.support.state.state_stores import until
 
 
 async def test_600_are_admitted_and_no_more() -> None:

@@ -30,9 +30,9 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.window import Window
 from smartgw.settings.gateway import Settings
 from tests.support.cases.models import SETTINGS, Client
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
-from tests.support.servers import Valkey
-from tests.support.shared_counters import counters_client, direct_endpoints
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
+from tests.support.limits.shared_counters import counters_client, direct_endpoints
+from tests.support.processes.servers import Valkey
 
 REDIS = {"servers": ["valkey://127.0.0.1:1"]}
 SPAN = Span.of(3_600)

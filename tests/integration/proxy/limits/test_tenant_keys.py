@@ -10,9 +10,9 @@ from smartgw.proxy.limits.budgets import BUCKET_SPAN, DAY_SPAN
 from smartgw.proxy.limits.redis_connection import pack
 from smartgw.proxy.limits.shared_counters import build_command
 from smartgw.proxy.limits.window import CHECK_FAILED, DAY
-from tests.support.lua_limiter import START, Script, unused_callback
-from tests.support.servers import Valkey
-from tests.support.shared_counters import MINUTE, counters_client, direct_endpoints
+from tests.support.limits.lua_limiter import START, Script, unused_callback
+from tests.support.limits.shared_counters import MINUTE, counters_client, direct_endpoints
+from tests.support.processes.servers import Valkey
 
 QUOTA = 10
 

@@ -17,8 +17,8 @@ from smartgw.proxy.limits.shared_counters import SCRIPT, Check, build_command
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import CHECK_FAILED, DAY, EPOCH, Window, last_day_of_month
-from tests.support.gateway import wait_until
-from tests.support.lua_limiter import (
+from tests.support.gateways.gateway import wait_until
+from tests.support.limits.lua_limiter import (
     CLOCK,
     FAKE_CLOCK,
     MINUTE,
@@ -27,7 +27,7 @@ from tests.support.lua_limiter import (
     compare,
     unused_callback,
 )
-from tests.support.servers import Valkey
+from tests.support.processes.servers import Valkey
 
 # The script under test takes its clock from an extra last argument. The acceptance check runs 100
 # times as many histories.

@@ -18,9 +18,9 @@ from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.dialer import Dialer
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
-from tests.support.state_stores import until
-from tests.support.tls import write_certificate
+from tests.support.clients.tls import write_certificate
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
+from tests.support.state.state_stores import until
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

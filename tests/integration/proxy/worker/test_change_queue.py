@@ -20,14 +20,14 @@ from smartgw.proxy.worker.main import Worker
 from smartgw.proxy.worker.topics import APPLIED_BARRIER, APPS, APPS_COMMITTED
 from smartgw.routing.table import AppUpdate
 from smartgw.state.kinds import Record
-from tests.support.local_plane import (
+from tests.support.in_process.local_plane import (
     LocalPlane,
     app_with_rules,
     local_plane,
     static_response_rules,
     until,
 )
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 class Compiler:

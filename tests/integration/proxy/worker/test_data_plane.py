@@ -24,10 +24,10 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw_hosts.servers import stop_listening
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 from tests.support.hosts.challenges import without_challenges as without_challenges
-from tests.support.local_plane import data_plane, register_apps
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.in_process.local_plane import data_plane, register_apps
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.usefixtures("without_challenges")
 

@@ -4,7 +4,7 @@ import pytest
 
 from smartgw.features.apps.records import register
 from smartgw.proxy.worker import change_queue
-from tests.support.local_plane import app_with_rules, local_plane, static_response_rules
+from tests.support.in_process.local_plane import app_with_rules, local_plane, static_response_rules
 
 GUARDED = {
     "routes": [

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from smartgw.app import FEATURES
-from tests.support.local_plane import SETTINGS
+from tests.support.in_process.local_plane import SETTINGS
 
 DATA_MODULES = [feature.data for feature in FEATURES if feature.data]
 WORKER = """

@@ -14,8 +14,8 @@ import uvloop
 
 from smartgw.transport.downstream.acceptor import ACCEPT_BATCH_SIZE, Acceptor, nearly_full
 from smartgw.transport.sockets import accept_queue_length
-from tests.support.gateway import wait_until
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.gateways.gateway import wait_until
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from smartgw.transport.downstream.http2_server import Http2Connection
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.scheduling import FairScheduler
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.http2_frames import WINDOW, literal
-from tests.support.in_process_proxy import InProcessProxy
-from tests.support.local_plane import until
-from tests.support.raw_tunnel_host import END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame
+from tests.support.clients.http2_frames import WINDOW, literal
+from tests.support.hosts.raw_tunnel_host import END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.proxy import InProcessProxy
 
 _FIELDS = {
     b":method": b"GET",

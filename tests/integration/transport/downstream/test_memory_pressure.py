@@ -16,10 +16,10 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.exchange import Sent
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.http2_frames import literal
-from tests.support.in_process_proxy import InProcessProxy
-from tests.support.local_plane import until
-from tests.support.raw_tunnel_host import END_HEADERS, HEADERS, SETTINGS, frame
+from tests.support.clients.http2_frames import literal
+from tests.support.hosts.raw_tunnel_host import END_HEADERS, HEADERS, SETTINGS, frame
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.proxy import InProcessProxy
 
 LIMIT_MIB = 8
 """As much as 256 connections take."""

@@ -15,8 +15,8 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.sockets import buffer_bytes
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw_hosts.http.heads import HeadLimits
-from tests.support.in_process_proxy import InProcessProxy
-from tests.support.local_plane import until
+from tests.support.in_process.local_plane import until
+from tests.support.in_process.proxy import InProcessProxy
 
 LIMIT = 64 << 20
 RESPONSE = bytes(200_000)

@@ -22,9 +22,9 @@ from smartgw.transport.downstream.tls_server import Handshakes, PeerHandshakes, 
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.settings import combined_settings
-from tests.support.tls import WILDCARDS, client_context, write_certificate
+from tests.support.clients.tls import WILDCARDS, client_context, write_certificate
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.samples.settings import combined_settings
 
 SLOTS = 8
 PLACES = 40

@@ -24,10 +24,10 @@ from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import GatewayAddress, parse
 from smartgw_hosts.servers import stop_listening
-from tests.support.gateway import identity_of
+from tests.support.clients.raw_peer import cluster_key, entry, list_text
+from tests.support.gateways.gateway import identity_of
 from tests.support.hosts.challenges import without_challenges as without_challenges
-from tests.support.raw_peer import cluster_key, entry, list_text
-from tests.support.servers import WAIT_TIMEOUT, free_port
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.usefixtures("without_challenges")
 

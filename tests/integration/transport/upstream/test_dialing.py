@@ -22,9 +22,9 @@ from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.ownership.clusters import GatewayAddress, parse
 from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.raw_peer import cluster_key, entry, list_text
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tcp_servers import listening
+from tests.support.clients.raw_peer import cluster_key, entry, list_text
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.tcp_servers import listening
 
 UNAVAILABLE, HEALTHY, SILENT, ALSO_SILENT, DROPPING = range(7001, 7006)
 

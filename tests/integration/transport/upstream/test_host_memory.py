@@ -17,11 +17,11 @@ from smartgw.routing.table import HostUpdate
 from smartgw.routing.tunnels import TUNNEL, AdmittedTunnel, HandshakeRequest
 from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
 from smartgw_hosts.protocol.challenge import ChallengeResponder
-from tests.support.gateway import identity_of
-from tests.support.http2_hosts import Http2HostConnection, http2_script
-from tests.support.local_plane import LocalPlane, local_plane, until
-from tests.support.raw_http import Downstream
-from tests.support.raw_tunnel_host import (
+from tests.support.apps.upstreams import Upstream
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import identity_of
+from tests.support.hosts.http2_hosts import Http2HostConnection, http2_script
+from tests.support.hosts.raw_tunnel_host import (
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -32,7 +32,7 @@ from tests.support.raw_tunnel_host import (
     frame,
     response,
 )
-from tests.support.upstreams import Upstream
+from tests.support.in_process.local_plane import LocalPlane, local_plane, until
 
 LIMIT_MIB = 256
 

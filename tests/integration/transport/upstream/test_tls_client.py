@@ -22,8 +22,8 @@ from smartgw.transport.upstream.dialer import ConnectFailed, Dialer
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.http.writer import FlushQueue
-from tests.support.servers import WAIT_TIMEOUT
-from tests.support.tls import client_context, write_certificate
+from tests.support.clients.tls import client_context, write_certificate
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 NAME = "a.smart-app.test"
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

@@ -14,7 +14,7 @@ from smartgw.features.apps.records import register
 from smartgw.state.kinds import Record
 from smartgw.transport.upstream import url_checks
 from smartgw_hosts.servers import stop_listening
-from tests.support.local_plane import LocalPlane, app_with_rules, local_plane, until
+from tests.support.in_process.local_plane import LocalPlane, app_with_rules, local_plane, until
 
 
 class Server:

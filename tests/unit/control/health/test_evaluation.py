@@ -9,8 +9,8 @@ from smartgw.features.hosts.problems import HOSTS_UNREACHABLE
 from smartgw.state.problems import CHANGE_NOT_APPLIED, DISK_FULL
 from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.runtime import Runtime
+from tests.support.problems.reported_errors import GATEWAY
 from tests.support.problems.samples import DOWN, LIMITED, NATS_FINDING, SLOW, STATE
-from tests.support.reported_errors import GATEWAY
 
 LOST = Finding(
     HOSTS_UNREACHABLE,

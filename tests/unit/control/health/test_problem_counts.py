@@ -16,7 +16,7 @@ from smartgw.control.health.tenant_problems import shortened, tenant_problems
 from smartgw.features.status.apps.findings import APP_DOWN, MAX_SEPARATE
 from smartgw.features.status.outages.evidence import decode_problems, encode_problems
 from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Subject
-from tests.support.reported_errors import GATEWAY
+from tests.support.problems.reported_errors import GATEWAY
 
 APPS = [f"app-{number:04}" for number in range(2000)]
 FACTS = {"why": "Down.", "effect": "", "next": ""}

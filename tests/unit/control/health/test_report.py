@@ -21,8 +21,8 @@ from smartgw.control.health.history import TrackedProblem, root_causes
 from smartgw.telemetry.problem import Severity, render_finding
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT
+from tests.support.problems.reported_errors import GATEWAY
 from tests.support.problems.samples import DOWN, NATS_FINDING, SLOW, STATE
-from tests.support.reported_errors import GATEWAY
 
 
 def report(

@@ -9,7 +9,7 @@ from smartgw.control.sync.applier import TrackedChangeFile
 from smartgw.control.sync.nacks import TrackedChange
 from smartgw.state.disk.folder import retired_key_file
 from smartgw_hosts import keyfile
-from tests.support.gateway import seed_file
+from tests.support.gateways.gateway import seed_file
 
 
 def test_a_file_of_an_unknown_key_is_reported_once(

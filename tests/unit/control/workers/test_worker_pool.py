@@ -16,7 +16,7 @@ from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import KeyedTopic, Rpc, Stage, Topic
 from smartgw.settings.gateway import Settings
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 SETTINGS = {
     "cluster": "c1",

@@ -16,7 +16,7 @@ from smartgw.routing.table import AppUpdate
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import decode, encode
 from smartgw.telemetry.labels import TokenKind
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy
 
 
 def app(app_id: str, *deployed: str, tenant: str | None = None, **access: Any) -> App:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.move_history import (
+from tests.support.clusters.move_history import (
     AppliedWrite,
     History,
     Move,

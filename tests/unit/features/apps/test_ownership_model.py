@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.ownership_model import CLUSTERS, Model, Safeguard
-from tests.support.searches import Search
+from tests.support.clusters.ownership_model import CLUSTERS, Model, Safeguard
+from tests.support.plugins.searches import Search
 
 pytestmark = pytest.mark.search
 

@@ -16,7 +16,7 @@ from smartgw.features.apps.records import App, app_key
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeRefused
-from tests.support.scripted_router import view_owned_by
+from tests.support.in_process.scripted_router import view_owned_by
 
 UNPINNED = App("shop")
 PINNED = App("shop", owner="c1", owner_epoch=2)

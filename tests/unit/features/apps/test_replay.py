@@ -11,7 +11,7 @@ from smartgw.features.apps.route_analysis import outcomes, past_outcome
 from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.table import FoundRoute, RouteTable
-from tests.support.rule_strategies import REQUESTS, ROUTES
+from tests.support.routing.rule_strategies import REQUESTS, ROUTES
 
 
 @given(ROUTES, REQUESTS)

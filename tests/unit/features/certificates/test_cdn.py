@@ -21,8 +21,8 @@ from smartgw.features.domains.proofs import ProofVerdict, combine_verdicts
 from smartgw.proxy.https import HttpsRules
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.selection import Certificate
-from tests.support.gateway import identity_of
-from tests.support.in_process_proxy import InProcessProxy
+from tests.support.gateways.gateway import identity_of
+from tests.support.in_process.proxy import InProcessProxy
 
 NAME = "shop.apps.example"
 

@@ -24,7 +24,7 @@ from smartgw.state.config_state import StateDiff, Stored
 from smartgw.state.interface import AUTHORSHIP, Authorship, Conflict, StateUnavailable, authorship
 from smartgw.state.kinds import Record, key_of
 from tests.support.domains.stores import WatchedStore
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 TOKEN = "k5h2m7q4x6w3t2r7n5p4b6c3d2f7g5j4"
 DOMAIN = "shop.example.com"

@@ -10,7 +10,7 @@ from smartgw.features.gateways.records import CLUSTERS, Cluster
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import KeyValueEntry, StateChange
 from smartgw.state.kinds import Record, encode, key_of
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 from tests.unit.features.gateways.test_nats_users import state_of
 
 OLD, NEW = (identity_of(name).public_key.text for name in ("old", "new"))

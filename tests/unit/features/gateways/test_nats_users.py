@@ -7,7 +7,7 @@ from smartgw.features.gateways.records import INSTALLATION_KEY, Installation, Na
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import Record, decode, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 INSTALLATION = Installation(id="i", domain="test", nats_account="", nats_system_account="")
 HOST = Enrollment("shop-1", identity_of("shop-1").public_key, "east", ("shop",), expires=100)

@@ -19,7 +19,7 @@ from smartgw.machine.supervisor.nats.journal import Journal
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import decode, encode, key_of
 from smartgw_hosts.ownership.clusters import owner
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 from tests.unit.features.gateways.test_changes import machine, members
 from tests.unit.features.gateways.test_nats_users import state_of
 

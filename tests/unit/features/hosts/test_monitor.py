@@ -10,7 +10,7 @@ from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.registry.anomalies import Duplicate
 from smartgw.features.hosts.registry.records import HostState
 from tests.support.problems.hosts import host, problems
-from tests.support.reported_errors import GATEWAY
+from tests.support.problems.reported_errors import GATEWAY
 
 
 def test_a_host_with_two_processes() -> None:

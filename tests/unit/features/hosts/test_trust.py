@@ -12,7 +12,7 @@ from smartgw.features.hosts.trust import RETRY_SECONDS, EnrollmentRegistry
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.hosts.enrollments import StoredRecords
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 KEY = Identity.from_seed(b"o" * 32).public_key
 RETRY_INTERVAL = 0.02

@@ -10,7 +10,7 @@ from smartgw.features.models.data.spending import Spender
 from smartgw.features.models.spending import MonthSums
 from smartgw.features.models.usage import UsageKey, filter_document
 from smartgw.state.config_state import ConfigState
-from tests.support.usage import book_of, documents_of, metered
+from tests.support.samples.usage import book_of, documents_of, metered
 
 CALLER = Spender("acme", "chat", "alice")
 

@@ -8,9 +8,9 @@ from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.proxy.worker.channel import FrameDecoder, WorkerReport, encode
 from smartgw.telemetry.traffic_counts import ANONYMOUS, MAX_KEYS, OTHER, TrafficCounts
-from tests.support.access_log import entry
-from tests.support.in_process_proxy import InProcessProxy, bearer, key_id_of
-from tests.support.usage import book_of, metered, rows_of
+from tests.support.in_process.proxy import InProcessProxy, bearer, key_id_of
+from tests.support.samples.access_log import entry
+from tests.support.samples.usage import book_of, metered, rows_of
 
 
 async def test_a_call_keeps_its_row_from_the_request_to_the_ledger() -> None:

@@ -11,7 +11,7 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import Record, key_of
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 
 def claim(domain: str, app_id: str, state: ClaimState = ClaimState.ACTIVE) -> DomainClaim:

@@ -29,8 +29,8 @@ from smartgw.state.disk.bundle import (
 from smartgw.state.kinds import Record, decode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.api.tokens import remote_gateway
-from tests.support.gateway import identity_of
-from tests.support.tenant_gateways import SIGNER
+from tests.support.gateways.gateway import identity_of
+from tests.support.gateways.tenant_gateways import SIGNER
 
 KEY = SIGNER.public_key
 TENANT_RECORDS: list[Record] = [

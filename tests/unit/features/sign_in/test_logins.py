@@ -6,7 +6,7 @@ from smartgw.base.encryption import Encryptor
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data.tickets import Ticket, Tickets
 from smartgw.features.sign_in.logins import MAX_LOGIN_BYTES, Logins, new_login, usable_login
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 NOW = 1_800_000_000
 DAY = 86_400

@@ -15,9 +15,9 @@ from smartgw.proxy.plugins.plugin import PluginSettings
 from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.settings.load import ConfigError
 from tests.support.api.issuer import key_set
-from tests.support.guides import Guide
-from tests.support.oidc import CLIENT_ID, VERIFIER, id_token
-from tests.support.settings import combined_settings
+from tests.support.guides.reader import Guide
+from tests.support.samples.settings import combined_settings
+from tests.support.services.oidc import CLIENT_ID, VERIFIER, id_token
 
 ANN = "ann@example.com"
 GROUP_ID = "07dd8a60-bf6d-4e17-8844-230b77145381"

@@ -6,7 +6,7 @@ from smartgw.base.encryption import Encryptor
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.data.tickets import Purpose, Ticket, Tickets
 from smartgw.features.sign_in.logins import new_login
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 TICKET = Ticket(expires=100, audience=["default", "wiki", "wiki.example"], user="ann")
 

@@ -17,7 +17,7 @@ from smartgw.features.status.apps.outcomes import RecentOutcomes
 from smartgw.proxy.log_line import RequestSampler, count
 from smartgw.state.config_state import ConfigState
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from tests.support.access_log import entry
+from tests.support.samples.access_log import entry
 
 END = 100
 OTHER_APPS = [f"app-{number}" for number in range(MAX_FAILING_APPS)]

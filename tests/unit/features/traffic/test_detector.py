@@ -9,7 +9,7 @@ from smartgw.features.traffic.detector import Detector
 from smartgw.features.traffic.recorder import MINUTE_STEPS, STEP_SECONDS, Recorder, TallyTable
 from smartgw.telemetry.problem import Problem
 from smartgw.telemetry.traffic_counts import MAX_KEYS, TrafficCounts, quantile_ms
-from tests.support.reported_errors import GATEWAY
+from tests.support.problems.reported_errors import GATEWAY
 
 
 class Traffic:

@@ -8,7 +8,7 @@ from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import app_key
 from smartgw.features.webhooks.service import with_changes
 from smartgw.features.webhooks.sources import DomainEvents
-from tests.support.customers import Customer, customers_state
+from tests.support.samples.customers import Customer, customers_state
 
 
 async def test_following_changes_equals_observing_everything():

@@ -12,7 +12,7 @@ from smartgw.features.webhooks.queue import Entry, WebhookDelivery
 from smartgw.features.webhooks.service import Dispatcher
 from smartgw.state.interface import StateUnavailable
 from smartgw_hosts.tasks import cancel_and_wait
-from tests.support.local_plane import until
+from tests.support.in_process.local_plane import until
 
 
 class Gateway:

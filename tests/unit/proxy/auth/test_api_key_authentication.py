@@ -14,7 +14,7 @@ from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.telemetry.labels import TokenKind
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.exchange_handler import FilterAction
-from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
+from tests.support.in_process.proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
 
 ANN = key_id_of("ann")
 ISSUER = "https://id.example"

@@ -14,8 +14,8 @@ from smartgw.proxy.auth.token_cache import REFRESH_AFTER_SECONDS
 from smartgw.settings.sections.auth import AuthConfig
 from smartgw.transport.exchange import Exchange, RequestState
 from tests.support.api import issuer as issuing
-from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
-from tests.support.state_stores import until
+from tests.support.in_process.proxy import ADMITTED, Clock, InProcessProxy, bearer, key_id_of
+from tests.support.state.state_stores import until
 
 ISSUER = {"issuer": issuing.NAME, "jwks_url": "https://platform.example/jwks", "roles": ["caller"]}
 BUYERS = {"issuer": issuing.NAME, "role": "buyer"}

@@ -11,7 +11,7 @@ from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.settings.sections.auth import AuthConfig
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from tests.support.api import issuer as issuing
-from tests.support.in_process_proxy import ADMITTED, Clock, InProcessProxy, bearer
+from tests.support.in_process.proxy import ADMITTED, Clock, InProcessProxy, bearer
 
 SKEW = 5
 ISSUER = {

@@ -19,7 +19,7 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.proxy.limits.window import DAY
 from smartgw.routing.access_config import LlmConfig, TokenWeights, UnitBudgets
-from tests.support.in_process_proxy import ADMITTED, InProcessProxy, bearer, key_id_of
+from tests.support.in_process.proxy import ADMITTED, InProcessProxy, bearer, key_id_of
 
 ONLY_ONE = {
     "caller": UnitBudgets(caller=1),

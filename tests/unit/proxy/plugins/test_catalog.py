@@ -10,7 +10,7 @@ from smartgw.cli import main
 from smartgw.proxy.plugins.registry import PLUGINS, read_plugin
 from smartgw.proxy.plugins.scrypt import hash_password, verify_password
 from smartgw.routing.rules.document import RulesRefused
-from tests.support.stdin import piped
+from tests.support.cli.stdin import piped
 
 HASH = hash_password(b"secret", bytes(16))
 VALID_ENTRIES: list[dict[str, Any]] = [

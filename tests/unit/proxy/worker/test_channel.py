@@ -17,7 +17,7 @@ from smartgw.proxy.worker.channel import (
     Signal,
 )
 from smartgw.proxy.worker.main import Worker
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 PART = "x" * 16_000
 

@@ -17,8 +17,8 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.kinds import encode as encode_record
 from smartgw.state.kinds import key_of
 from smartgw_hosts.ownership.clusters import MAX_BYTES, parse
-from tests.support.directory_server import cluster_key, entry, list_text
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
+from tests.support.services.directory_server import cluster_key, entry, list_text
 
 KEY = identity_of("host").public_key
 

@@ -17,7 +17,7 @@ from smartgw.routing.clusters.view import (
 )
 from smartgw_hosts.ownership.clusters import ClusterList, ClusterListReason, parse
 from smartgw_hosts.protocol.identity import Identity, PublicKey
-from tests.support.reported_errors import problem_lines
+from tests.support.problems.reported_errors import problem_lines
 
 GRACE = 30.0
 

@@ -25,8 +25,8 @@ from smartgw.routing.consumer import Consumer, ConsumerKind
 from smartgw.routing.rules.document import HostSubset
 from smartgw.telemetry.labels import TokenFault, TokenKind
 from smartgw_hosts.protocol.identity import Identity
+from tests.support.clients.raw_peer import altered_token, sign, token_fields
 from tests.support.paths import DATA_DIR
-from tests.support.raw_peer import altered_token, sign, token_fields
 
 _VECTORS: list[dict[str, Any]] = json.loads((DATA_DIR / "forwarding.json").read_text("utf-8"))
 _C1, _C2, _C3, _SPARE = (Identity.from_seed(bytes([n]) * 32) for n in range(1, 5))

@@ -22,8 +22,8 @@ from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.paths import decoded
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw.routing.table import AppUpdate
-from tests.support import lax_paths
-from tests.support.rule_strategies import REQUESTS, ROUTES
+from tests.support.clients import lax_paths
+from tests.support.routing.rule_strategies import REQUESTS, ROUTES
 
 
 def optional_of(*values: Any) -> st.SearchStrategy[Any]:

@@ -24,8 +24,8 @@ from smartgw.state.disk.bundle import (
 from smartgw.state.disk_cache import JOURNAL_ENTRY_FORMAT, StateFileWriter, bundle_of, read
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.gateway import identity_of, seed_file
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.gateways.gateway import identity_of, seed_file
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 load_kinds()  # The constants below encode records during collection.
 

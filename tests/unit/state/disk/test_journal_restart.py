@@ -7,7 +7,7 @@ from smartgw.state import disk_cache
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.disk.bundle import ALL_TENANTS, BundleScope
 from smartgw.state.kinds import encode, key_of
-from tests.support.gateway import seed_file
+from tests.support.gateways.gateway import seed_file
 
 
 def with_app(state, app_id):

@@ -11,8 +11,8 @@ from smartgw.features.hosts.cache import HostSnapshot, decode, encode, encode_ho
 from smartgw.features.hosts.registry.records import KnownHost
 from smartgw.state.disk.bundle import FileRejectReason, SnapshotRefused
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES
-from tests.support.gateway import identity_of
-from tests.support.snapshots import HOST
+from tests.support.gateways.gateway import identity_of
+from tests.support.samples.snapshots import HOST
 
 CLUSTER_IDENTITY = identity_of("the cluster")
 

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.transport.downstream.tls_server import TlsTransport
-from tests.support.tls import client_context, write_certificate
+from tests.support.clients.tls import client_context, write_certificate
 
 
 class MeasuredTls:

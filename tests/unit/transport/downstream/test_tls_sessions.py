@@ -10,7 +10,7 @@ import pytest
 from smartgw.transport.downstream.certificates import MAX_SESSIONS, ServerCertificates
 from smartgw.transport.peer_tls import placeholder_pem
 from smartgw_certs.selection import Certificate
-from tests.support.tls import shared_ca
+from tests.support.clients.tls import shared_ca
 
 NAMES = ["a.example.com", "b.example.com", "c.example.com"]
 

@@ -21,7 +21,7 @@ from smartgw_hosts.http.http2_session import StreamTransport
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.tunnel.http2_app import AppSession, AppStream
 from smartgw_hosts.tunnel.windows import WindowBudget
-from tests.support.http2_frames import SETTINGS, frame
+from tests.support.clients.http2_frames import SETTINGS, frame
 
 POST = ((b":method", b"POST"), (b":scheme", b"http"), (b":authority", b"a"), (b":path", b"/"))
 

@@ -7,8 +7,8 @@ from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.transport.upstream.peer_addresses import Endpoints, GatewayResolver
 from smartgw_hosts.ownership.clusters import ClusterList, parse
 from smartgw_hosts.resolver import CachingResolver
-from tests.support.raw_peer import entry, list_text
-from tests.support.servers import WAIT_TIMEOUT
+from tests.support.clients.raw_peer import entry, list_text
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 
 def _view(*gateways: str) -> ClusterView:

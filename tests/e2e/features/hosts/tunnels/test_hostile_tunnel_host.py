@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway
-from tests.support.raw_tunnel_host import (
+from tests.support.gateways.gateway import Cluster, Gateway
+from tests.support.hosts.raw_tunnel_host import (
     CONTINUATION,
     DATA,
     END_HEADERS,
@@ -21,7 +21,7 @@ from tests.support.raw_tunnel_host import (
     frame,
     response,
 )
-from tests.support.tunnel_hosts import TunneledHost, tunneled_host
+from tests.support.hosts.tunnel_hosts import TunneledHost, tunneled_host
 
 
 @pytest.fixture(scope="module")

@@ -6,9 +6,9 @@ import pytest
 
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.messages import MAX_APPS_PER_HOST
-from tests.support.gateway import BASE_DOMAIN, Gateway, wait_until
-from tests.support.tunnel_hosts import TunneledHost
-from tests.support.upstreams import serve
+from tests.support.apps.upstreams import serve
+from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import TunneledHost
 
 
 def start_host(gateway: Gateway, host_id: str, id_length: int) -> tuple[TunneledHost, list[str]]:

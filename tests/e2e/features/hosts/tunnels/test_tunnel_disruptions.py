@@ -16,13 +16,19 @@ from pathlib import Path
 import pytest
 
 from smartgw_hosts.joining.token import JoinToken
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, identity_of, seed_file, wait_until
-from tests.support.generations import Successor, metric
-from tests.support.raw_http import InvalidResponse
-from tests.support.restarting_gateway import PersistentGateway
-from tests.support.servers import WAIT_TIMEOUT, Nats, Server, find_binary
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import (
+from tests.support.apps.upstreams import Connection, Upstream, serve
+from tests.support.clients.raw_http import InvalidResponse
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    identity_of,
+    seed_file,
+    wait_until,
+)
+from tests.support.gateways.generations import Successor, metric
+from tests.support.gateways.restarting_gateway import PersistentGateway
+from tests.support.hosts.tunnel_hosts import (
     TunneledHost,
     TunnelHostProcess,
     count_tunnels,
@@ -30,7 +36,8 @@ from tests.support.tunnel_hosts import (
     tls_tunnel_settings,
     tunneled_host,
 )
-from tests.support.upstreams import Connection, Upstream, serve
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats, Server, find_binary
+from tests.support.state.state_stores import BUCKET
 
 pytestmark = pytest.mark.slow
 

@@ -10,11 +10,11 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.support.gateway import Cluster
-from tests.support.internet import can_create_namespaces
+from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.gateways.gateway import Cluster
+from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.machines.internet import can_create_namespaces
 from tests.support.paths import REPO
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import Connection, Request, per_request
 
 GAP_START = 7.0
 GAP_SECONDS = 10.0

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from smartgw_hosts.protocol.identity import Identity, encode64
-from tests.support.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
 from tests.support.paths import DATA_DIR
 
 CASES = DATA_DIR / "tunnels"

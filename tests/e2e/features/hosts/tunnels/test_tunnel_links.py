@@ -9,12 +9,12 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw_hosts.tunnel import agent, connection
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import metric
-from tests.support.raw_http import Downstream
-from tests.support.raw_tunnel_host import PING, RawHost, frame, response
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import per_request
+from tests.support.apps.upstreams import per_request
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.raw_tunnel_host import PING, RawHost, frame, response
+from tests.support.hosts.tunnel_hosts import tunneled_host
 
 WAITS = "smartgw_restart_waits_total"
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.raw_tunnel_host import (
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.hosts.raw_tunnel_host import (
     CONTINUATION,
     END_HEADERS,
     HEADERS,
@@ -15,7 +15,7 @@ from tests.support.raw_tunnel_host import (
     block,
     frame,
 )
-from tests.support.tunnel_hosts import tunneled_host
+from tests.support.hosts.tunnel_hosts import tunneled_host
 
 LIMIT_MIB = 200
 INVENTORY_BYTES = 2_000_000

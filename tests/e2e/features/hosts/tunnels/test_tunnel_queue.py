@@ -6,14 +6,14 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.container_agent import container, scripted_agent
-from tests.support.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
-from tests.support.generations import metric
-from tests.support.raw_http import Downstream
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunneledHost, invited_host, revoke
-from tests.support.upstreams import Connection, Request, Script, Upstream, per_request, serve
+from tests.support.apps.upstreams import Connection, Request, Script, Upstream, per_request, serve
+from tests.support.clients.raw_http import Downstream
+from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.container_agent import container, scripted_agent
+from tests.support.hosts.tunnel_hosts import TunneledHost, invited_host, revoke
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.state_stores import BUCKET
 
 CAPACITY = 2
 """The requests that a host takes at once."""

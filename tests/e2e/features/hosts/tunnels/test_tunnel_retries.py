@@ -8,9 +8,8 @@ from typing import NamedTuple
 import pytest
 
 from tests.support.cases.files import rows
-from tests.support.gateway import Cluster, Gateway
-from tests.support.paths import DATA_DIR
-from tests.support.raw_tunnel_host import (
+from tests.support.gateways.gateway import Cluster, Gateway
+from tests.support.hosts.raw_tunnel_host import (
     END_HEADERS,
     GOAWAY,
     HEADERS,
@@ -21,7 +20,8 @@ from tests.support.raw_tunnel_host import (
     frame,
     response,
 )
-from tests.support.tunnel_hosts import tunneled_host
+from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.paths import DATA_DIR
 
 pytestmark = pytest.mark.smoke
 

@@ -19,14 +19,7 @@ import pytest
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.agent import TunnelAgent
 from smartgw_hosts.tunnel.dial import TunnelRefused
-from tests.support.gateway import Cluster, Gateway, identity_of, wait_until
-from tests.support.generations import metric
-from tests.support.http2 import Http2Client
-from tests.support.servers import WAIT_TIMEOUT, Nats
-from tests.support.shared_state import SecretReference
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import tunneled_host
-from tests.support.upstreams import (
+from tests.support.apps.upstreams import (
     HANDSHAKE,
     Connection,
     Request,
@@ -34,6 +27,13 @@ from tests.support.upstreams import (
     accept_websocket,
     per_request,
 )
+from tests.support.clients.http2 import Http2Client
+from tests.support.gateways.gateway import Cluster, Gateway, identity_of, wait_until
+from tests.support.gateways.generations import metric
+from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
+from tests.support.state.shared_state import SecretReference
+from tests.support.state.state_stores import BUCKET
 
 SLOW_CHECK_STARTED = threading.Event()
 SLOW_CHECK_MAY_END = threading.Event()

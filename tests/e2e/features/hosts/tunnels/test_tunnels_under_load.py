@@ -18,14 +18,14 @@ import pytest
 
 from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw_hosts.tunnel.dial import GatewayDialer
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.generations import signal_and_wait
-from tests.support.raw_http import Downstream, InvalidResponse, RawResponse
-from tests.support.relays import Relay
-from tests.support.servers import Nats, Server, find_binary, free_port
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess, tunneled_host
-from tests.support.upstreams import Connection, Upstream
+from tests.support.apps.upstreams import Connection, Upstream
+from tests.support.clients.raw_http import Downstream, InvalidResponse, RawResponse
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.generations import signal_and_wait
+from tests.support.hosts.tunnel_hosts import TunneledHost, TunnelHostProcess, tunneled_host
+from tests.support.processes.servers import Nats, Server, find_binary, free_port
+from tests.support.services.relays import Relay
+from tests.support.state.state_stores import BUCKET
 
 pytestmark = pytest.mark.slow
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Cluster, Gateway, wait_until
-from tests.support.servers import Nats
-from tests.support.state_stores import BUCKET
-from tests.support.tunnel_hosts import TunneledHost, TunnelHostProcess
-from tests.support.upstreams import Upstream, serve
+from tests.support.apps.upstreams import Upstream, serve
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.hosts.tunnel_hosts import TunneledHost, TunnelHostProcess
+from tests.support.processes.servers import Nats
+from tests.support.state.state_stores import BUCKET
 
 SEARCH_SECONDS = 90.0
 

@@ -21,7 +21,7 @@ from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw.state.config_state import ConfigState
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing
-from tests.support.directory_server import entry, list_text
+from tests.support.services.directory_server import entry, list_text
 
 Client = TestClient[web.Request, web.Application]
 

@@ -14,7 +14,9 @@ from smartgw.features.gateways.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.settings.sections.peers import PeersConfig
 from smartgw.telemetry.exposition import render
-from tests.support.directory_server import (
+from tests.support.problems.reported_errors import problem_lines
+from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.services.directory_server import (
     ScriptedValidator,
     cluster_key,
     entry,
@@ -22,8 +24,6 @@ from tests.support.directory_server import (
     list_text,
     validator,
 )
-from tests.support.reported_errors import problem_lines
-from tests.support.servers import WAIT_TIMEOUT
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -17,7 +17,7 @@ from smartgw.features.gateways.clusters.directory import (
 from smartgw.routing.clusters.view import SourceFailureReason
 from smartgw_hosts.ownership.clusters import MAX_BYTES, ClusterListReason
 from smartgw_hosts.ownership.source import FetchedList
-from tests.support.directory_server import chunked, http_response, list_text, validator
+from tests.support.services.directory_server import chunked, http_response, list_text, validator
 
 
 async def voters(source: Source) -> tuple[str, ...]:

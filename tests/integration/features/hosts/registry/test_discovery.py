@@ -33,7 +33,7 @@ from smartgw_hosts.protocol.messages import MessageKind
 from tests.support.hosts.bus_messages import CLUSTER, SimulatedHost, identity_of
 from tests.support.hosts.enrollments import StoredRecords
 from tests.support.paths import REPO
-from tests.support.servers import WAIT_TIMEOUT, Nats
+from tests.support.processes.servers import WAIT_TIMEOUT, Nats
 
 TICK_SECONDS = 0.02
 SETTINGS = PoolSettings(heartbeat=1.0, missed=3)

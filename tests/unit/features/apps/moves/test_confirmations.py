@@ -24,7 +24,7 @@ from smartgw.features.apps.moves.confirmations import (
     writing_clusters,
 )
 from smartgw.routing.clusters.placement import DrainedApp
-from tests.support.scripted_router import view_owned_by
+from tests.support.in_process.scripted_router import view_owned_by
 
 NOT_SAVED = ReportedRefusal(generation=9, since=5, reason="not_on_disk", detail="")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from smartgw.features.certificates.data.files import WatchedCertificates
 from smartgw.transport.downstream.certificates import ServerCertificates
-from tests.support.tls import client_context, write_certificate
+from tests.support.clients.tls import client_context, write_certificate
 
 NAME = "shop.smart-app.test"
 

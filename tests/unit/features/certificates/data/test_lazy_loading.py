@@ -18,8 +18,8 @@ from smartgw.proxy.worker.topics import Handlers
 from smartgw.settings.model import settings_model
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.transport.downstream.certificates import ServerCertificates
-from tests.support.gateway import identity_of, seed_file
-from tests.support.tls import shared_ca
+from tests.support.clients.tls import shared_ca
+from tests.support.gateways.gateway import identity_of, seed_file
 
 
 class CountingEncryptor(Encryptor):

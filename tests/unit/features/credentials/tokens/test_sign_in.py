@@ -32,8 +32,8 @@ from smartgw.settings.load import ConfigError
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import is_restored
 from tests.support.api.issuer import build_raw_token, key_set, raw_public_key
-from tests.support.oidc import CLIENT_ID, VERIFIER, id_token
-from tests.support.settings import combined_settings
+from tests.support.samples.settings import combined_settings
+from tests.support.services.oidc import CLIENT_ID, VERIFIER, id_token
 
 ISSUER = "https://id.example"
 GRANT = Grant(claim="groups", value="acme", tenant="acme")

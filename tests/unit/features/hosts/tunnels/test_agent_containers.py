@@ -26,8 +26,8 @@ from smartgw_hosts.tunnel.inventory import (
     encode_inventory,
     read_poll,
 )
-from tests.support.gateway import identity_of
-from tests.support.state_stores import until
+from tests.support.gateways.gateway import identity_of
+from tests.support.state.state_stores import until
 
 KEY = identity_of("node").public_key
 GRANT = Enrollment("node", KEY, "eu-1", ("shop", "blog-*"))

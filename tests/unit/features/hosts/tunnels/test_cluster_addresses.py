@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import parse
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 
 def test_a_token_of_another_cluster_gets_that_clusters_address() -> None:

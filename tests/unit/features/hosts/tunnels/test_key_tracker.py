@@ -10,7 +10,7 @@ from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.tunnels import keys
 from smartgw.features.hosts.tunnels.keys import KeyTracker, PinState, ReportedPins
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 OLD, NEW, HOST_KEY = (identity_of(name).public_key for name in ("old", "new", "host"))
 

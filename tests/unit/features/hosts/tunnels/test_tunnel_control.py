@@ -56,8 +56,8 @@ from smartgw_hosts.tunnel.handshake import (
 )
 from tests.support.api.fakes import FakeDrain
 from tests.support.api.stores import MemoryStore
-from tests.support.gateway import identity_of
-from tests.support.state_stores import until
+from tests.support.gateways.gateway import identity_of
+from tests.support.state.state_stores import until
 
 CLUSTER, HOST, REPLICA_ID = "eu-1", "gpu-7", "0123456789abcdef"
 GREETING = Greeting(CLUSTER, REPLICA_ID, "A" * 43)

@@ -15,7 +15,7 @@ from smartgw.routing.tunnels import HANDOVER_SECONDS, TunnelReplica
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind
 from smartgw_hosts.tunnel.handshake import Greeting, encode_handshake, read_handshake
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 IDENTITY = identity_of("gpu-7")
 GRANT = Enrollment("gpu-7", IDENTITY.public_key, "eu-1", ("shop",))

@@ -10,7 +10,7 @@ from smartgw.features.hosts.tunnels.joining import (
 )
 from smartgw.state.config_state import ConfigState
 from smartgw_hosts.protocol.enrollment import Enrollment
-from tests.support.gateway import identity_of
+from tests.support.gateways.gateway import identity_of
 
 KEY = identity_of("pod-1").public_key
 CLAIM = HostClaim("pod-1", KEY, "token")
