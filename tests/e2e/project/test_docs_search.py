@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.support.browser import Chromium
+from tests.support.browsers.browser import Chromium
 from tests.support.paths import REPO
 
 pytestmark = pytest.mark.needs("chromium")
