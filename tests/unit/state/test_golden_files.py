@@ -12,7 +12,8 @@ from smartgw.features.changes.backup.archive import read_backup
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys
-from smartgw.features.models.usage import read_document
+from smartgw.features.models.usage import UsageTable, read_document
+from smartgw.features.models.usage_index import shards_with
 from smartgw.machine.supervisor.nats.journal import Journal
 from smartgw.settings.load import load
 from smartgw.settings.model import settings_model
@@ -96,8 +97,14 @@ def test_issued_certificates_are_readable(release: Path) -> None:
 
 def test_usage_is_readable(release: Path) -> None:
     records = backup_in(release).buckets[BucketKind.USAGE].records
-    (document,) = (entry.value for key, entry in records.items() if ".east.gw-1." in key)
-    assert {key.app_id for key, _ in read_document(document or b"")} == {"shop"}
+    stored = {key: entry.value or b"" for key, entry in records.items() if ".east.gw-1." in key}
+    tables = {key: stored.pop(key) for key in list(stored) if key.startswith("tables.")}
+    indexes = [stored.pop(key) for key in list(stored) if key.startswith("names.")]
+    (document,) = stored.values()
+    assert {key.app_id for key, _ in read_document(document)} == {"shop"}
+    for key, table in tables.items():  # the oldest releases have none
+        assert set(UsageTable.decode(table).labels("app_id")) == {"shop", "wiki"}
+        assert shards_with("shop", indexes) == {int(key.split(".")[2])}
 
 
 def test_join_tokens_are_readable(tokens: dict[str, str]) -> None:
