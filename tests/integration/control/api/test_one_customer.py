@@ -240,6 +240,8 @@ def is_walked(operation: Operation, steps: Iterable[str]) -> bool:
 async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatch):
     # The warm-up fills the history, which would otherwise grow with every call.
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 20)
+    # Whether a call reads the stored history again depends on the time since the last one did.
+    monkeypatch.setattr("smartgw.features.changes.stored_history._REFRESH_SECONDS", 3600.0)
     # Otherwise, all added apps would change their status in the middle of a later walk.
     monkeypatch.setattr("smartgw.features.status.apps.enrolled.CONNECT_SECONDS", 0.0)
     # The first checks of the added domains would outlast several walks, and overlap each slow call.
