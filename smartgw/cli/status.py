@@ -128,7 +128,7 @@ def _summary(problems: Sequence[ListedProblem], summary: HealthSummary) -> Itera
     """
     lines = list(problem_lines(problems, summary["problem_count"]))
     yield from lines
-    if summary["apps"] and summary["healthy"]:
+    if summary["apps"] and (summary["healthy"] or not lines):
         yield from [""] if lines else []
         yield "These apps are not fully served. For the cause and the fix: smartgw apps show APP"
         yield from table(

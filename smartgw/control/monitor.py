@@ -98,6 +98,10 @@ class HealthMonitor(BackgroundService):
             "problems": tuple(map(ReportedProblem.of, self.history.tracked)),
         }
 
+    def impaired_apps(self, tenants: Collection[str] | None) -> ImpairedApps:
+        """Return the apps of some tenants, or of all, that are not live."""
+        return next((check(tenants) for check in self.app_checks), ImpairedApps())
+
     async def _check(self) -> None:
         context = self._context
         now = time.monotonic()

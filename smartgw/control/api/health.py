@@ -30,7 +30,7 @@ from smartgw.control.health.heartbeat import (
     merge_duplicates,
 )
 from smartgw.control.health.history import RESOLVED_SECONDS
-from smartgw.control.health.summary import ImpairedApps, summarize
+from smartgw.control.health.summary import summarize
 from smartgw.control.health.tenant_problems import shortened, tenant_problems
 from smartgw.telemetry import exposition, metrics
 from smartgw.telemetry.metrics import Family
@@ -145,7 +145,8 @@ class HealthSummary(Model):
     )
     message: str = Field(examples=["Nothing is wrong."])
     healthy: bool = Field(
-        description="Whether no problem is critical. For operators, `healthy` in the list of "
+        description="Whether no problem is critical. An app may be down for 10 seconds before that "
+        "counts, as when it restarts. For operators, `healthy` in the list of "
         "gateways also requires every gateway to be ready."
     )
     problem_count: int = Field(
@@ -388,7 +389,7 @@ class ProblemsApi(Endpoints, tag="gateway"):
         call.require_permission()
         gateway = self._gateway
         problems = merge_duplicates(gateway.heartbeat.problems())
-        apps = next((check(call.tenants) for check in gateway.monitor.app_checks), ImpairedApps())
+        apps = gateway.monitor.impaired_apps(call.tenants)
         if not call.can_access(None):
             own = tenant_problems(
                 problems,

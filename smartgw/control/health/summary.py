@@ -21,17 +21,20 @@ class ImpairedApps:
         total: The number of such apps.
         is_complete: Whether every app has been checked.
         by_problem: For some tenants, the IDs of all their apps that fail, by problem ID.
+        has_resumed_outage: Whether a critical outage has outlasted this gateway's restart. Its
+            problem takes a few seconds to be listed again.
     """
 
     worst: Sequence[tuple[str, Mapping[str, Any]]] = ()
     total: int = 0
     is_complete: bool = False
     by_problem: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    has_resumed_outage: bool = False
 
 
-def has_critical(problems: Sequence[SharedProblem]) -> bool:
-    """Return whether an unresolved problem is critical."""
-    return any(
+def is_healthy(problems: Sequence[SharedProblem], apps: ImpairedApps) -> bool:
+    """Return whether no unresolved problem is critical, whether or not it is listed again yet."""
+    return not apps.has_resumed_outage and not any(
         item.problem.ended is None and item.problem.severity is Severity.CRITICAL
         for item in problems
     )
@@ -65,7 +68,7 @@ def summarize(
     return {
         "state": state,
         "message": message,
-        "healthy": not has_critical(problems),
+        "healthy": is_healthy(problems, apps),
         "problem_count": sum(
             item.problem.count for item in active if item.shown_under not in listed
         ),

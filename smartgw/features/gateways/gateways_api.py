@@ -30,7 +30,7 @@ from smartgw.control.health.heartbeat import (
     Presence,
     ReportModel,
 )
-from smartgw.control.health.summary import has_critical
+from smartgw.control.health.summary import is_healthy
 from smartgw.features.credentials.remote.api import GATEWAY_PATH, registrations
 from smartgw.features.credentials.tokens.records import gateway_key
 from smartgw.features.gateways.machines_api import running_machines
@@ -298,7 +298,8 @@ class GatewaysApi(Endpoints, tag="gateways"):
         reported = [dict(gateway) for gateway in gateways if gateway.last_seen]
         overview = {"clusters": list(map(dict, clusters)), "gateways": reported}
         problems = self._context.heartbeat.problems()
-        return are_all_ready(status, overview) and not has_critical(problems)
+        apps = self._context.monitor.impaired_apps(None)
+        return are_all_ready(status, overview) and is_healthy(problems, apps)
 
     def families(self) -> Iterator[Family]:
         """Yield the per-gateway metrics."""

@@ -83,6 +83,10 @@ class AppProblems:
         """Return whether the last findings included an app."""
         return (APP_DOWN, app_id) in self._subjects or (APP_FAILING, app_id) in self._subjects
 
+    def is_reported_down(self, app_id: str, status: Status, now: float) -> bool:
+        """Return whether the next findings will report an app as down."""
+        return APP_DOWN in self._problems_of(app_id, status, now, is_failing=False)
+
     async def findings(
         self,
         down: Mapping[str, Status],

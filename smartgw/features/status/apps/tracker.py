@@ -6,7 +6,7 @@ import logging
 import shlex
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Final
@@ -219,6 +219,17 @@ class AppStatuses(BackgroundService):
             total=total,
             by_problem=by_problem,
             is_complete=self._has_checked_all,
+            has_resumed_outage=self._has_resumed_outage(
+                self._still_down if tenants is None else (app_id for app_id, _ in found)
+            ),
+        )
+
+    def _has_resumed_outage(self, app_ids: Iterable[str]) -> bool:
+        now = time.time()
+        return any(
+            self._problems.is_reported_down(app_id, self._down[app_id], now)
+            for app_id in app_ids
+            if app_id in self._still_down and app_id in self._down
         )
 
     def has_standby(self, app_id: str, cluster: str) -> bool:

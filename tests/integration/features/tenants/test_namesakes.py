@@ -3,7 +3,7 @@
 import asyncio
 import time
 from dataclasses import replace
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -190,3 +190,10 @@ async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
         outages = (await gateway.ok("GET outages"))["outages"]
         (downtime,) = (item for item in outages if item["scope"] == "gateway")
         assert downtime["end"] is not None
+
+    # The problem takes a few checks to be listed again, which must not look like a recovery.
+    monkeypatch.setattr(findings.AppProblems, "findings", AsyncMock(return_value=[]))
+    async with started(nats, tmp_path) as gateway:
+        listed = await eventually(gateway, "GET problems", lambda body: "'down'" in str(body))
+        assert (listed["summary"]["state"], listed["summary"]["healthy"]) == ("impaired", False)
+        assert (await gateway.ok("GET gateways"))["healthy"] is False
