@@ -557,6 +557,8 @@ class Explanation:
             f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
         )
         self._recorder.step("plan", ownership if view.peers else "single cluster")
+        if not here and owner is None and self._expects_host(exchange, vhost):
+            self._result["waits_for_host"] = True
         if not attempts:
             detail = _ONLY_DEDICATED if vhost.dedicated else ""
             self._recorder.refuse("attempt", Reason.NO_UPSTREAM, detail)
@@ -567,6 +569,18 @@ class Explanation:
             self._describe_sticky_host(
                 exchange, vhost, attempts[0]["cluster"] if forwarded else None
             )
+
+    def _expects_host(self, exchange: Exchange, vhost: VirtualHost) -> bool:
+        """Return whether a request that nothing else serves would wait, as in `RestartWaiter`."""
+        deployed = exchange.deployed
+        if vhost.external or (deployed is not None and not deployed.local):
+            return False
+        deployment_id = "" if deployed is None else deployed.deployment_id
+        restarts = self._proxy.targets.waiter.restarts
+        is_restarting = restarts.would_expect_host(vhost, deployment_id, self._now)
+        return is_restarting or restarts.has_busy_host(
+            vhost, deployment_id, self._now, exchange.timeout
+        )
 
     def _model_attempts(self, first: DeployedCall) -> list[dict[str, Any]]:
         """List the hosts and clusters of each deployment in the order of fallback."""

@@ -88,12 +88,7 @@ class Restarts:
             deployment_id: the deployment of a model call, or empty.
             forwarded: the request has had its one hop, so the hosts of siblings do not count.
         """
-        # A host that has just stopped is still in the routing table.
-        expected = bool(target.hosts) or self._has_host(
-            self._departed, target, deployment_id, now - self.timeout
-        )
-        if not expected and not forwarded:
-            expected = self._was_at_sibling(target, deployment_id, now)
+        expected = self._had_host(target, deployment_id, now, forwarded)
         outage = self.outages.get(target.app_id)
         if outage is None or now - outage.last_request >= self.timeout:
             if not expected:
@@ -103,6 +98,23 @@ class Restarts:
             outage = self.outages[target.app_id] = Outage(started=now, last_request=now)
         outage.last_request = now
         return expected and now - outage.started < self.timeout
+
+    def would_expect_host(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+        """Predict `expects_host` for a client's request, without recording an outage."""
+        outage = self.outages.get(target.app_id)
+        is_ongoing = outage is not None and now - outage.last_request < self.timeout
+        elapsed = now - outage.started if outage is not None and is_ongoing else 0.0
+        return elapsed < self.timeout and self._had_host(target, deployment_id, now, False)
+
+    def _had_host(
+        self, target: VirtualHost, deployment_id: str, now: float, forwarded: bool
+    ) -> bool:
+        # A host that has just stopped is still in the routing table.
+        if target.hosts or self._has_host(
+            self._departed, target, deployment_id, now - self.timeout
+        ):
+            return True
+        return not forwarded and self._was_at_sibling(target, deployment_id, now)
 
     def _was_at_sibling(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
         subset = target.upstream if isinstance(target.upstream, HostSubset) else None

@@ -37,6 +37,7 @@ class Peer(Enum):
 
     HAS_HOST = auto()
     HAS_NO_HOST = auto()
+    WAITS_FOR_HOST = auto()
     UNREACHABLE = auto()
     UNKNOWN = auto()
 
@@ -51,7 +52,7 @@ def peer_of(explanation: Explanation) -> Peer:
     if any(map(is_local, explanation["attempts"])):
         return Peer.HAS_HOST
     if explanation["attempts"] or explanation["reason"] == Reason.NO_UPSTREAM:
-        return Peer.HAS_NO_HOST
+        return Peer.WAITS_FOR_HOST if explanation.get("waits_for_host") else Peer.HAS_NO_HOST
     return Peer.UNKNOWN
 
 
@@ -63,6 +64,8 @@ def verdict_of(explanation: Explanation, peers: Mapping[str, Peer], app: Status 
         app: The status of the app, if the request is for one.
     """
     match explanation["outcome"]:
+        case "refused" if explanation.get("waits_for_host"):
+            return _waiting()
         case "refused":
             return _failure(explanation["status"], explanation["reason"], explanation["detail"])
         case "preflight":
@@ -115,6 +118,9 @@ def _delivery(explanation: Explanation, peers: Mapping[str, Peer]) -> Verdict:
             obstacles.append(f"Cluster {cluster} is unreachable.")
         elif attempt["role"] == "owner" or len(explanation["attempts"]) == 1:
             obstacles.append(f"Cluster {cluster} has no healthy host for this request.")
+    waits = explanation.get("waits_for_host") or Peer.WAITS_FOR_HOST in peers.values()
+    if waits and failure is Reason.NO_UPSTREAM:
+        return _waiting()
     spec = ERROR_SPECS[failure]
     return _failure(spec.status, failure.value, " ".join(obstacles) or spec.text)
 
@@ -126,6 +132,16 @@ def _doubt(attempt: Mapping[str, Any]) -> str:
     if hosts and all(host["suspect"] or host.get("failing") or host.get("error") for host in hosts):
         return "Recent requests to each of its hosts have failed."
     return ""
+
+
+def _waiting() -> Verdict:
+    reason = Reason.NO_UPSTREAM
+    status = ERROR_SPECS[reason].status
+    message = (
+        "The request waits for a host that has just left or is busy. If none returns in time, "
+        f"the gateway responds with {status} {reason.value}."
+    )
+    return Verdict(state="depends", message=message, status=status, reason=reason.value)
 
 
 def _failure(status: int, reason: str, detail: str) -> Verdict:

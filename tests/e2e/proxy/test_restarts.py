@@ -10,6 +10,7 @@ import pytest
 from tests.support.apps.upstreams import Upstream, serve
 from tests.support.clusters.federation import Federation
 from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.rollout_gateways import call
 from tests.support.hosts.container_agent import container, scripted_agent
 from tests.support.hosts.tunnel_hosts import StartAnyHost, revoke, tunneled_host
 
@@ -66,6 +67,20 @@ def test_a_direct_host_is_replaced(clusters: Federation, entry: str, size: int) 
     with waiting_request(clusters, app, entry=entry, body=b"x" * size):
         host = clusters.host("c1", app)
     assert [request.body for request in host.upstream.requests] == [b"x" * size]
+
+
+@pytest.mark.parametrize("entry", ["c1", "c2"])
+def test_explain_says_that_a_request_waits(clusters: Federation, entry: str) -> None:
+    def verdict(app: str) -> tuple[str, int]:
+        query = f"explain?host={clusters.hostname(app)}&method=POST"
+        found = call(clusters.gateways[entry], "GET", query)["verdict"]
+        return found["state"], found["status"]
+
+    app = stopped_app(clusters)
+    with waiting_request(clusters, app, entry=entry):
+        assert verdict(app) == ("depends", 503)
+        clusters.host("c1", app)
+    assert verdict(clusters.app("c1")) == ("fails", 503)
 
 
 @pytest.mark.parametrize("entry", ["c1", "c2"])

@@ -53,7 +53,14 @@ def test_a_crash_loop_is_one_outage() -> None:
     restarts = after_stop()
     for now in range(60):
         restarts.host_changed(HEALTHY, STOPPED, now)
+        assert restarts.would_expect_host(SHOP, "", now) == (now < 10)
         assert restarts.expects_host(SHOP, "", now) == (now < 10)
+
+
+def test_a_prediction_starts_no_outage() -> None:
+    restarts = after_stop()
+    assert [restarts.would_expect_host(SHOP, "", now) for now in (9, 10)] == [True, False]
+    assert not restarts.outages
 
 
 @pytest.mark.parametrize("change", [{"cut": True}, {"drained": True}, {"unresponsive": True}])

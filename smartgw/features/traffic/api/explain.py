@@ -247,6 +247,11 @@ class RouteExplanation(Model):
         description="The checks that only a real request can decide, such as a password or "
         "forward authentication. The other fields assume that these checks pass.",
     )
+    waits_for_host: bool = Field(
+        default=False,
+        description="Whether a request that nothing else serves waits for a host of this cluster "
+        "that has just left or is busy. The other fields assume that it does not return.",
+    )
     status: int | None = Field(
         examples=[None], description="The HTTP status, if the gateway itself responds."
     )

@@ -133,7 +133,7 @@ def run(args: argparse.Namespace) -> int:
     elif suggested_host is not None:
         sections.append([f"did you mean {suggested_host}?"])
     is_failing = any(problem["id"] in ("app_down", "app_failing") for problem in problems)
-    if is_failing and all(response["verdict"]["state"] != "fails" for response in responses):
+    if is_failing and not any(response["verdict"]["status"] for response in responses):
         # The route alone would suggest that all is well.
         sections.insert(0, chain(problem_lines(problems), [""]))
     elif problems:
@@ -289,7 +289,9 @@ def _host_warning(host: ExplainedHost) -> str:
 
 def _outcome_text(explanation: RouteExplanation) -> str:
     if (verdict := explanation["verdict"])["reason"]:
-        return f"{verdict['status']} {verdict['reason']}"
+        failure = f"{verdict['status']} {verdict['reason']}"
+        is_waiting = verdict["state"] == "depends"
+        return f"waits for a host to return, and otherwise {failure}" if is_waiting else failure
     match explanation["outcome"]:
         case "served":
             return "served by a local host"

@@ -36,6 +36,18 @@ def test_the_request_is_followed_into_other_clusters(
     assert (verdict.state, verdict.status, verdict.cluster) == expected
 
 
+def test_a_request_that_waits_for_a_host_has_not_failed_yet() -> None:
+    waiting = explanation(outcome="refused", reason="no_upstream", waits_for_host=True)
+    verdicts = [
+        verdict_of(waiting, {}, None),
+        verdict_of(explanation(OWNER), {"west": peer_of(waiting)}, None),
+        verdict_of(explanation(OWNER, waits_for_host=True), {"west": Peer.HAS_NO_HOST}, None),
+    ]
+    assert {(verdict.state, verdict.status) for verdict in verdicts} == {("depends", 503)}
+    served = verdict_of(explanation(OWNER, waits_for_host=True), {"west": Peer.HAS_HOST}, None)
+    assert served.state == "ok"
+
+
 def test_a_password_does_not_hide_an_outage() -> None:
     guarded = explanation(OWNER, outcome="depends", depends_on=["the password"])
     assert verdict_of(guarded, {"west": Peer.HAS_HOST}, None).state == "depends"
