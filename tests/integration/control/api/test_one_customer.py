@@ -249,7 +249,9 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
         "smartgw.features.domains.service.DomainWatcher._start_due", lambda *_: None
     )
     # The added apps have no hosts. Their problems would fill the capped list at some point in time.
-    monkeypatch.setattr("smartgw.control.health.history.ProblemHistory.update", lambda *_: ([], []))
+    monkeypatch.setattr(
+        "smartgw.control.health.history.ProblemHistory.update", lambda *_, **__: ([], [])
+    )
     counter = LineCounter()
     listen = {name: [f"127.0.0.1:{free_port()}"] for name in ("http", "https")}
     with counter.installed():
