@@ -55,7 +55,9 @@ class StatusView(Model):
     )
     message: str = Field(examples=["The certificate has expired."])
     next_step: str | None = Field(examples=["Allow the CA in the domain's CAA records."])
-    since: Time
+    since: Time = Field(
+        description="When this gateway noticed the state. A restart of the gateway can reset it."
+    )
     reads_served_by: list[str] = Field(
         examples=[[]], description="The clusters that serve the reads, if `state` is `read_only`."
     )

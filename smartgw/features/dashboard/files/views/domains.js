@@ -13,7 +13,6 @@ import {
   page,
   segmented,
   table,
-  time,
 } from "../ui/index.js";
 import { certificateColumns, uploadButton } from "./certificates/shared.js";
 import {
@@ -94,7 +93,6 @@ function domainTable(list, appId, query) {
       ...(appId ? [] : [APP_COLUMN]),
       { title: "Status", cell: statusCell },
       { title: "Labels", cell: domainLabels },
-      { title: "Since", cell: (claim) => time(claim.status.since) },
       { title: "Actions", actions: true, cell: rowAction },
     ],
     rows: list.domains,

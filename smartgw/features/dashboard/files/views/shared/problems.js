@@ -63,14 +63,14 @@ function withCommand(text) {
 }
 
 /**
- * Explains a status that is not simply live.
+ * Explains a status that is not simply live. It may be older than `since`, which a restart resets.
  * @param {Status} status
  */
 export function statusNotice({ state, reason, message, next_step, since }) {
   if (!reason) return nothing;
   return notice(
     STATUS_TONES[state],
-    html`<p>${message} <span class="text-muted">Started ${time(since)}.</span></p>
+    html`<p>${message} <span class="text-muted">Noticed ${time(since)}.</span></p>
     ${next_step ? html`<p><strong>Next:</strong> ${withCommand(next_step)}</p>` : nothing}`,
   );
 }
