@@ -993,6 +993,7 @@ class ListedHost(TypedDict):
     avoided: list[AvoidedHost]
     label_problems: list[str]
     stats: TrafficStats
+    revocable: bool
 
 class ListedOutage(TypedDict):
     scope: Literal["app", "hostname", "gateway"]
@@ -1419,6 +1420,7 @@ class RouteExplanation(TypedDict):
     cluster: str
     outcome: Literal["served", "forwarded", "preflight", "api", "answered", "refused", "depends"]
     depends_on: list[str]
+    waits_for_host: NotRequired[bool]
     status: int | None
     reason: str | None
     detail: str

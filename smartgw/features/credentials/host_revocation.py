@@ -16,7 +16,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.credentials.join_tokens import is_visible, writable_token
+from smartgw.features.credentials.join_tokens import writable_token
 from smartgw.features.hosts.api.enrollments import with_creator
 from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.known_hosts import KnownHosts
@@ -26,9 +26,9 @@ from smartgw.features.hosts.records import (
     binding_enrollment,
     enrollment_key,
     token_key,
+    tokens_of_host,
 )
 from smartgw.features.hosts.settings import TunnelsConfig
-from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -78,11 +78,7 @@ class HostRevocationApi(Endpoints, tag="enrollments"):
         host_id = call.path["host_id"]
         store = store_of(self._context)
         await store.sync()
-        tokens = [
-            token
-            for token in store.state.find(EnrollmentToken, BY_HOST, host_id)
-            if not token.suspended_for and is_visible(call, store.state, token)
-        ]
+        tokens = tokens_of_host(store.state, host_id, call.service.permissions)
         enrolled = _enrolled_in(store.state, host_id) if call.can_access(None) else set()
         verifier = self._context.settings.section(TunnelsConfig).verifier_url
         has_verifier = call.can_access(None) and verifier is not None

@@ -53,6 +53,7 @@ from smartgw.features.distribution.commands import shorten_token
 from smartgw.features.hosts.records import (
     TOKENS,
     HostnamePatterns,
+    is_token_visible,
     reserved_hosts,
     suspended_tokens_of,
     token_key,
@@ -285,7 +286,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             return (
                 token.token_id > query.cursor
                 and query.cluster in (None, token.cluster)
-                and is_visible(call, state, token)
+                and is_token_visible(state, token, call.service.permissions)
             )
 
         tokens: Iterable[EnrollmentToken] = state.listed_records(TOKENS, EnrollmentToken)
@@ -562,14 +563,6 @@ def _check_limits(
         raise QuotaExceeded(limits, Quota.HOSTS, usage=usage, needed=usage + token.uses)
 
 
-def is_visible(call: ApiRequest, state: ConfigState, token: EnrollmentToken) -> bool:
-    """Return whether the caller may know of a token."""
-    permissions = call.service.permissions
-    return permissions.can_access(token_tenant(state, token)) and permissions.covers_app(
-        token.app_id
-    )
-
-
 def _find(call: ApiRequest, state: ConfigState) -> EnrollmentToken:
     """Return the token in the path, if the caller may change it."""
     return writable_token(call, state, call.path["token_id"])
@@ -581,7 +574,7 @@ def writable_token(call: ApiRequest, state: ConfigState, token_id: str) -> Enrol
     if is_newer(state.records.get(key)) and call.can_access(None):
         raise newer_version("the join token")
     token = state.get(key, EnrollmentToken)
-    if token is None or not is_visible(call, state, token):
+    if token is None or not is_token_visible(state, token, call.service.permissions):
         raise unknown("join_token", token_id[:64])
     _require_role(call, token.role)
     if token.app_id is not None and not token.suspended_for and not call.can_access(None):

@@ -12,6 +12,7 @@ from pydantic import AfterValidator, Field
 
 from smartgw.base.codec import OPTIONAL, as_tuple, stored_as
 from smartgw.base.hostnames import MAX_HOSTNAME
+from smartgw.base.permissions import Permissions
 from smartgw.control.api.models import (
     AppPatterns,
     Id,
@@ -89,6 +90,23 @@ def suspended_tokens_of(state: ConfigState, tenant: str) -> Iterator[EnrollmentT
 def token_tenant(state: ConfigState, token: EnrollmentToken) -> str | None:
     """Return the tenant that owns a token, or None for a token of the platform."""
     return None if token.app_id is None else token.suspended_for or app_tenant(state, token.app_id)
+
+
+def is_token_visible(state: ConfigState, token: EnrollmentToken, permissions: Permissions) -> bool:
+    """Return whether a caller may know of a token."""
+    tenant = token_tenant(state, token)
+    return permissions.can_access(tenant) and permissions.covers_app(token.app_id)
+
+
+def tokens_of_host(
+    state: ConfigState, host_id: str, permissions: Permissions
+) -> list[EnrollmentToken]:
+    """Return the join tokens, of any cluster, through which a caller can revoke a host."""
+    return [
+        token
+        for token in state.find(EnrollmentToken, BY_HOST, host_id)
+        if not token.suspended_for and is_token_visible(state, token, permissions)
+    ]
 
 
 def reserved_hosts(state: ConfigState, tenant: str, now: float) -> int:

@@ -260,6 +260,10 @@ class ListedHost(HostSummary):
     """A host. For tenants, `apps` and `stats` cover only their own apps."""
 
     stats: TrafficStats = Field(description="A request without a response counts as failed.")
+    revocable: bool = Field(
+        description="Whether the caller can revoke the host, given the `write` permission. Tenants "
+        "can revoke only the hosts that joined with their own tokens."
+    )
 
 
 class HostList(TablePage):

@@ -20,6 +20,7 @@ from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.queries import app_at, get_app
 from smartgw.features.apps.records import App
 from smartgw.features.hosts.api.hosts import HostRow
+from smartgw.features.hosts.records import tokens_of_host
 from smartgw.features.hosts.tunnels.joining import app_url
 from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.collector import Collector
@@ -45,6 +46,7 @@ from smartgw.telemetry.recent_requests import (
     is_same_id,
     list_priority,
 )
+from smartgw_hosts.tunnel.inventory import split_host_id
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -465,7 +467,16 @@ class View:
         if app_id in host.apps:
             row["avoided"] = [item for item in row["avoided"] if item["app_id"] == app_id]
             row["condition"] = host.condition(is_avoided=bool(row["avoided"]))
+        row["revocable"] = row["condition"] != "revoked" and self._may_revoke(*key)
         return row if self._tenants is None else row | {"gateway": None, "address": None}
+
+    def _may_revoke(self, cluster: str, host_id: str) -> bool:
+        if split_host_id(host_id)[0] != host_id:
+            return False  # a container is trusted through its agent
+        return self._tenants is None or any(
+            token.cluster == cluster
+            for token in tokens_of_host(self._state, host_id, self._permissions)
+        )
 
     # ---- recent requests ----
 

@@ -163,6 +163,7 @@ async def test_a_host_is_shown_in_full(api: Api) -> None:
     }
     (row,) = (await api.call("/api/v3/hosts"))[2]["hosts"]
     assert row.pop("stats")["requests"] == 0
+    assert row.pop("revocable") is True
     assert row.items() < body.items()
 
 

@@ -27,8 +27,7 @@ async function openRevoke(host) {
 
 /** @param {Host} host */
 export function revokeButton(host) {
-  // A container is trusted through its agent, whose ID is the part before the dot.
-  if (host.condition === "revoked" || host.host_id.includes(".")) return nothing;
+  if (!host.revocable) return nothing;
   return button({
     label: "Revoke",
     ariaLabel: `Revoke ${host.host_id}`,

@@ -93,6 +93,7 @@
  * @property {string} since
  * @property {string | null} address
  * @property {boolean} tunnel
+ * @property {boolean} revocable
  * @property {AvoidedHost[]} avoided
  * @property {string} version
  * @property {string[]} apps
