@@ -75,7 +75,8 @@ def measure_by_loop(data: bytes, start: int) -> tuple[int, int]:
     while True:
         while offset < end:
             octet: i64 = data[offset]
-            if octet < _SPACE or octet in (_QUOTE, _BACKSLASH):
+            # Flipping this bit moves the quote next to the control characters, which saves a test.
+            if octet == _BACKSLASH or octet ^ (_QUOTE ^ _SPACE) <= _SPACE:
                 break
             offset += 1
         if offset + 1 >= end or data[offset] != _BACKSLASH:
