@@ -30,14 +30,12 @@ _MAX_CACHED_RDATA_BYTES = 300  # the text of rdata up to this size is cached
 def answer_json(qname: bytes, rdtype: int, answer: Answer, *, recursion: bool) -> dict[str, Any]:
     """Convert a local answer to JSON. `recursion` is whether the client may use recursion."""
     document = _head(qname, rdtype, answer.rcode, aa=answer.authoritative, tc=False, ra=recursion)
-    sections = {
-        "Answer": answer.answer,
-        "Authority": answer.authority,
-        "Additional": answer.additional,
-    }
-    for name, section in sections.items():
-        if section:
-            _add_section(document, name, _local_records(section))
+    if answer.answer:
+        _add_section(document, "Answer", _local_records(answer.answer))
+    if answer.authority:
+        _add_section(document, "Authority", _local_records(answer.authority))
+    if answer.additional:
+        _add_section(document, "Additional", _local_records(answer.additional))
     return document
 
 
@@ -106,14 +104,13 @@ def _head(qname: bytes, rdtype: int, rcode: int, *, aa: bool, tc: bool, ra: bool
         "RA": ra,
         "AD": False,
         "CD": False,
-        "Question": [{"name": text_of(qname), "type": rdtype}],
+        "Question": [{"name": _cached_name(qname), "type": rdtype}],
     }
 
 
 def _local_records(section: Iterable[OwnedRRset]) -> Iterator[dict[str, Any]]:
-    for owned in section:
-        rrset = owned.rrset
-        name = text_of(owned.owner)
+    for owner, rrset in section:
+        name = _cached_name(owner)
         for rdata in rrset.rdatas:
             to_text = _cached_text if len(rdata) <= _MAX_CACHED_RDATA_BYTES else _text
             data = to_text(rrset.rdtype, rdata)
@@ -128,6 +125,8 @@ def _text(rdtype: int, rdata: bytes) -> str:
 
 # Most answers repeat the same NS and SOA records, and dnspython takes 50 us for each.
 _cached_text = lru_cache(128)(_text)
+# An answer repeats the name of its question, and the names of its zone and that zone's servers.
+_cached_name = lru_cache(128)(text_of)
 
 
 def _records(section: Iterable[dns.rrset.RRset]) -> Iterator[dict[str, Any]]:

@@ -48,6 +48,9 @@ class Allowance(Generic[T]):
         self._holders: dict[T, str] = {}
         self._items: dict[str, dict[T, None]] = {}
 
+    def __contains__(self, item: T) -> bool:
+        return item in self._holders
+
     def usage(self, holder: str) -> int:
         """Return the number of items that a holder has."""
         return len(self._items.get(holder, ()))

@@ -54,7 +54,8 @@ class ApiResponses:
 
     def release(self, exchange: Exchange) -> None:
         """Stop counting an ended exchange once its response has been sent."""
-        exchange.downstream.when_flushed(partial(self._discard, exchange))
+        if exchange in self._anonymous or exchange in self._tenants:
+            exchange.downstream.when_flushed(partial(self._discard, exchange))
 
     def _discard(self, exchange: Exchange) -> None:
         self._anonymous.discard(exchange)

@@ -302,11 +302,11 @@ def is_event_stream(head: ResponseHead) -> bool:
 
 
 def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
-    """Return the value of the first header with this lower-case name. Not for the hot path."""
+    """Return the value of the first header with this lower-case name."""
+    size = len(name)
     for line in lines:
-        line_name, _, value = line.partition(b":")
-        if line_name.lower() == name:
-            return value.strip(b" \t")
+        if len(line) > size and line[size] == _COLON and line[:size].lower() == name:
+            return line[size + 1 :].strip(b" \t")
     return None
 
 

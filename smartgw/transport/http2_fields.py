@@ -40,7 +40,13 @@ _Received = tuple[tuple[bytes, ...], ...]
 _MAX_LINE: Final = 256
 _MAX_LINES: Final = 1_024
 _pairs: Final[dict[bytes, Any]] = {}
-_NEVER_INDEXED_NAMES: Final = (b"X-Request-Id", b"X-RateLimit-Remaining", b"RateLimit")
+_NEVER_INDEXED_NAMES: Final = (
+    b"X-RateLimit-Identity-Quota-Remaining",
+    b"X-RateLimit-Identity-Remaining",
+    b"X-Request-Id",
+    b"X-RateLimit-Remaining",
+    b"RateLimit",
+)
 """Gateway headers that differ in nearly every message. If indexed, they would evict other entries
 from the HPACK table and slow down lookups.
 """

@@ -146,7 +146,11 @@ AREAS = {
         ),
     ),
     "metering": Area(
-        modules=("smartgw.control.api.quotas", "smartgw.features.dns.api.resolve"),
+        modules=(
+            "smartgw.control.api.quotas",
+            "smartgw.features.dns.api.resolve",
+            "smartgw.proxy.limits.query_budgets",
+        ),
         tests=("integration/features/dns/api/test_resolve.py",),
     ),
     "limits-wiring": Area(

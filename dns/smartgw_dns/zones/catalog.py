@@ -6,6 +6,7 @@ answers for the DS of a delegation (RFC 4035 3.1.4.1).
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import dns.name
 import dns.rcode
@@ -60,8 +61,7 @@ TARGET_OFFSETS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class OwnedRRset:
+class OwnedRRset(NamedTuple):
     """An rrset in a message, with its owner in wire format."""
 
     owner: bytes
@@ -75,8 +75,7 @@ class OwnedRRset:
         return [dns.rrset.from_rdata_list(name, ttl, group) for group in sets]
 
 
-@dataclass(frozen=True, slots=True)
-class LookupStep:
+class LookupStep(NamedTuple):
     """One step of a lookup: the zone and the entry that matched a name.
 
     Attributes:
@@ -88,8 +87,7 @@ class LookupStep:
     place: Match
 
 
-@dataclass(frozen=True, slots=True)
-class Answer:
+class Answer(NamedTuple):
     """The answer to a question.
 
     Attributes:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 import dns.exception
@@ -205,6 +206,7 @@ def read_type(text: str) -> int:
     return int(rdtype)
 
 
+@lru_cache(128)
 def read_question_type(text: str) -> int:
     """Return the code of a type in a question, from its mnemonic or number. Raises RecordRefused.
 

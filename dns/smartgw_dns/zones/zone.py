@@ -20,7 +20,7 @@ from enum import Enum
 from functools import lru_cache
 from itertools import compress
 from operator import is_not
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 import dns.name
 import dns.rdata
@@ -233,8 +233,7 @@ class MatchKind(Enum):
     DNAME = "dname"  # redirected: the entry owns the DNAME
 
 
-@dataclass(frozen=True, slots=True)
-class Match:
+class Match(NamedTuple):
     """The zone entry that determines the answer for a name.
 
     Except for EXACT, all names with the same match get the same answer apart from the owner name,

@@ -99,6 +99,7 @@ MODULES = (
     "smartgw.proxy.limits.deferred",
     "smartgw.proxy.limits.filter",
     "smartgw.proxy.limits.meter",
+    "smartgw.proxy.limits.query_budgets",
     "smartgw.proxy.limits.redis_counter",
     "smartgw.proxy.limits.selector",
     "smartgw.proxy.limits.table_counter",

@@ -7,7 +7,8 @@ charges and errors. Every other request goes to the API, which knows how to refu
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, cast
 
 from aiohttp import web
@@ -66,6 +67,7 @@ class DirectQueries:
         self._loop = asyncio.get_running_loop()
         self._names = headers.api_response_names()
         self._bounds = HeadLimits()
+        self._arrived: deque[tuple[Exchange, BoundOperation, Caller, str]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def take(self, exchange: Exchange) -> bool:
@@ -73,7 +75,7 @@ class DirectQueries:
         request = exchange.request
         path, _, query = request.target.partition(b"?")
         route = self._routes.get(path)
-        if route is None or len(self._tasks) >= _MAX_IN_FLIGHT:
+        if route is None or len(self._tasks) + len(self._arrived) >= _MAX_IN_FLIGHT:
             return False
         is_plain_get = request.method == b"GET" and not (request.length or request.expect)
         if not is_plain_get or exchange.upgrade is not None or not query.isascii():
@@ -81,14 +83,31 @@ class DirectQueries:
         caller = self._caller(request) if _OVER_HTTPS in exchange.forwarding else None
         if caller is None:
             return False
-        self._tasks.add(
-            self._loop.create_task(self._answer(exchange, route, caller, query.decode()))
-        )
+        if not self._arrived:
+            # Few queries wait for anything, so those that arrive together share a task.
+            self._start(self._answer_arrived())
+            self._loop.call_soon(self._separate_arrived)
+        self._arrived.append((exchange, route, caller, query.decode()))
         return True
 
     async def stop(self) -> None:
         """Cancel the queries in progress."""
+        self._arrived.clear()
         await cancel_and_wait(*self._tasks)
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _answer_arrived(self) -> None:
+        while self._arrived:
+            await self._answer(*self._arrived.popleft())
+
+    def _separate_arrived(self) -> None:
+        """Give each query its own task if the shared one is waiting for Redis or a resolver."""
+        while self._arrived:
+            self._start(self._answer(*self._arrived.popleft()))
 
     def _caller(self, request: RequestHead) -> Caller | None:
         authorization = headers.first_value(request.lines, b"authorization")
@@ -118,8 +137,6 @@ class DirectQueries:
                 self._deliver(exchange, state, status, reply.headers, body)
         except Exception as error:
             self._handler.crashed(exchange, error)
-        finally:
-            self._tasks.discard(cast("asyncio.Task[None]", asyncio.current_task(self._loop)))
 
     async def _call(
         self, route: BoundOperation, state: RequestState, query: str

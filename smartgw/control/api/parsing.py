@@ -90,8 +90,9 @@ def _percent_decode(text: str, name: str) -> str:
             raise ValueError("invalid percent-encoding")
         return unquote_to_bytes(text).decode("utf-8")
     except ValueError:
+        safe_name = ascii(name[:60])[1:-1]
         raise bad_parameter(
-            name, f"{name} is not valid percent-encoded UTF-8; encode a literal % as %25"
+            safe_name, f"{safe_name} is not valid percent-encoded UTF-8; encode a literal % as %25"
         ) from None
 
 
@@ -100,8 +101,7 @@ def _parameters(query: str) -> Iterator[tuple[str, str]]:
     for part in query.split("&"):
         if part:
             name, _, value = part.replace("+", " ").partition("=")
-            safe_name = ascii(name[:60])[1:-1]
-            yield _percent_decode(name, safe_name), _percent_decode(value, safe_name)
+            yield _percent_decode(name, name), _percent_decode(value, name)
 
 
 def _query(model: type[BaseModel], query: str) -> BaseModel:

@@ -6,11 +6,10 @@ A query is charged to all of its budgets atomically. Other requests to these pat
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
 from aiohttp import web
 
-from smartgw.base.client_ip import client_ip_key, identity_key
 from smartgw.base.clock import SECOND
 from smartgw.base.wording import pluralize
 from smartgw.control.api.authentication import Operator
@@ -23,11 +22,12 @@ from smartgw.control.api.responses import (
     rate_limited,
 )
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.proxy.limits.budgets import Budget, BudgetBalance, Charged, Refused
+from smartgw.proxy.limits.budgets import Budget, Charged, Refused, outcome
 from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.query_budgets import DESCRIPTIONS, QueryBudgets
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
-from smartgw.proxy.limits.window import NEVER
+from smartgw.proxy.limits.window import CHECK_FAILED, NEVER
 from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw.transport.limit_headers import LimitHeaders, LimitPolicy
 
@@ -83,17 +83,10 @@ class ServiceRates:
         return limit_headers, rate_limited(message, math.ceil(wait / SECOND))
 
 
-DAY: Final = 86_400
 CHARGED = web.RequestKey("charged", bool)
 """Whether the request has already been charged or rejected."""
 CLIENT = web.RequestKey("client", str)
 """The client's address."""
-_BUDGET_NAMES: Final = ("gateway", "session", "session-day")
-_BUDGET_DESCRIPTIONS: Final = (
-    "requests from your address",
-    "queries in your session",
-    "queries per day",
-)
 
 
 class MeteredCall(Protocol):
@@ -120,7 +113,7 @@ class DnsQuota:
         self._meter = meter
         self._rates = rates
         self._services = services
-        self._set_policies(rates())
+        self._budgets = QueryBudgets(rates())
 
     async def charge(self, request: RequestState, caller: Caller, units: int) -> None:
         """Charge the caller for `units` DNS queries.
@@ -132,21 +125,12 @@ class DnsQuota:
         if caller.role is Role.SERVICE:
             self._charge_service(request, caller, units)
             return
-        rates = self._rates()
-        budgets = [_address_budget(rates, request, units), *_session_budgets(rates, caller, units)]
-        outcome = await self._meter().charge(budgets)
-        if isinstance(outcome, Refused) and outcome.wait is None:
-            # This is charged as a single request, like any other invalid request.
-            limit = min(budgets[index].limit for index in outcome.which)
-            message = f"too many queries in one request ({units}): the limit is {limit}"
-            raise ApiError(400, "too_many_queries", message, pointer="/queries")
-        request[CHARGED] = True
-        if isinstance(outcome, Charged):
-            request[RATE_LIMIT_HEADERS] = self._limit_headers(rates, outcome.left)
-        elif isinstance(outcome, Refused):
-            request[RATE_LIMIT_HEADERS] = self._limit_headers(rates, outcome.left)
-            raise _rate_limit_error(budgets, outcome)
-        else:
+        terms = self._current_budgets()
+        budgets = terms.of_session(request[CLIENT], caller.issuer, caller.session_id, units)
+        result = self._meter().charge_raw(budgets)
+        wait, results = result if isinstance(result, tuple) else await result
+        if wait == CHECK_FAILED:
+            request[CHARGED] = True
             raise ApiError(
                 503,
                 "redis_unavailable",
@@ -154,6 +138,16 @@ class DnsQuota:
                 "shortly",
                 headers={"Retry-After": "1"},
             )
+        refused = outcome(budgets, wait, results) if wait else None
+        if isinstance(refused, Refused) and refused.wait is None:
+            # This is charged as a single request, like any other invalid request.
+            limit = min(budgets[index].limit for index in refused.which)
+            message = f"too many queries in one request ({units}): the limit is {limit}"
+            raise ApiError(400, "too_many_queries", message, pointer="/queries")
+        request[CHARGED] = True
+        request[RATE_LIMIT_HEADERS] = ApiRateLimitHeaders("session", terms.session_headers(results))
+        if isinstance(refused, Refused):
+            raise _rate_limit_error(budgets, refused)
 
     async def charge_failure(self, request: RequestState) -> None:
         """Charge one unit for a failed request, unless it is charged. Raises ApiError with 429."""
@@ -164,14 +158,16 @@ class DnsQuota:
         if caller is not None and caller.role is Role.SERVICE:
             self._charge_service(request, caller, 1)
             return
-        rates = self._rates()
-        budgets = [_address_budget(rates, request, 1)]
+        terms = self._current_budgets()
+        budgets = [terms.of_address(request[CLIENT], 1)]
         # The request returns no data, so a local fallback is acceptable without Redis.
-        outcome = await self._meter().charge_with_fallback(budgets)
-        if isinstance(outcome, Charged | Refused):
-            request[RATE_LIMIT_HEADERS] = self._limit_headers(rates, outcome.left)
-        if isinstance(outcome, Refused):
-            raise _rate_limit_error(budgets, outcome)
+        result = await self._meter().charge_with_fallback(budgets)
+        if isinstance(result, Charged | Refused):
+            [balance] = result.left
+            headers = terms.address_headers(balance.limit - balance.remaining, balance.reset)
+            request[RATE_LIMIT_HEADERS] = ApiRateLimitHeaders("session", headers)
+        if isinstance(result, Refused):
+            raise _rate_limit_error(budgets, result)
 
     def _charge_service(self, request: RequestState, caller: Caller, units: int) -> None:
         request[RATE_LIMIT_HEADERS], refused = self._services.charge(caller, units)
@@ -181,51 +177,15 @@ class DnsQuota:
             raise refused
         request[CHARGED] = True
 
-    def _limit_headers(
-        self, rates: RateLimitsConfig, balances: Sequence[BudgetBalance]
-    ) -> ApiRateLimitHeaders:
-        """Return the headers for an address's balance, which a session's balances may follow."""
-        address, *session = balances
-        if rates is not self._described_rates:
-            self._set_policies(rates)
-        policy, *session_policies = self._policies
-        headers = LimitHeaders(policy, policy.limit - address.remaining, address.reset)
-        headers.budgets = session_policies[: len(session)]
-        results: list[int] = []
-        for budget, balance in zip(headers.budgets, session, strict=True):
-            results += (budget.limit - balance.remaining, balance.reset * SECOND)
-        headers.results = results
-        return ApiRateLimitHeaders("session", headers)
-
-    def _set_policies(self, rates: RateLimitsConfig) -> None:
-        address, session, day = _BUDGET_NAMES
-        window = math.ceil(rates.window)
-        self._described_rates = rates
-        self._policies = (
-            LimitPolicy(address, rates.api_requests, window),
-            LimitPolicy(session, rates.dns_queries, window, b"X-RateLimit-Identity"),
-            LimitPolicy(day, rates.dns_queries_per_day, DAY, b"X-RateLimit-Identity-Quota"),
-        )
-
-
-def _address_budget(rates: RateLimitsConfig, request: RequestState, units: int) -> Budget:
-    """Return a client address's budget, shared by all the gateway's own hostnames."""
-    # Use the same key as the data path, which passes the client address in a header.
-    key = (_BUDGET_NAMES[0], "", client_ip_key(request[CLIENT]))
-    return Budget(key, rates.api_requests, rates.window, units)
-
-
-def _session_budgets(rates: RateLimitsConfig, caller: Caller, units: int) -> list[Budget]:
-    session_key = identity_key(caller.issuer, caller.session_id)
-    return [
-        Budget((_BUDGET_NAMES[1], "", session_key), rates.dns_queries, rates.window, units),
-        Budget((_BUDGET_NAMES[2], "", session_key), rates.dns_queries_per_day, None, units),
-    ]
+    def _current_budgets(self) -> QueryBudgets:
+        if (rates := self._rates()) is not self._budgets.rates:
+            self._budgets = QueryBudgets(rates)
+        return self._budgets
 
 
 def _rate_limit_error(budgets: Sequence[Budget], refused: Refused) -> ApiError:
     limits = ", ".join(
-        _BUDGET_DESCRIPTIONS[index]
+        DESCRIPTIONS[index]
         + ("" if budgets[index].window is None else f" in {budgets[index].window:g} s")
         + f" ({budgets[index].limit})"
         for index in refused.which

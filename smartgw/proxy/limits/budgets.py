@@ -95,8 +95,7 @@ MONTH_SPAN: Final = -2
 """Sentinel window lengths that denote a quota or a bucket in Redis."""
 
 
-# Not frozen, because a charge creates several of these objects, and that would be much slower.
-@dataclass(slots=True)
+# Not a dataclass, because a charge creates several, and mypyc does not compile generated methods.
 class Budget:
     """One window, bucket or quota for a caller.
 
@@ -113,15 +112,39 @@ class Budget:
         floor_day: the last day of the period that `floor` applies to.
     """
 
-    key: tuple[str, ...]
-    limit: int
-    window: float | None
-    units: int
-    refills: bool = False
-    tenant: str = ""
-    monthly: bool = False
-    floor: int = 0
-    floor_day: int = 0
+    __slots__ = (
+        "floor",
+        "floor_day",
+        "key",
+        "limit",
+        "monthly",
+        "refills",
+        "tenant",
+        "units",
+        "window",
+    )
+
+    def __init__(
+        self,
+        key: tuple[str, ...],
+        limit: int,
+        window: float | None,
+        units: int,
+        refills: bool = False,
+        tenant: str = "",
+        monthly: bool = False,
+        floor: int = 0,
+        floor_day: int = 0,
+    ) -> None:
+        self.key = key
+        self.limit = limit
+        self.window = window
+        self.units = units
+        self.refills = refills
+        self.tenant = tenant
+        self.monthly = monthly
+        self.floor = floor
+        self.floor_day = floor_day
 
     def with_units(self, units: int, floor: int = 0, floor_day: int = 0) -> "Budget":
         """Return a copy of this budget with a different cost and floor."""

@@ -51,10 +51,19 @@ class Meter:
 
     async def charge(self, budgets: Sequence[Budget], *, for_app: bool = False) -> ChargeOutcome:
         """Charge all of these budgets, or none. Their keys must differ."""
-        store = self.app_store if for_app else self.store
-        future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()
-        wait, results = self._begin(store, budgets, resolve_future, future) or await future
+        result = self.charge_raw(budgets, for_app=for_app)
+        wait, results = result if isinstance(result, tuple) else await result
         return BudgetsUnavailable() if wait == CHECK_FAILED else outcome(budgets, wait, results)
+
+    def charge_raw(
+        self, budgets: Sequence[Budget], *, for_app: bool = False
+    ) -> "RawChargeResult | asyncio.Future[RawChargeResult]":
+        """Like `charge`, but return the raw result, or a future if Redis must reply first."""
+        store = self.app_store if for_app else self.store
+        if store is None:
+            return self._charge_memory(budgets)
+        future: asyncio.Future[RawChargeResult] = asyncio.get_running_loop().create_future()
+        return self._submit(store, budgets, resolve_future, future) or future
 
     def begin(
         self, budgets: Sequence[Budget], callback: CheckCallback, context: Any
@@ -64,27 +73,31 @@ class Meter:
         Returns:
             The raw result, or None if it will be passed to `callback` with `context` later.
         """
-        return self._begin(self.app_store, budgets, callback, context)
+        if self.app_store is None:
+            return self._charge_memory(budgets)
+        return self._submit(self.app_store, budgets, callback, context)
 
-    def _begin(
-        self,
-        store: SharedCounters | None,
-        budgets: Sequence[Budget],
-        callback: CheckCallback,
-        context: Any,
-    ) -> RawChargeResult | None:
-        result: RawChargeResult | None = None
-        if store is None:
-            now, self._wall = _now()
-            result = self._memory.charge_raw(budgets, now, self._wall)
-        else:
-            checks = [to_redis_check(budget, store.prefix) for budget in budgets]
-            if store.submit(checks, self._on_reply, (callback, context), _tenant_of(budgets)):
-                return None
+    def _charge_memory(self, budgets: Sequence[Budget]) -> RawChargeResult:
+        now, self._wall = _now()
+        result = self._memory.charge_raw(budgets, now, self._wall)
         if result is None:
             result = CHECK_FAILED, ()
         self._count(result[0])
         return result
+
+    def _submit(
+        self,
+        store: SharedCounters,
+        budgets: Sequence[Budget],
+        callback: CheckCallback,
+        context: Any,
+    ) -> RawChargeResult | None:
+        """Send a charge to Redis and return None, or return the failure if it cannot be sent."""
+        checks = [to_redis_check(budget, store.prefix) for budget in budgets]
+        if store.submit(checks, self._on_reply, (callback, context), _tenant_of(budgets)):
+            return None
+        self._count(CHECK_FAILED)
+        return CHECK_FAILED, ()
 
     def settle(self, budgets: Sequence[Budget], change: int, charged_at: int) -> None:
         """Add `change` units to an earlier charge, or refund them if negative.

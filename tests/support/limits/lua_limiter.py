@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import socket
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import hiredis
@@ -111,7 +110,7 @@ class History:
         """Refund an earlier charge the way the script does."""
         for budget in budgets:
             if budget.refills or budget.window is None:
-                self.memory.settle([replace(budget, units=-budget.units)], at, self.now, self.now)
+                self.memory.settle([budget.with_units(-budget.units)], at, self.now, self.now)
             else:
                 window, span = self.memory._window(budget, self.now)
                 window.refund(at, budget.units, span)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import dns.message
 import dns.rdataclass
 import dns.rdatatype
@@ -108,7 +106,7 @@ def test_oversized_answer_is_truncated() -> None:
     assert (found.flags & 0x0200, found.counts) == (0, (2_400, 1, 0))
     assert len(found.body) <= 65_535 - 12 - len(qname) - 4
     assert found.body == found.short_body
-    twice = replace(answer, answer=answer.answer * 2)
+    twice = answer._replace(answer=answer.answer * 2)
     found = write(twice, qname, "account")
     assert (found.flags & 0x0200, found.counts, found.body) == (0x0200, (0, 0, 0), b"")
 

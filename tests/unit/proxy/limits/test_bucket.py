@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from fractions import Fraction
 
 import pytest
@@ -91,9 +90,12 @@ def test_buckets_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A flood of new callers is rejected until existing buckets have refilled."""
     monkeypatch.setattr(budgets, "MAX_QUOTAS", 100)
     counts, now = memory(), SECOND
-    budget = Budget(("one",), 60, None, 60, refills=True)
+
+    def bucket(caller: str) -> list[Budget]:
+        return [Budget((caller,), 60, None, 60, refills=True)]
+
     for number in range(100):
-        assert isinstance(counts.charge([replace(budget, key=(str(number),))], now, now), Charged)
-    assert isinstance(counts.charge([budget], now, now), BudgetsUnavailable)
-    assert isinstance(counts.charge([replace(budget, key=("7",))], now, now), Refused)
-    assert isinstance(counts.charge([budget], now + 60 * SECOND, now), Charged)
+        assert isinstance(counts.charge(bucket(str(number)), now, now), Charged)
+    assert isinstance(counts.charge(bucket("one"), now, now), BudgetsUnavailable)
+    assert isinstance(counts.charge(bucket("7"), now, now), Refused)
+    assert isinstance(counts.charge(bucket("one"), now + 60 * SECOND, now), Charged)

@@ -19,8 +19,8 @@ from smartgw.control.api.responses import RATE_LIMIT_HEADERS, rate_limit_lines
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.proxy.auth.jwt import Caller, Role
-from smartgw.proxy.limits.budgets import BudgetsUnavailable
 from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.settings.sections.rate_limits import RateLimitsConfig
 from smartgw_dns.forwarder import Forwarder
 from smartgw_dns.zones.catalog import ZoneCatalog
@@ -497,7 +497,7 @@ async def test_an_address_over_its_limit_is_rejected_first(api: Api) -> None:
 async def test_nothing_is_resolved_while_the_quota_cannot_be_checked(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Meter, "charge", AsyncMock(return_value=BudgetsUnavailable()))
+    monkeypatch.setattr(Meter, "charge_raw", Mock(return_value=(CHECK_FAILED, ())))
     status, body, fields = await api.call(f"{RESOLVE}?name=www.z")
     assert (status, body["error"]["reason"]) == (503, "redis_unavailable")
     assert fields["Retry-After"] == "1"
