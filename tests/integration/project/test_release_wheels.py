@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -89,6 +90,17 @@ def test_the_record_notices_each_change(wheel: Path, tmp_path: Path) -> None:
 def test_the_sdk_is_small(source: Path, tmp_path: Path) -> None:
     """The SDK wheel is smaller than 256 KiB."""
     assert build("wheel", source / "hosts", tmp_path).stat().st_size < 256 * 1024
+
+
+def test_the_sdk_has_every_module_that_it_imports(source, tmp_path):
+    with zipfile.ZipFile(build("wheel", source / "hosts", tmp_path)) as wheel:
+        files = {name: wheel.read(name).decode() for name in wheel.namelist()}
+    modules = {
+        re.sub(r"(/__init__)?\.py$", "", name).replace("/", ".") for name in files if ".py" in name
+    }
+    imported = re.findall(r"^ *from (smartgw\S*) import", "".join(files.values()), re.MULTILINE)
+    assert "smartgw_hosts.agent" in imported
+    assert set(imported) <= modules
 
 
 def test_all_parts_have_one_version() -> None:
