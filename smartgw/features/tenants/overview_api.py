@@ -50,7 +50,7 @@ class TenantOverviewApi(Endpoints, tag="tenants"):
         self._records = Records(context, kind=TENANTS, name="tenant", shown=tenant_json)
 
     @endpoint("GET", "/api/v3/tenant-overview", TenantOverview, scope=OperationScope.TENANTS)
-    async def read_tenant_overview(self, call: ApiRequest, query: TenantOverviewQuery) -> Reply:
+    async def list_tenant_overview(self, call: ApiRequest, query: TenantOverviewQuery) -> Reply:
         """List tenants with the number of their apps.
 
         Includes the tenants that own an app but have no record. A token that is limited to some
