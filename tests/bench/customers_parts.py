@@ -48,6 +48,8 @@ _SAMPLED_CUSTOMERS = 100
 _CHECKED_DOMAINS = 21
 _FLUSH_SECONDS = 4.0
 """Gateways save how far they have read the certificates every 3 seconds."""
+_ACCOUNTING_SECONDS = 0.002
+"""The kernel adds to another process's CPU time only once that process sleeps, or at a tick."""
 _HOOK_URL = f"http://{stage.ADDRESS}:{stage.APP_PORT}/"
 _WEBHOOK_SECONDS = 8.0
 _fresh = count(20)
@@ -58,6 +60,7 @@ def _cost(platform: Platform, pid: int, action: Callable[[], object]) -> Cost:
     platform.stalls.take()
     before = process_cpu(pid)
     action()
+    time.sleep(_ACCOUNTING_SECONDS)
     used = process_cpu(pid) - before
     return Cost(cpu=1_000 * used, stall=1_000 * platform.stalls.take())
 
