@@ -8,7 +8,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -404,17 +404,19 @@ def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
             except Exception as error:
                 failed.append(repr(error))
 
-    with ExternalSite(tmp_path, name, site.web, port) as external:
+    with ExternalSite(tmp_path, name, site.web, port) as external, ExitStack() as stack:
         site.point_to(name, external.address)
         context = ssl.create_default_context(cadata=site.pebble.root().decode() + external.root)
         visitor = threading.Thread(target=visit, args=(context,))
         visitor.start()
+        stack.callback(visitor.join)
+        stack.callback(stopping.set)
         site.app(name)
         wait_until(lambda: site.reason(name).startswith(f"http_answer: {external.address}: "))
         assert name not in site.pebble.log()
         # A forced order is rejected, but that does not affect the next order.
         site.renew(name)
-        wait_until(lambda: site.reason(name).startswith("unauthorized: "))
+        wait_until(lambda: "; the CA reports unauthorized: " in site.reason(name))
         site.call("PUT", "/api/v3/apps/moving", {})
         domain = f"/api/v3/apps/moving/domains/{name}"
         claim = site.call("PUT", domain, {})
@@ -430,8 +432,6 @@ def test_a_site_migrates_without_downtime(site: Site, tmp_path: Path) -> None:
             )
         site.point_to(name, "127.0.0.1")
         wait_until(lambda: seen_issuers["127.0.0.1"] >= 20 or failed)
-        stopping.set()
-        visitor.join()
     assert failed == []
     assert seen_issuers[external.address]
 
