@@ -242,7 +242,7 @@ class Account:
             return connection.renewal_window(id)
 
     @contextlib.contextmanager
-    def _connection(self) -> Iterator["_Connection"]:
+    def _connection(self) -> Iterator[_Connection]:
         """Borrow a connection that no other thread is using."""
         try:
             connection = self._idle.pop()
@@ -491,7 +491,7 @@ def _retry_seconds(header: str, now: float) -> int:
         if header.isdecimal():
             return int(header)
         return max(0, math.ceil(parsedate_to_datetime(header).timestamp() - now))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0
 
 

@@ -193,7 +193,7 @@ def _private_key(pem: bytes) -> PrivateKeyTypes:
         key = serialization.load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         _reject(RejectionReason.UNREADABLE, "the private key is protected by a passphrase")
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         _reject(RejectionReason.UNREADABLE, "no valid PEM private key was found")
     if isinstance(key, RSAPrivateKey) and not _is_consistent(key):
         _reject(RejectionReason.UNREADABLE, "the RSA private key is corrupt")
@@ -223,7 +223,7 @@ def _find_leaf(certificates: Sequence[x509.Certificate], key: bytes) -> x509.Cer
         try:
             if _to_der(certificate.public_key()) == key:
                 return certificate
-        except (ValueError, UnsupportedAlgorithm):
+        except ValueError, UnsupportedAlgorithm:
             continue
     _reject(RejectionReason.KEY_MISMATCH, "the private key does not match the certificate")
 
@@ -300,7 +300,7 @@ def quoted(name: x509.Name) -> str:
 def _has_signed(signer: x509.Certificate, signed: x509.Certificate) -> bool:
     try:
         signed.verify_directly_issued_by(signer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

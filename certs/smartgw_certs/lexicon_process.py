@@ -26,16 +26,20 @@ def _load_provider(name: str, options: Mapping[str, str], zone: str) -> Callable
     # The public `Client` is not used, because it downloads the public suffix list to guess the
     # zone, which we already know.
     try:
-        from lexicon._private.discovery import find_providers, load_provider_module
+        from lexicon._private.discovery import (
+            find_missing_extras,
+            find_providers,
+            load_provider_module,
+        )
         from lexicon.config import ConfigResolver
     except ImportError:
         raise _Rejected(
             "dns-lexicon is not installed; install every gateway with ./install"
         ) from None
-    available = {key: value for key, value in find_providers().items() if key not in _UNSUPPORTED}
+    available = [provider for provider in find_providers() if provider not in _UNSUPPORTED]
     if name not in available:
         raise _Rejected(f"unknown DNS provider {name!r}; choose from: {', '.join(available)}")
-    if not available[name]:
+    if find_missing_extras(name):
         raise _Rejected(
             f"{name} needs more packages; add 'dns-lexicon[{name}]' on every gateway, as "
             "described in docs/features/releases.md#add-python-packages"

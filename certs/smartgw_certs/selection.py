@@ -27,7 +27,7 @@ class Certificate:
     key: bytes = field(default=b"", repr=False)
     uploaded: bool = False
     record: str = ""
-    load: "Callable[[], Certificate | None] | None" = field(default=None, repr=False)
+    load: Callable[[], Certificate | None] | None = field(default=None, repr=False)
 
     def covers(self, hostname: str) -> bool:
         """Return whether the certificate is valid for a lowercase hostname."""

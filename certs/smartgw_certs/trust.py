@@ -47,7 +47,7 @@ class Issuer(NamedTuple):
     name: str
     key_id: bytes
 
-    def matches(self, other: "Issuer") -> bool:
+    def matches(self, other: Issuer) -> bool:
         have_other_keys = self.key_id and other.key_id and self.key_id != other.key_id
         return self.name == other.name and not have_other_keys
 
@@ -82,7 +82,7 @@ class Trust:
         """Whether the chain works only for visitors who come through a CDN."""
         return self.audience is Audience.CDN
 
-    def continues(self, previous: "Trust") -> bool:
+    def continues(self, previous: Trust) -> bool:
         """Return whether the clients that accept a previous chain also accept this one."""
         if self.audience in (Audience.EVERYONE, Audience.NOBODY):
             return self.audience is Audience.EVERYONE

@@ -108,7 +108,7 @@ class Forwarder:
         except dns.resolver.NXDOMAIN as error:
             missing: dns.message.Message = error.response(name)  # type: ignore[no-untyped-call]
             return missing
-        except (dns.exception.DNSException, OSError, TimeoutError, EOFError):
+        except dns.exception.DNSException, OSError, TimeoutError, EOFError:
             return None
         return answer.response
 
@@ -118,7 +118,7 @@ def reply(query: bytes, answer: dns.message.Message) -> bytes | None:
     try:
         request = dns.message.from_wire(query)
         response = dns.message.make_response(request, recursion_available=True)
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         return None
     response.set_rcode(answer.rcode())
     response.answer = answer.answer

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
 
 
 @cache
-def _suffixes() -> "PublicSuffixList":
+def _suffixes() -> PublicSuffixList:
     # Loaded lazily, because the list takes megabytes and a few hundred milliseconds.
     from publicsuffixlist import PublicSuffixList
 

@@ -178,7 +178,7 @@ def parse_general(packet: bytes) -> Query | None:
     try:
         _read(packet, counts, parsed)
         malformed = False
-    except (_MalformedPacket, IndexError, struct.error):
+    except _MalformedPacket, IndexError, struct.error:
         malformed = True
     error = error or parsed.error
     tsig = b""

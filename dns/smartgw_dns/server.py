@@ -34,8 +34,8 @@ _RETRY_DELAY = 0.1
 """Delay before retrying a message that was deferred because the time budget was exhausted."""
 _BACKLOG = 4_096
 _UDP_BUFFER = 4 << 20
-# Linux constants; the first two are not exposed before Python 3.12 and 3.14.
-_IP_PKTINFO, _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_OMIT = 8, 10, 23, 5
+# Linux constants that the socket module lacks.
+_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_OMIT = 10, 23, 5
 _PKTINFO_ROOM = socket.CMSG_SPACE(20)
 _ALL_ADDRESSES = frozenset(("0.0.0.0", "::"))
 _Ancillary = list[tuple[int, int, bytes]]
@@ -208,7 +208,7 @@ def _reader(sock: socket.socket, responder: Responder, counts: Counts) -> Callab
                 return
             try:
                 packet, peer = receive(_MAX_PACKET_BYTES)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError as error:
                 # An ICMP error for an earlier response; the socket itself is fine.
@@ -242,7 +242,7 @@ def _socket_io(
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
     else:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
 
     def receive(max_bytes: int) -> tuple[bytes, tuple[str, int, Any, _Ancillary]]:
         packet, ancillary, _, peer = sock.recvmsg(max_bytes, _PKTINFO_ROOM)

@@ -34,7 +34,7 @@ from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory
-from smartgw_hosts.tasks import cancel_and_wait, run_cleanup
+from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.handshake import COPY_FIX
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.version import own_release, python_changed
@@ -415,7 +415,7 @@ class HostAgent:
 
     async def __aexit__(self, *_: object) -> None:
         try:
-            await run_cleanup(self._shut_down())
+            await self._shut_down()
         finally:
             self._leave_on_signal.stop()
 
@@ -424,7 +424,7 @@ class HostAgent:
 
         This takes about a second. Requests in progress continue, and so does the write guard.
         """
-        await run_cleanup(self._withdraw())
+        await self._withdraw()
         if self.responder.signed_at is not None:  # otherwise, no gateway routes to this host
             await asyncio.sleep(LEAVE_PROPAGATION_SECONDS)
 
@@ -461,7 +461,7 @@ class HostAgent:
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT / 4):
                 await self.nats.ping()
-        except (TimeoutError, NatsUnavailable):
+        except TimeoutError, NatsUnavailable:
             self.nats.reconnect()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_TIMEOUT):

@@ -6,11 +6,8 @@ dictionary lookup. A full cache is emptied, because tracking recent use would sl
 
 from collections.abc import Callable
 from threading import Lock
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -20,7 +17,7 @@ ENTRY_BYTES: Final = 160
 """What a dictionary slot and the object headers of a key and a value take."""
 
 
-class Cache(Generic[K, V]):
+class Cache[K, V]:
     """Keeps a dictionary within `max_bytes`.
 
     Any entry can disappear whenever another is added, even to another cache.
@@ -66,7 +63,7 @@ class Cache(Generic[K, V]):
         self.entries.clear()
 
 
-class Memo(dict[K, V]):
+class Memo[K, V](dict[K, V]):
     """Caches a function: `memo[key]` returns `compute(key)`. Exceptions leave nothing behind.
 
     `size_of` takes a key, and returns the size of its entry, as `Cache.put` defines it.

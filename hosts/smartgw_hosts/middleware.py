@@ -190,7 +190,7 @@ class _GatewayConnections:
 
 def aiohttp_middleware(
     agent: HostAgent | ChallengeResponder, *, guard: WriteGuard | bool = True
-) -> "Middleware":
+) -> Middleware:
     """Return middleware that answers challenges and rejects writes for other clusters' apps.
 
     Requests that do not come from a gateway get 403.
@@ -241,7 +241,7 @@ def aiohttp_middleware(
     return answer_challenge
 
 
-async def _aiohttp_answer(responder: ChallengeResponder, request: "web.Request") -> Answer:
+async def _aiohttp_answer(responder: ChallengeResponder, request: web.Request) -> Answer:
     body = b""
     try:
         async with asyncio.timeout(BODY_TIMEOUT):

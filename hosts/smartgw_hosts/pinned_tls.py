@@ -53,7 +53,7 @@ def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
     try:
         info = _key_info(tls.getpeercert(binary_form=True) or b"")
         return PublicKey(info[len(_ED25519) :]) if info.startswith(_ED25519) else None
-    except (IndexError, ValueError, KeyRefused):
+    except IndexError, ValueError, KeyRefused:
         return None
 
 
@@ -65,7 +65,7 @@ def key_hash(tls: ssl.SSLObject) -> bytes | None:
     """
     try:
         return hashlib.sha256(_key_info(tls.getpeercert(binary_form=True) or b"")).digest()
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
 
 

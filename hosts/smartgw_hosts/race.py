@@ -4,12 +4,9 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
-
-A = TypeVar("A")
-C = TypeVar("C")
 
 HEAD_START_SECONDS: Final = 0.25
 """How long an address is tried alone before the next one is tried too (RFC 8305 5)."""
@@ -67,7 +64,7 @@ class HandshakeTurns:
                 await wait_at_most(self._failed, remaining)
 
 
-async def race(
+async def race[A, C](
     addresses: Sequence[A],
     connect: Callable[[A], Awaitable[C]],
     close: Callable[[C], None],

@@ -14,14 +14,12 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from ipaddress import ip_address
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.race import race
 from smartgw_hosts.segments import adopt_socket, connect_socket
-
-P = TypeVar("P", bound=asyncio.Protocol)
 
 MAX_LOOKUP_THREADS: Final = 32
 """Maximum concurrent lookups. Each blocks a thread, for tens of seconds if DNS is unreachable."""
@@ -104,7 +102,7 @@ class _Name:
 @dataclass(slots=True, eq=False)
 class _Owner:
     names: dict[str, _Name] = field(default_factory=dict)
-    lookups: "dict[str, _Pending]" = field(default_factory=dict)
+    lookups: dict[str, _Pending] = field(default_factory=dict)
     running: int = 0
     mean_seconds: float = 0.0
 
@@ -170,7 +168,7 @@ class CachingResolver:
             await asyncio.wait({self._look_up(owner_state, name).done}, timeout=REFRESH_SECONDS)
         return entry.addresses(proven=proven)
 
-    async def connect(
+    async def connect[P: asyncio.Protocol](
         self,
         factory: Callable[[], P],
         name: str,
@@ -368,7 +366,7 @@ async def _first_to_accept(ips: list[str], port: int) -> tuple[str, socket.socke
         raise errors[ips[-1]] from None
 
 
-async def _open(
+async def _open[P: asyncio.Protocol](
     factory: Callable[[], P],
     address: tuple[str, int],
     sock: socket.socket | None,

@@ -9,11 +9,9 @@ import asyncio
 import socket
 from collections.abc import Callable
 from ipaddress import ip_address
-from typing import Any, TypeVar
+from typing import Any
 
 from smartgw_hosts.system import limit_packet_size
-
-P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 
 def small_segment_socket(address_info: tuple[Any, ...]) -> socket.socket:
@@ -27,7 +25,7 @@ def small_segment_socket(address_info: tuple[Any, ...]) -> socket.socket:
     return _limited_socket(family)
 
 
-async def connect_with_small_segments(
+async def connect_with_small_segments[P: asyncio.BaseProtocol](
     factory: Callable[[], P], ip: str, port: int
 ) -> tuple[asyncio.Transport, P]:
     """Like `loop.create_connection`. Connections to this machine have no limit. Raises OSError."""
@@ -51,7 +49,7 @@ async def connect_socket(sock: socket.socket, ip: str, port: int) -> socket.sock
     return sock
 
 
-async def adopt_socket(
+async def adopt_socket[P: asyncio.BaseProtocol](
     factory: Callable[[], P], sock: socket.socket
 ) -> tuple[asyncio.Transport, P]:
     """Start a protocol on a connected socket, which then belongs to the transport."""
@@ -86,5 +84,5 @@ def _is_this_machine(family: int, address: tuple[Any, ...]) -> bool:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(address)
             return bool(probe.getsockname()[0] == probe.getpeername()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # connecting will report the error

@@ -56,14 +56,14 @@ class LeaveOnSignal:
 
 
 _hosts: Final[dict[LeaveOnSignal, asyncio.AbstractEventLoop]] = {}
-_interceptors: Final[dict[asyncio.AbstractEventLoop, "_Interceptor"]] = {}
+_interceptors: Final[dict[asyncio.AbstractEventLoop, _Interceptor]] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class _Handler:
     """Wraps one of the app's handlers. The app may save it, and call or reinstall it later."""
 
-    interceptor: "_Interceptor"
+    interceptor: _Interceptor
     wrapped: Callable[[int, FrameType | None], object] | int
 
     def __call__(self, number: int, frame: FrameType | None) -> None:

@@ -325,7 +325,7 @@ def is_slowed_by_loss(sock: Any) -> bool:
             algorithm = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             round_trip, retransmitted, shortest_round_trip = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return False
         is_distant = shortest_round_trip >= _DISTANT_MICROSECONDS
         is_queuing = round_trip > 2 * shortest_round_trip
@@ -334,7 +334,7 @@ def is_slowed_by_loss(sock: Any) -> bool:
 
 
 def watch_until_writable(
-    loop: "asyncio.AbstractEventLoop", sock: Any, callback: Callable[[], None]
+    loop: asyncio.AbstractEventLoop, sock: Any, callback: Callable[[], None]
 ) -> Callable[[], None] | None:
     """Call `callback` when a socket has fallen below the limit of `limit_unsent`.
 
@@ -402,7 +402,7 @@ class _WindowsSelector(selectors.SelectSelector):
         return ready
 
 
-def new_event_loop() -> "asyncio.AbstractEventLoop":
+def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a standard event loop that is suitable for a long-running server."""
     import asyncio
 
@@ -512,7 +512,7 @@ class WakeupFilter:
     It requires `HAS_LOOP_SIGNAL_HANDLERS` and the main thread.
     """
 
-    def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._target = -1
         self._dropped: list[int] = []

@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from typing import Final
 
 
-async def cancel_and_wait(*tasks: "asyncio.Task[object] | None") -> None:
+async def cancel_and_wait(*tasks: asyncio.Task[object] | None) -> None:
     """Cancel the tasks and wait for them to finish, ignoring their errors and any None values."""
     running = [task for task in tasks if task is not None]
     for task in running:
@@ -33,21 +33,8 @@ def spawn(
     task.add_done_callback(tasks.discard)
 
 
-async def run_cleanup(cleanup: Coroutine[object, None, None]) -> None:
-    """Run cleanup code that uses timeouts, from a task that may have been canceled.
-
-    Before Python 3.11.3, and so on Debian 12, an expired `asyncio.timeout` looks like a
-    cancellation in such a task, which would cut the cleanup short. A new task is not affected, and
-    another cancellation still reaches it.
-    """
-    await asyncio.create_task(cleanup)
-
-
 async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:
-    """Wait until the event is set or the timeout expires. None means no timeout.
-
-    Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the event.
-    """
+    """Wait until the event is set or the timeout expires. None means no timeout."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

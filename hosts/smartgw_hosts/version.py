@@ -31,7 +31,7 @@ def _commit_suffix(distribution: metadata.Distribution) -> str:
     record = Path(str(distribution.locate_file(_BUILD_RECORD)))
     try:
         commit = json.loads(record.read_bytes())["commit"]
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return ""
     return f"+{commit[:7]}" if commit else ""
 

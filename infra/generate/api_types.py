@@ -20,13 +20,15 @@ _HEADER = '''\
 This is a stub, so it costs nothing at run time. Import it under `TYPE_CHECKING`.
 """
 # ruff: noqa: E501
+# Each overload has its own path, so none overlap. There are too many for mypy to confirm that.
+# mypy: disable-error-code="performance-limit"
 # fmt: off
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Literal, NotRequired, Protocol, TypeAlias, TypedDict, overload
+from typing import Any, Literal, NotRequired, Protocol, TypedDict, overload
 
-_Body: TypeAlias = Mapping[str, object] | bytes | None
-_Query: TypeAlias = Mapping[str, object] | None'''
+type _Body = Mapping[str, object] | bytes | None
+type _Query = Mapping[str, object] | None'''
 _SCALARS = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
 
 
@@ -112,7 +114,7 @@ class _Types:
 
     def _definition(self, name: str, schema: Json) -> str:
         if not schema.get("properties"):
-            return f"{name}: TypeAlias = {self._annotation(schema)}"
+            return f"type {name} = {self._annotation(schema)}"
         fields = {}
         for field, field_schema in schema["properties"].items():
             annotation = self._annotation(field_schema)

@@ -7,11 +7,9 @@ the tenants' requests, so some connections remain for the operator.
 """
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from smartgw.base.os import descriptors
-
-T = TypeVar("T")
 
 PLATFORM_ACCOUNT: Final = "platform"
 """The account of callers that no allowance applies to."""
@@ -30,7 +28,7 @@ def waiting_limit() -> int:
     return max(_MIN_WAITING, min(_MAX_WAITING, descriptors.auxiliary_file_limit() // 10))
 
 
-class Allowance(Generic[T]):
+class Allowance[T]:
     """At most `limit` items. When it is full, the holder with most stalled items loses its oldest.
 
     Rejecting the new item instead would let a few stalled clients lock everyone else out. Items

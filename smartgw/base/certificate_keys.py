@@ -26,7 +26,7 @@ def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
         return None
 
 
-def _certificate_key(tls: ssl.SSLObject | ssl.SSLSocket) -> "CertificatePublicKeyTypes | None":
+def _certificate_key(tls: ssl.SSLObject | ssl.SSLSocket) -> CertificatePublicKeyTypes | None:
     """Return the peer's key, or None if it is unreadable or TLS has failed since the handshake."""
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
@@ -34,5 +34,5 @@ def _certificate_key(tls: ssl.SSLObject | ssl.SSLSocket) -> "CertificatePublicKe
     try:
         certificate = tls.getpeercert(binary_form=True) or b""
         return x509.load_der_x509_certificate(certificate).public_key()
-    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+    except ValueError, x509.InvalidVersion, UnsupportedAlgorithm:
         return None

@@ -27,7 +27,7 @@ def pack_ipv4(address: str) -> bytes:
         return b""
     try:
         return _inet_pton(_AF_INET, address)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -8,14 +8,12 @@ import base64
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property, partial
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 from pydantic import Field, GetCoreSchemaHandler, GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic_core import CoreSchema, ErrorDetails, PydanticSerializationError, core_schema, to_json
 
 from smartgw_hosts.protocol.ids import ID_PATTERN, ID_RULE
-
-T = TypeVar("T")
 
 _PATTERN_RULES: Final = {
     f"^{ID_PATTERN}$": ID_RULE,
@@ -85,7 +83,7 @@ Base64 = Annotated[
 UnixSeconds = Annotated[float, Field(allow_inf_nan=False)]
 
 
-def validate(validate_json: Callable[..., T], value: object) -> T:
+def validate[T](validate_json: Callable[..., T], value: object) -> T:
     """Validate parsed JSON without coercing types.
 
     Args:
@@ -124,7 +122,7 @@ def _is_unknown_field(error: ErrorDetails) -> bool:
     return error["type"] == "extra_forbidden" or isinstance(cause, NewerVersion)
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Converts a dataclass to and from its stored JSON.
 
     Unknown fields are rejected, and every field is required unless it is marked `OPTIONAL`, because

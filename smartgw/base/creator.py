@@ -20,7 +20,7 @@ class Creator:
     name: str
     tokens: tuple[str, ...] = ()
 
-    def after(self, previous: "Creator") -> "Creator":
+    def after(self, previous: Creator) -> Creator:
         """Return the creator of a credential that this caller rotated. Both know a secret."""
         tokens = tuple(dict.fromkeys((*self.tokens, *previous.tokens)))
         return Creator(self.name, tokens[: 2 * MAX_ANCESTORS])

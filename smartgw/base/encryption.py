@@ -63,7 +63,7 @@ class Encryptor:
             )
         try:
             return self._decrypt(key_id, decode64(sealed[_ID_CHARACTERS:]), record.encode())
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             raise DecryptionError("corrupt, or encrypted for a different record") from None
 
     def _decrypt(self, key_id: str, data: bytes, record: bytes) -> bytes:

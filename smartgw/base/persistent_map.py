@@ -7,10 +7,7 @@ map with a million names takes microseconds to create.
 from collections.abc import Iterable, Iterator
 from itertools import compress
 from operator import is_not
-from typing import Final, Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Final
 
 _SHARDS: Final = 4093
 """With a million names, each shard holds 250 and takes 2 microseconds to copy. The count is prime
@@ -18,7 +15,7 @@ so that the hashes within a shard still differ in their low bits.
 """
 
 
-class PersistentMap(Generic[K, V]):
+class PersistentMap[K, V]:
     """An immutable mapping. Use `edit` to create a modified copy."""
 
     __slots__ = ("_count", "_parts")
@@ -55,23 +52,23 @@ class PersistentMap(Generic[K, V]):
         for shard in filter(None, self._parts):
             yield from shard.values()
 
-    def changed_keys(self, other: "PersistentMap[K, V]") -> Iterator[K]:
+    def changed_keys(self, other: PersistentMap[K, V]) -> Iterator[K]:
         """Yield the keys whose values are not the same object in both mappings.
 
         Shared shards are skipped, so comparing closely related versions is cheap.
         """
-        for number in compress(range(_SHARDS), map(is_not, self._parts, other._parts)):
+        for number in compress(range(_SHARDS), map(is_not, self._parts, other._parts, strict=True)):
             ours, theirs = self._parts[number], other._parts[number]
             for key in ours | theirs:
                 if ours.get(key) is not theirs.get(key):
                     yield key
 
-    def edit(self) -> "MapBuilder[K, V]":
+    def edit(self) -> MapBuilder[K, V]:
         """Return a builder for a modified copy of this mapping."""
         return MapBuilder(self)
 
 
-class MapBuilder(Generic[K, V]):
+class MapBuilder[K, V]:
     """Collects changes for a new version of a mapping, leaving the original unchanged.
 
     `replaced` holds the old shards that the new version does not share. Freeing thousands at once

@@ -8,9 +8,7 @@ from bisect import insort
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _SLICE_SECONDS: Final = 0.000_05
 """A request takes several iterations of the event loop, and may wait for a slice in each."""
@@ -19,7 +17,7 @@ _JSON_ROWS: Final = 100
 _encode: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
-async def sliced(items: Iterable[T]) -> AsyncIterator[T]:
+async def sliced[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over items, and yield to the event loop whenever a slice is used up."""
     until = time.perf_counter() + _SLICE_SECONDS
     for item in items:
@@ -35,7 +33,7 @@ async def run(work: Iterable[object]) -> None:
         pass
 
 
-async def select(rows: Iterable[T], predicate: Callable[[T], object]) -> list[T]:
+async def select[T](rows: Iterable[T], predicate: Callable[[T], object]) -> list[T]:
     """Return the rows that satisfy a cheap predicate."""
     selected: list[T] = []
     async for batch in sliced(_batches(rows, 32)):
@@ -43,7 +41,7 @@ async def select(rows: Iterable[T], predicate: Callable[[T], object]) -> list[T]
     return selected
 
 
-async def sort(rows: Iterable[T], key: Callable[[T], Any]) -> list[T]:
+async def sort[T](rows: Iterable[T], key: Callable[[T], Any]) -> list[T]:
     """Return the rows in ascending order."""
     runs = [sorted(batch, key=key) async for batch in sliced(_batches(rows, _RUN_LENGTH))]
     ordered: list[T] = []
@@ -52,7 +50,9 @@ async def sort(rows: Iterable[T], key: Callable[[T], Any]) -> list[T]:
     return ordered
 
 
-async def rank(rows: Iterable[T], key: Callable[[T], Any], *, descending: bool = False) -> list[T]:
+async def rank[T](
+    rows: Iterable[T], key: Callable[[T], Any], *, descending: bool = False
+) -> list[T]:
     """Sort rows stably by a key with few distinct values. Rows whose key is None come last."""
     groups: defaultdict[Any, list[T]] = defaultdict(list)
     async for batch in sliced(_batches(rows, 32)):
@@ -84,7 +84,7 @@ def _is_long_list(value: object) -> bool:
     return isinstance(value, list) and len(value) > _JSON_ROWS
 
 
-async def top_rows(
+async def top_rows[T](
     rows: Iterable[T],
     column: Callable[[T], Any],
     limit: int,
@@ -103,7 +103,7 @@ async def top_rows(
     return first.rows(), first.seen, seen
 
 
-class _TopRows(Generic[T]):
+class _TopRows[T]:
     """Keeps the top `limit` rows by a column's value, with None last.
 
     `largest` sorts in descending order, and `seen` counts all rows. Rows are inserted in order,
@@ -137,7 +137,7 @@ class _TopRows(Generic[T]):
         return [row for _, _, row in (reversed(self._entries) if self._largest else self._entries)]
 
 
-def _batches(rows: Iterable[T], size: int) -> Iterator[list[T]]:
+def _batches[T](rows: Iterable[T], size: int) -> Iterator[list[T]]:
     remaining = iter(rows)
     while batch := list(islice(remaining, size)):
         yield batch

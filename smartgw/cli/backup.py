@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.base.encryption import Encryptor
 from smartgw.base.os import memory
@@ -65,9 +65,6 @@ BACKUP_KEY = argument(
 )
 _PUBLISH_ATTEMPTS: Final = 5
 _PUBLISH_RETRY_SECONDS: Final = 2.0
-
-
-T = TypeVar("T")
 
 
 def prepare_for_records() -> None:
@@ -234,7 +231,7 @@ def local_keys(settings: Settings) -> dict[str, Path]:
         raise CommandError(str(error)) from None
 
 
-def with_nats(
+def with_nats[T](
     settings: Settings, path: Path | None, action: Callable[[BucketClient], Awaitable[T]]
 ) -> T:
     """Run an action with a connection to NATS. Raises CommandError."""

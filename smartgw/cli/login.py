@@ -78,7 +78,7 @@ def _read_ca(path: Path) -> str:
     try:
         pem = read_text(path).encode("ascii", "ignore").decode()  # Comments can be any text.
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise CommandError(f"--ca {path}: does not contain a PEM certificate") from None
     except OSError as error:
         raise CommandError(f"--ca {path}: {error.strerror}") from None

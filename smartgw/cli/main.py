@@ -4,6 +4,7 @@ Exit codes: 0 success, 1 failure, 2 usage error. Only the requested command's mo
 and `smartgw --help` imports none of them.
 """
 
+import argparse
 import importlib
 import os
 import sys
@@ -337,7 +338,7 @@ _LINUX_ONLY = "this command runs only on Linux; run it on a gateway's machine"
 class _RootParser(Parser):
     """The top-level parser, whose help groups the commands by task."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         lines = ["usage: smartgw COMMAND [OPTIONS]", f"{DESCRIPTION}."]
         for group in Group:
             if group is not Group.HIDDEN:
@@ -415,7 +416,7 @@ def make_parser() -> Parser:
     return parsers[""]
 
 
-def _load_config(path: "Path | None") -> "Settings":
+def _load_config(path: Path | None) -> Settings:
     """Load a gateway's settings on behalf of a feature's command.
 
     The command cannot do so itself, because features may not import each other.

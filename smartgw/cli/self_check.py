@@ -5,7 +5,6 @@ or needs a newer C library or processor. Only loading the code shows that.
 """
 
 import importlib
-import sys
 from typing import Final
 
 from smartgw.base.build.extras import role_for
@@ -28,7 +27,7 @@ _LAZY_GATEWAY_MODULES: Final = (
     "smartgw.proxy.trace_exporter",
     "smartgw.proxy.worker.data_plane",
     "acme.client",
-    "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd",
+    "compression.zstd",
     "bcrypt",
     "brotli",
     "jwt",

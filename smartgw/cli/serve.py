@@ -16,7 +16,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
 from smartgw.client.process import cancel_on_signal, log_to_stderr, rate_limit_loop_errors
 from smartgw_hosts.system import on_shutdown_signal, raise_open_file_limit
-from smartgw_hosts.tasks import run_cleanup, spawn
+from smartgw_hosts.tasks import spawn
 
 if TYPE_CHECKING:
     from smartgw.app import SmartGateway
@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
     if args.workers is not None:
         env["SMARTGW_PROCESSES__WORKERS"] = args.workers
 
-    def read_settings() -> "Settings":
+    def read_settings() -> Settings:
         return load_config(args.config, env)
 
     try:
@@ -92,9 +92,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _serve(
-    settings: "Settings",
-    read_settings: Callable[[], "Settings"],
-    inherited_sockets: Sequence["ListeningSocket"],
+    settings: Settings,
+    read_settings: Callable[[], Settings],
+    inherited_sockets: Sequence[ListeningSocket],
     early_sighups: Sequence[int],
     *,
     as_json: bool,
@@ -141,10 +141,10 @@ async def _serve(
     except asyncio.CancelledError:
         _log.info("shutting down")
     finally:
-        await run_cleanup(gateway.stop())
+        await gateway.stop()
 
 
-async def _drain(gateway: "SmartGateway", number: int) -> None:
+async def _drain(gateway: SmartGateway, number: int) -> None:
     """Drain the gateway.
 
     The wait for load balancers is skipped after Ctrl-C, or if the gateway is not ready.
@@ -154,7 +154,7 @@ async def _drain(gateway: "SmartGateway", number: int) -> None:
     await gateway.core.drain.begin(wait=wait, final=True)
 
 
-async def _reload(gateway: "SmartGateway", read_settings: Callable[[], "Settings"]) -> None:
+async def _reload(gateway: SmartGateway, read_settings: Callable[[], Settings]) -> None:
     from smartgw.settings.load import ConfigError
 
     try:

@@ -3,15 +3,17 @@
 This is a stub, so it costs nothing at run time. Import it under `TYPE_CHECKING`.
 """
 # ruff: noqa: E501
+# Each overload has its own path, so none overlap. There are too many for mypy to confirm that.
+# mypy: disable-error-code="performance-limit"
 # fmt: off
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Literal, NotRequired, Protocol, TypeAlias, TypedDict, overload
+from typing import Any, Literal, NotRequired, Protocol, TypedDict, overload
 
-_Body: TypeAlias = Mapping[str, object] | bytes | None
-_Query: TypeAlias = Mapping[str, object] | None
+type _Body = Mapping[str, object] | bytes | None
+type _Query = Mapping[str, object] | None
 
-AccessLevel: TypeAlias = Literal["public", "partly_public", "private", "internal"]
+type AccessLevel = Literal["public", "partly_public", "private", "internal"]
 
 class AccessView(TypedDict):
     level: AccessLevel
@@ -339,7 +341,7 @@ class ChangedSettings(TypedDict):
     refused: NotRequired[list[RejectingGateway]]
     silent: NotRequired[list[str]]
 
-ClaimState: TypeAlias = Literal["pending", "proven", "active", "failing", "moved", "expired", "released"]
+type ClaimState = Literal["pending", "proven", "active", "failing", "moved", "expired", "released"]
 
 class ClusterKeys(TypedDict):
     cluster: str
@@ -569,7 +571,7 @@ class DomainList(TypedDict):
     age_seconds: float
     domains: list[Domain]
 
-DomainProof: TypeAlias = Literal["txt", "shared", "cname", "delegation", "file"]
+type DomainProof = Literal["txt", "shared", "cname", "delegation", "file"]
 
 class DomainRecord(TypedDict):
     required: bool
@@ -613,7 +615,7 @@ class DrainResult(TypedDict):
 class Echo(TypedDict):
     padding: str
 
-Effect: TypeAlias = Literal["wildcard_shadowed", "wildcard_answers", "empty_non_terminal", "name_gone", "occluded", "uncovered", "follows", "other_zone"]
+type Effect = Literal["wildcard_shadowed", "wildcard_answers", "empty_non_terminal", "name_gone", "occluded", "uncovered", "follows", "other_zone"]
 
 class EnrollmentList(TypedDict):
     next_cursor: str | None
@@ -836,7 +838,7 @@ class HostDetail(TypedDict):
     tunnels: list[HostTunnel]
     last_tunnel_end: Literal["drained", "replaced", "lost", "revoked"] | None
 
-HostFault: TypeAlias = Literal["errors", "truncated", "timeouts", "rejections", "abandoned", "slow"]
+type HostFault = Literal["errors", "truncated", "timeouts", "rejections", "abandoned", "slow"]
 
 class HostList(TypedDict):
     coverage: Coverage
@@ -1053,7 +1055,7 @@ class ListenerResource(TypedDict):
     refused: NotRequired[list[RejectingGateway]]
     silent: NotRequired[list[str]]
 
-LiveState: TypeAlias = Literal["live", "degraded", "pending", "read_only", "down"]
+type LiveState = Literal["live", "degraded", "pending", "read_only", "down"]
 
 class LlmSpec(TypedDict):
     output: NotRequired[int]
@@ -1140,7 +1142,7 @@ class NamedPolicyList(TypedDict):
     age_seconds: float
     policies: list[NamedPolicy]
 
-Obstacle: TypeAlias = Literal["pending", "draining", "silent", "stopped", "rejected", "starting"]
+type Obstacle = Literal["pending", "draining", "silent", "stopped", "rejected", "starting"]
 
 class OidcParameters(TypedDict):
     authorization_endpoint: str
@@ -1230,9 +1232,9 @@ class ProblemSubject(TypedDict):
     kind: str
     name: str
 
-ProofFailure: TypeAlias = Literal["gateway_resolver", "altered", "wrong_name", "remembered", "not_everywhere", "dnssec_bogus", "shared_target", "loop", "other_value", "no_answer", "no_cname", "nothing_there", "address_refused", "http_answer", "http_unreachable"]
+type ProofFailure = Literal["gateway_resolver", "altered", "wrong_name", "remembered", "not_everywhere", "dnssec_bogus", "shared_target", "loop", "other_value", "no_answer", "no_cname", "nothing_there", "address_refused", "http_answer", "http_unreachable"]
 
-ProofVerdict: TypeAlias = Literal["proven", "reachable", "gone", "unclear"]
+type ProofVerdict = Literal["proven", "reachable", "gone", "unclear"]
 
 class QuotaUsage(TypedDict):
     name: str
@@ -1337,7 +1339,7 @@ class RolloutGateway(TypedDict):
 class RolloutList(TypedDict):
     rollouts: list[RolloutSummary]
 
-RolloutState: TypeAlias = Literal["waiting", "running", "paused", "stopped", "complete", "rolling_back", "rolled_back"]
+type RolloutState = Literal["waiting", "running", "paused", "stopped", "complete", "rolling_back", "rolled_back"]
 
 class RolloutSummary(TypedDict):
     id: str
@@ -1600,7 +1602,7 @@ class TenantRow(TypedDict):
     app_count: int
     record: TenantResource | None
 
-TokenRole: TypeAlias = Literal["service", "session", "gateway"]
+type TokenRole = Literal["service", "session", "gateway"]
 
 class TrafficHistory(TypedDict):
     coverage: Coverage
@@ -1712,7 +1714,7 @@ class Wave(TypedDict):
     gateways: int | str | list[str]
     callers: NotRequired[int]
 
-WaveStatus: TypeAlias = Literal["not_started", "pending", "acked", "refused", "silent"]
+type WaveStatus = Literal["not_started", "pending", "acked", "refused", "silent"]
 
 class WebhookDelivery(TypedDict):
     pending: NotRequired[int]

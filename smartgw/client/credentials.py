@@ -160,7 +160,7 @@ def load_operator_token(challenge: str, nonce: str, addresses: ConnectionAddress
             if not stat.S_ISREG(mode) or mode & 0o077:
                 return None
             token = str(json.loads(file.read(MAX_TOKEN_LENGTH))["token"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
     expected = proof(token, nonce, addresses.host, addresses.port)
     proven = expected is not None and hmac.compare_digest(expected, match[2])

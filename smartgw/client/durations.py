@@ -49,7 +49,7 @@ def parse_expiry(text: str, high: str = _LONGEST) -> Expiry:
         return Expiry(seconds, datetime.fromtimestamp(math.ceil(now) + seconds, UTC).isoformat())
     try:
         remaining = datetime.fromisoformat(text) - datetime.fromtimestamp(now, UTC)
-    except (ValueError, TypeError):  # TypeError means that the time has no UTC offset
+    except ValueError, TypeError:  # TypeError means that the time has no UTC offset
         raise ValueError(
             f"{text[:80]!r} is not a duration such as 30d or a time such as 2027-01-31T12:00:00Z"
         ) from None

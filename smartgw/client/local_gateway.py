@@ -82,7 +82,7 @@ def demo_machine(explicit: Path | None) -> Path | None:
             folder / DEMO_FILE, _MAX_FILE_BYTES, allow_other_owner=explicit is not None
         )
         return Path(os.path.abspath(folder), json.loads(content)["machine"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
 
 
@@ -107,7 +107,7 @@ def machine_address(directory: Path, default: str) -> str:
         return _configured_address(directory / CONFIG_NAME, default)
     except PermissionError:
         raise CommandError(f"cannot read {directory}; run this command with sudo") from None
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise CommandError(
             f"{directory}: no machine or running demo is in this directory; pass the right "
             "directory with --dir"
@@ -173,7 +173,7 @@ def _running_gateways() -> dict[str, str]:
         try:
             content = credentials.read_trusted_file(folder / scratch.ENDPOINT_FILE, _MAX_FILE_BYTES)
             address, installation = content.decode().split()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if _is_local(address):
             installations[connectable(address)] = installation
@@ -202,7 +202,7 @@ def _system_addresses(default: str) -> set[str]:
         ):
             return set()
         return {_configured_address(SYSTEM_CONFIG, default)}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
 
 

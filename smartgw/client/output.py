@@ -32,7 +32,7 @@ def width(file: TextIO | None = None) -> int:
     """Return the line width for a stream (stdout by default). Only a terminal has a limit."""
     try:
         return os.get_terminal_size((file or sys.stdout).fileno()).columns or WIDTH
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return sys.maxsize
 
 

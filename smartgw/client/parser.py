@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from smartgw.client.output import WIDTH, print_error
 from smartgw.client.suggest import did_you_mean, nearest
@@ -25,7 +25,6 @@ _LEADING_OPTIONS = ("--context", "--endpoint", "--token-file", "--token", "--dir
 COMMON_OPTIONS = (*_LEADING_OPTIONS, "--help")
 """Options shared by several commands. They are listed last in the help."""
 
-T = TypeVar("T")
 
 _ADVICE = {
     "apps rename": "an app keeps its ID; to change its URL, run: smartgw apps set APP --label NAME",
@@ -74,7 +73,7 @@ class Command(NamedTuple):
     epilog: str = ""
     arguments: Sequence[Argument] = ()
     run: Handler | None = None
-    actions: Mapping[str, "Command"] = {}
+    actions: Mapping[str, Command] = {}
     help: str = ""
     defaults: Mapping[str, Any] = {}
 
@@ -93,7 +92,7 @@ def argument(*flags: str, **settings: Any) -> Argument:
 JSON = argument("--json", action="store_true", help="print JSON instead of text")
 
 
-def argument_type(check: Callable[[str], T]) -> Callable[[str], T]:
+def argument_type[T](check: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap a parsing function as an argparse type that preserves ValueError messages."""
 
     def convert(text: str) -> T:
@@ -158,7 +157,7 @@ class Parser(argparse.ArgumentParser):
         subcommands: The children by name. Complete only after `load`.
     """
 
-    def __init__(self, prog: str, summary: str = "", parent: "Parser | None" = None) -> None:
+    def __init__(self, prog: str, summary: str = "", parent: Parser | None = None) -> None:
         self.summary = summary[:1].upper() + summary[1:]
         super().__init__(
             prog,
@@ -197,7 +196,7 @@ class Parser(argparse.ArgumentParser):
             actions[name]._configure(action)
         self.subcommands = actions | self.subcommands
 
-    def walk(self) -> Iterator["Parser"]:
+    def walk(self) -> Iterator[Parser]:
         """Load and yield this command and all below it. Those that need an extra stay empty."""
         with suppress(ModuleNotFoundError):
             self.load()
@@ -205,7 +204,7 @@ class Parser(argparse.ArgumentParser):
         for child in self.subcommands.values():
             yield from child.walk()
 
-    def select(self, words: Sequence[str]) -> tuple["Parser", list[str]] | None:
+    def select(self, words: Sequence[str]) -> tuple[Parser, list[str]] | None:
         """Return the subcommand that `words` select and its arguments, or None for this command."""
         index = 0
         while index < len(words) and words[index].partition("=")[0] in _LEADING_OPTIONS:
@@ -261,9 +260,9 @@ class Parser(argparse.ArgumentParser):
             return added
         return super().add_argument(*flags, **settings)
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         self._common._group_actions.sort(key=_option_sort_key)
-        formatter = self._get_formatter()
+        formatter = formatter or self._get_formatter()
         if self._is_group:
             formatter.add_usage("%(prog)s COMMAND [OPTIONS]", (), ())
         else:

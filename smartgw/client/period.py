@@ -30,7 +30,7 @@ def parse_past_time(text: str, now: datetime | None = None) -> int | datetime:
     words = re.sub(r"^(.+) (today|yesterday)$", r"\2 \1", words)
     try:
         return _time_of_day(words, now).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(
             f"{text[:80]!r} is not a time such as 2h, 15:00, 'yesterday 3pm' or "
             "2027-01-31T15:00:00Z"

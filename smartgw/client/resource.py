@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -17,13 +17,11 @@ from smartgw.client.wait import connect_for_write, print_write_result
 
 Fields = Mapping[str, Any]
 """The fields of a resource, for code that handles them by name, such as the edits of `set`."""
-Item = TypeVar("Item", bound=Fields)
-"""One resource, as the API returns it."""
-Columns = Mapping[str, str | Callable[[Item], object]]
+type Columns[Item] = Mapping[str, str | Callable[[Item], object]]
 """Maps each heading to the name of a field, or to a function that returns the cell."""
 
 
-def item_table(
+def item_table[Item: Fields](
     columns: Columns[Item], items: Sequence[Item], empty: str = "", optional: Collection[str] = ()
 ) -> Iterator[str]:
     """Yield a table of items, or `empty`. Columns in `optional` are omitted if they are blank."""
@@ -33,12 +31,12 @@ def item_table(
     return listing(list(shown), rows, empty)
 
 
-def _cell(item: Item, column: str | Callable[[Item], object]) -> object:
+def _cell[Item: Fields](item: Item, column: str | Callable[[Item], object]) -> object:
     return item.get(column) if isinstance(column, str) else column(item)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resource(Generic[Item]):
+class Resource[Item: Fields]:
     """A collection in the API, and how the command line presents it.
 
     Attributes:

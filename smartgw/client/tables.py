@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from smartgw.client.output import duration, table, with_label
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
         UnroutedHost,
     )
 
-Host: TypeAlias = "ListedHost | HostDetail"
+type Host = "ListedHost | HostDetail"
 
 AVOIDED = "avoided"
 MAX_ROWS = 60

@@ -54,20 +54,20 @@ class Feature:
         self.context = context
 
     @classmethod
-    def addresses(cls, settings: "Settings") -> Sequence[str]:
+    def addresses(cls, settings: Settings) -> Sequence[str]:
         """Return the addresses at which the feature listens on both UDP and TCP."""
         return ()
 
-    def extend(self, extensions: "Extensions") -> None:
+    def extend(self, extensions: Extensions) -> None:
         """Fill in the extension points that an optional feature provides. Runs before `routes`."""
 
     # ---- API ----
 
-    def routes(self) -> "Iterable[BoundOperation]":
+    def routes(self) -> Iterable[BoundOperation]:
         """Return the API operations. Called once, before `load`."""
         return ()
 
-    def mount(self, application: "web.Application", guard: "AccessGuard") -> None:
+    def mount(self, application: web.Application, guard: AccessGuard) -> None:
         """Add routes that are not API operations, such as web pages.
 
         Called for both listeners. Check `guard.internal` before adding a private route.
@@ -84,7 +84,7 @@ class Feature:
     def started(self) -> None:
         """Run once all workers have started."""
 
-    def apply(self, state: "ConfigState", changed: "StateDiff") -> None:
+    def apply(self, state: ConfigState, changed: StateDiff) -> None:
         """Apply a change of the shared state."""
 
     async def wait_applied(self) -> None:
@@ -153,7 +153,7 @@ class Feature:
     def expect_handover(self) -> None:
         """In the new process: run before it waits until it is ready to take over."""
 
-    async def accept_handover(self, incoming: "IncomingHandover") -> None:
+    async def accept_handover(self, incoming: IncomingHandover) -> None:
         """Prepare to replace the previous process. Raise HandoverFailed to leave it running."""
 
     async def release_sockets(self) -> None:

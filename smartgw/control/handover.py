@@ -58,7 +58,7 @@ class HandoverFailed(OSError):
 class HandoverServer:
     """The old process's end of a handover, which offers `listeners` on the Unix socket `path`."""
 
-    def __init__(self, path: str, listeners: Listeners, gateway: "Handover") -> None:
+    def __init__(self, path: str, listeners: Listeners, gateway: Handover) -> None:
         self._path = path
         self._listeners = listeners
         self._gateway = gateway
@@ -287,7 +287,7 @@ async def _request_once(path: str) -> IncomingHandover | None:
         sock.setblocking(False)
         try:
             await loop.sock_connect(sock, path)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return None
         except OSError as error:
             raise _handover_error(error, path) from None
@@ -369,7 +369,7 @@ class Handover:
     def __init__(
         self,
         context: ApiServices,
-        api_listeners: "ApiListeners",
+        api_listeners: ApiListeners,
         features: Sequence[HandoverHooks],
     ) -> None:
         self.limit_table: int | None = None

@@ -32,7 +32,7 @@ class AdminClient:
         self._connect = connect
         self._timeout = timeout
 
-    def with_timeout(self, seconds: float) -> "AdminClient":
+    def with_timeout(self, seconds: float) -> AdminClient:
         return AdminClient(self._connect, seconds)
 
     async def request(

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_network
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from smartgw.base.client_ip import unmapped_network
 from smartgw.base.hostnames import canonical_origin
@@ -60,8 +60,6 @@ _PUBLIC_CORS: Final = {
     "cors-max-age": "1728000",
 }
 """The defaults of the annotations that become the `Access-Control-*` header of the same name."""
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +207,7 @@ class _Reader:
             if PREFIX + name in rejected:
                 self._options.hostname_guard = name
 
-    def _take(self, name: str, parse: Callable[[str], _T], reason: str = INVALID) -> _T | None:
+    def _take[T](self, name: str, parse: Callable[[str], T], reason: str = INVALID) -> T | None:
         """Return an annotation's parsed value, or None if it is absent or invalid."""
         text = self._unread.pop(name, None)
         if text is None:

@@ -210,7 +210,7 @@ class Applier:
     # ---- what is wanted ----
 
     def _compile(
-        self, sites: Iterable[Site], policy: TranslationSettings, failures: "_Failures"
+        self, sites: Iterable[Site], policy: TranslationSettings, failures: _Failures
     ) -> dict[Site, DesiredApp]:
         previous = self._compiled if policy.base_domains == self._base_domains else {}
         compiled = {}
@@ -255,7 +255,7 @@ class Applier:
         policy: TranslationSettings,
         backends: Mapping[str, DesiredApp],
         usable: Collection[str],
-        failures: "_Failures",
+        failures: _Failures,
     ) -> DesiredApp:
         """Return a site that answers 500 for the backends that could not be registered."""
         failed = {
@@ -331,9 +331,7 @@ class Applier:
 
     # ---- what is served ----
 
-    async def _review(
-        self, sites: Mapping[Site, DesiredApp], failures: "_Failures"
-    ) -> set[Backend]:
+    async def _review(self, sites: Mapping[Site, DesiredApp], failures: _Failures) -> set[Backend]:
         """Report the sites that are not served as wanted, and return the backends in use.
 
         A site that this controller does not hold contributes no backends. Otherwise, another

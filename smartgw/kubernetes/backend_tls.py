@@ -35,7 +35,7 @@ def _certificates(data: bytes) -> str:
     """Encode the certificates again, so that no private key among them is passed on."""
     try:
         certificates = x509.load_pem_x509_certificates(data)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError('needs PEM certificates in its key "ca.crt"') from None
     return b"".join(each.public_bytes(Encoding.PEM) for each in certificates).decode()
 

@@ -38,7 +38,7 @@ class _Match:
     conditions: Json
 
     @classmethod
-    def of(cls, match: Json) -> "_Match":
+    def of(cls, match: Json) -> _Match:
         path = match.get("path") or match.get("prefix") or "/"
         is_exact = "path" in match
         return cls(
@@ -49,7 +49,7 @@ class _Match:
             conditions={name: match[name] for name in match.keys() - {"path", "prefix"}},
         )
 
-    def covers(self, other: "_Match") -> bool:
+    def covers(self, other: _Match) -> bool:
         """Return whether this is certain to match every request that `other` matches."""
         if any(other.conditions.get(name) != value for name, value in self.conditions.items()):
             return False
@@ -57,7 +57,7 @@ class _Match:
             return other.is_exact and other.segments == self.segments
         return other.segments[: len(self.segments)] == self.segments
 
-    def may_overlap(self, other: "_Match") -> bool:
+    def may_overlap(self, other: _Match) -> bool:
         """Return False only if no request can match both."""
         shorter, longer = (
             (self, other) if len(self.segments) <= len(other.segments) else (other, self)

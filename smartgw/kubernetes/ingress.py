@@ -105,7 +105,7 @@ class _Ingress:
     default_secret: Key | None = None
     named_policy: str | None = None
     options: Options = field(default_factory=Options)
-    entries: list["_Entry"] = field(default_factory=list)
+    entries: list[_Entry] = field(default_factory=list)
     secrets: dict[str, str | None] = field(default_factory=dict)
     logins: dict[str, str] = field(default_factory=dict)
     redirects: dict[str, str] = field(default_factory=dict)
@@ -153,7 +153,7 @@ class _Entry:
     backend: Backend | int
     item: Fields | None = None
     """The path as written, or None for a default backend."""
-    canary: "_Entry | None" = None
+    canary: _Entry | None = None
 
     @property
     def match(self) -> Match:
@@ -311,7 +311,7 @@ class _Translator:
         for ingress in primaries:
             self._add_default_certificates(ingress)
 
-    def translate(self, others: list["_Translator"]) -> Translation:
+    def translate(self, others: list[_Translator]) -> Translation:
         """Translate what was read. A login server may be at the address of one of the `others`."""
         self._login_entries.maps += [other._entries for other in others]
         for ingress in self._ingresses:

@@ -129,7 +129,7 @@ class Rule:
     targets: tuple[Target, ...] = ()
     plugins: tuple[str, ...] = ()
 
-    def closed(self) -> "Rule":
+    def closed(self) -> Rule:
         """Return a rule that refuses this rule's requests, so that no broader rule gets them."""
         status = 500 if self.source.kind == "HTTPRoute" else 503
         refusal = plugin({"respond": {"status": status}})
@@ -278,7 +278,7 @@ class Translation:
     services: Mapping[Source, ServiceOptions] = field(default_factory=dict)
     address_owners: Mapping[Source, Source] = field(default_factory=dict)
 
-    def __add__(self, other: Self) -> "Translation":
+    def __add__(self, other: Self) -> Translation:
         return Translation(
             sites=self.sites + other.sites,
             ports=self.ports + other.ports,

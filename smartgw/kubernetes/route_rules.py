@@ -148,7 +148,7 @@ def _policies(
 def _needs_policy(route: Manifest, rule: Fields, references: References) -> bool:
     try:
         return bool(references.policies(route, rule))
-    except (Invalid, LookupError):
+    except Invalid, LookupError:
         return True
 
 

@@ -49,7 +49,7 @@ def port_problems(
         recorded = membership.machine(machine_id)
         current = MembershipOverrides(directory).with_addresses(membership).machine(machine_id)
         configured = _configured_ports(directory)
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError:
         return
     if recorded is None or current is None:
         return

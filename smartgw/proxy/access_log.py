@@ -96,7 +96,7 @@ class _Writer(threading.Thread):
                     done += os.write(self._fd, view[done : self._chunk_end(data, done)])
                 except BlockingIOError:
                     self._wait_until_writable()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
         written = max(0, done - prefix_length)
         if done:

@@ -10,7 +10,7 @@ asks for, and `protect` runs the guards that need I/O, such as a password check.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -45,8 +45,6 @@ from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, Exchange
 from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import CHUNKED, RequestHead
-
-_Refusal = TypeVar("_Refusal", Reason, CallerRefusal)
 
 _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _OTHER_POLICY: Final = CallerRefusal(Reason.UNRESOLVED_UPSTREAM)
@@ -256,9 +254,9 @@ class DestinationGuards:
         )
         return [each for each in resolved if isinstance(each, VirtualHost)]
 
-    def identify(
-        self, exchange: Exchange, authenticate: Callable[[Exchange], _Refusal | FilterAction | None]
-    ) -> _Refusal | FilterAction | None:
+    def identify[Refusal: (Reason, CallerRefusal)](
+        self, exchange: Exchange, authenticate: Callable[[Exchange], Refusal | FilterAction | None]
+    ) -> Refusal | FilterAction | None:
         """Authenticate the caller, for a destination if the client's app does not ask who calls.
 
         Args:

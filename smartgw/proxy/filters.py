@@ -104,11 +104,11 @@ class Filters:
 
     def __init__(
         self,
-        settings: "Settings",
+        settings: Settings,
         handler: ExchangeHandler,
         targets: Targets,
         recheck_for: Callable[[Exchange], Recheck],
-        issuers: "IssuerSource | None",
+        issuers: IssuerSource | None,
         on_key_used: Callable[[str], None] | None,
     ) -> None:
         self._handler = handler
@@ -154,7 +154,7 @@ class Filters:
         self.table = tuple(entry.run for entry in self.entries)
         self.configure(settings)
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
         self._upgrades = frozenset(name.lower().encode() for name in settings.proxy.upgrades)
         self._default_catalog = settings.proxy.default_catalog
@@ -191,7 +191,7 @@ class Filters:
         self.add(Filter("direct", self.check_tls_request), before="match")
         self.add(Filter("secure", self.redirect_to_https), before="limit")
 
-    def set_tracer(self, tracer: "Tracer | None") -> None:
+    def set_tracer(self, tracer: Tracer | None) -> None:
         """Turn tracing on or off.
 
         This replaces the first filter instead of adding one, because a waiting request remembers

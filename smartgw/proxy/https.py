@@ -38,7 +38,7 @@ class HttpsRules:
         self._port = b"" if port == 443 else b":%d" % port
         self._redirect = redirect
 
-    def set_pending_orders(self, orders: "Collection[PendingOrder]") -> None:
+    def set_pending_orders(self, orders: Collection[PendingOrder]) -> None:
         """Set the pending ACME orders, whose challenges are answered here."""
         self._answers = {
             ACME_PATH + token.encode(): key_authorization

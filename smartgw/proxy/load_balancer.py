@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.routing.host_candidate import HostCandidate
 from smartgw.routing.host_score import HostScore
@@ -24,11 +24,8 @@ _QUEUE: Final = 4
 With fewer, chance alone would often send the requests of a quiet app to a slow host.
 """
 
-Host = TypeVar("Host")
-C = TypeVar("C", bound=HostCandidate)
 
-
-def pick(
+def pick[Host, C: HostCandidate](
     hosts: Sequence[Host],
     candidate: Callable[[Host], C],
     draw: Callable[[], float],
@@ -96,7 +93,9 @@ def pick(
     return chosen
 
 
-def pick_for_session(own: C, other: C, app_id: str, client: str, now: float, *, is_read: bool) -> C:
+def pick_for_session[C: HostCandidate](
+    own: C, other: C, app_id: str, client: str, now: float, *, is_read: bool
+) -> C:
     """Choose a sticky session's `own` host, unless it keeps failing and the `other` does not."""
     score, other_score = own.score_for(app_id), other.score_for(app_id)
     score.rival = other_score.evidence
@@ -106,7 +105,7 @@ def pick_for_session(own: C, other: C, app_id: str, client: str, now: float, *, 
     return own
 
 
-def _choose_despite_score(
+def _choose_despite_score[C: HostCandidate](
     worse: C, better: C, app_id: str, client: str, now: float, is_read: bool
 ) -> C:
     """Give a request that was drawn for the `worse` host to one of the two, and return that one."""
@@ -138,7 +137,7 @@ def _is_less_loaded(host: HostCandidate, other: HostCandidate) -> bool:
     )
 
 
-def _neighbors(
+def _neighbors[Host, C: HostCandidate](
     hosts: Sequence[Host], candidate: Callable[[Host], C], first: int, second: int
 ) -> list[C]:
     """Return a few hosts other than the two that were drawn."""
@@ -147,7 +146,9 @@ def _neighbors(
     return [candidate(hosts[index]) for index in indexes if index != first]
 
 
-def _find_better(score: HostScore, rivals: list[C], app_id: str, client: str) -> C | None:
+def _find_better[C: HostCandidate](
+    score: HostScore, rivals: list[C], app_id: str, client: str
+) -> C | None:
     """Return the first host that is clearly better, and preferably is not avoided itself."""
     found = None
     for rival in rivals:

@@ -515,7 +515,7 @@ class Formatter:
         for entry in entries:
             try:
                 formatted.append(self._line(entry, wall_offset))
-            except (TypeError, ValueError, OverflowError, OSError):
+            except TypeError, ValueError, OverflowError, OSError:
                 failed += 1
         return "".join(formatted).encode("ascii"), failed
 

@@ -102,13 +102,13 @@ class Proxy(ExchangeHandler):
 
     def __init__(
         self,
-        settings: "Settings",
-        pools: "Pools",
+        settings: Settings,
+        pools: Pools,
         counters: Counters,
-        log: "AccessLog | None",
+        log: AccessLog | None,
         *,
-        peers: "PeerPools | None" = None,
-        issuers: "IssuerSource | None" = None,
+        peers: PeerPools | None = None,
+        issuers: IssuerSource | None = None,
         on_stale_clusters: Callable[[], None] | None = None,
         on_write_refused: Callable[[str], None] | None = None,
         on_key_used: Callable[[str], None] | None = None,
@@ -149,7 +149,7 @@ class Proxy(ExchangeHandler):
         pools.handler = self
         self._apply_settings(settings)
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings to new requests."""
         self._apply_settings(settings)
         self.filters.configure(settings)
@@ -171,15 +171,15 @@ class Proxy(ExchangeHandler):
         """Answer reachability probes with `answer`. The class docstring describes it."""
         self.answer_probe = answer
 
-    def set_snapshot(self, snapshot: "Snapshot") -> None:
+    def set_snapshot(self, snapshot: Snapshot) -> None:
         """Route new requests with this version of the routing table."""
         self.targets.snapshot = snapshot
 
-    def set_clusters(self, view: "ClusterView") -> None:
+    def set_clusters(self, view: ClusterView) -> None:
         """Route new requests with this list of clusters."""
         self.targets.view = view
 
-    def serve_api(self, vhost: "VirtualHost | None") -> None:
+    def serve_api(self, vhost: VirtualHost | None) -> None:
         """Send requests for the gateway's own hostnames to `vhost`. None turns the API off."""
         self.targets.own_vhost = vhost
 
@@ -187,15 +187,15 @@ class Proxy(ExchangeHandler):
         """Offer the API's requests to `take` first. See `Targets.answer_directly`."""
         self.targets.answer_directly = take
 
-    def set_platform_plugins(self, plugins: "tuple[PluginEntry, ...] | None") -> None:
+    def set_platform_plugins(self, plugins: tuple[PluginEntry, ...] | None) -> None:
         """Set the plugins of all apps. None means that they failed to load, so requests fail."""
         self.filters.platform = plugins
 
-    def set_sign_in_gate(self, gate: "Callable[[], PluginEntry]") -> None:
+    def set_sign_in_gate(self, gate: Callable[[], PluginEntry]) -> None:
         """Set the function that returns the plugin that runs first for apps with `sign_in`."""
         self.filters.sign_in_gate = gate
 
-    def _apply_settings(self, settings: "Settings") -> None:
+    def _apply_settings(self, settings: Settings) -> None:
         """Apply the settings that do not belong to a filter."""
         proxy = settings.proxy
         traced = collector_url(settings.traces.url, os.environ) is not None

@@ -36,7 +36,7 @@ class TargetSource(ABC):
     """What the router needs to know about a request's target, which can change between attempts."""
 
     @abstractmethod
-    def selector(self, exchange: Exchange) -> "Selector":
+    def selector(self, exchange: Exchange) -> Selector:
         """Return the selector that chooses the request's hosts."""
 
     @abstractmethod

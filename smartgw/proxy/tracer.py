@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 class Tracer:
     """Traces a sample of the requests. Created when tracing is first turned on."""
 
-    def __init__(self, settings: "Settings") -> None:
+    def __init__(self, settings: Settings) -> None:
         self._resource = {
             "service.name": "smartgw",
             "service.namespace": settings.cluster,
@@ -84,7 +84,7 @@ class Tracer:
         while self._early:
             exporter.add(*self._early.popleft())
 
-    def _create_exporter(self) -> "TraceExporter":
+    def _create_exporter(self) -> TraceExporter:
         from smartgw.proxy.trace_exporter import TraceExporter
 
         return TraceExporter(self._resource)

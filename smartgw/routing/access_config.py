@@ -88,8 +88,8 @@ class UnitBudgets:
         object.__setattr__(self, "smallest", min(capacities, default=None))
 
     def overridden_by(
-        self, key: "UnitBudgets | None", group: BudgetGroup | None = None
-    ) -> "UnitBudgets":
+        self, key: UnitBudgets | None, group: BudgetGroup | None = None
+    ) -> UnitBudgets:
         """Return an app's budgets as they apply to a key with these budgets and this group."""
         if key is None and group is None:
             return self

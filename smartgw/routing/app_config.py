@@ -144,7 +144,7 @@ class AppConfig:
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
     avoid_bad_hosts: bool = True
-    load: "Callable[[], AppConfig] | None" = None
+    load: Callable[[], AppConfig] | None = None
     protection: Protection | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:

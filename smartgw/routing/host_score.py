@@ -102,13 +102,13 @@ class Rates:
         self.unserved = unserved
         self.spoiled = spoiled
 
-    def add(self, other: "Rates", factor: float) -> None:
+    def add(self, other: Rates, factor: float) -> None:
         """Add a multiple of other rates."""
         self.failed += other.failed * factor
         self.unserved += other.unserved * factor
         self.spoiled += other.spoiled * factor
 
-    def move_toward(self, other: "Rates", step: float) -> None:
+    def move_toward(self, other: Rates, step: float) -> None:
         """Move a fraction of the way to other rates."""
         self.failed += (other.failed - self.failed) * step
         self.unserved += (other.unserved - self.unserved) * step
@@ -304,7 +304,7 @@ class Evidence:
         average = self.rates_for(_EVERYBODY)[0]
         return self.rates_for(client)[0].spoiled <= average.spoiled + _MIN_RATE
 
-    def against(self, other: "Evidence", client: str) -> float:
+    def against(self, other: Evidence, client: str) -> float:
         """Return how strong the evidence is that `other` would serve a client better.
 
         It is 0 if `other` is clearly worse in another respect, as when one host is slow and the
@@ -314,12 +314,12 @@ class Evidence:
         is_mixed = evidence > 0 and other._excess_over(self, client) >= _THRESHOLD
         return 0.0 if is_mixed else evidence
 
-    def failures_against(self, other: "Evidence", client: str) -> float:
+    def failures_against(self, other: Evidence, client: str) -> float:
         """Return how strong the evidence is that `other` fails less often, whatever its speed."""
         own, count = self.rates_for(client)
         return count * _failure_surprise(own, other.rates_for(client)[0], other.usual_rates)
 
-    def _excess_over(self, other: "Evidence", client: str) -> float:
+    def _excess_over(self, other: Evidence, client: str) -> float:
         if not self.has_bad_votes:
             return 0.0
         own, count = self.rates_for(client)
@@ -570,7 +570,7 @@ class HostScore:
         self._earlier_result_at = self._last_result_at
         self._last_result_at = now
 
-    def is_worse_than(self, other: "HostScore", client: str) -> bool:
+    def is_worse_than(self, other: HostScore, client: str) -> bool:
         """Return whether the other host would clearly serve a client better."""
         evidence = self.evidence
         return (
@@ -578,7 +578,7 @@ class HostScore:
             and evidence.against(other.evidence, client_ip_key(client)) >= _THRESHOLD
         )
 
-    def fails_more_than(self, other: "HostScore", client: str) -> bool:
+    def fails_more_than(self, other: HostScore, client: str) -> bool:
         """Return whether the host clearly fails more requests, instead of being merely slow."""
         evidence = self.evidence
         return (
@@ -594,12 +594,12 @@ class HostScore:
             and self.evidence.against(better, client_ip_key(client)) >= _THRESHOLD
         )
 
-    def is_far_quicker_than(self, other: "HostScore") -> bool:
+    def is_far_quicker_than(self, other: HostScore) -> bool:
         """Return whether the host answers so much sooner that it may not be doing the same work."""
         own, others = self.evidence.recent_seconds, other.evidence.recent_seconds
         return own is not None and others is not None and own * _SLOW_FACTOR < others
 
-    def avoid(self, better: "HostScore", client: str, now: float, *, is_read: bool) -> None:
+    def avoid(self, better: HostScore, client: str, now: float, *, is_read: bool) -> None:
         """Record that a request was drawn for this host, although it `is_worse_than` another."""
         target = better.evidence
         self._prefer(target, now)
@@ -611,7 +611,7 @@ class HostScore:
         # Least-loaded balancing alone moves the load of a slow host.
         target.has_taken_load |= self.evidence.strain() > 0
 
-    def is_trial_due(self, better: "HostScore", client: str, now: float) -> bool:
+    def is_trial_due(self, better: HostScore, client: str, now: float) -> bool:
         """Return whether the host should keep the request that was just passed to `avoid`."""
         is_typical = better.evidence.is_typical(client_ip_key(client))
         return self._trials.is_due(now, is_typical=is_typical)

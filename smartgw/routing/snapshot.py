@@ -101,17 +101,17 @@ class VirtualHost:
     dedicated: tuple[HostEntry, ...] = ()
     upstream: HostSubset | UrlUpstream | None = None
     deployment: str = ""
-    deployments: "dict[str, VirtualHost] | None" = field(init=False, repr=False)
+    deployments: dict[str, VirtualHost] | None = field(init=False, repr=False)
     prefix: bytes = field(init=False)
     external: bool = field(init=False)
     selector: int = field(init=False)
     scores_hosts: bool = field(init=False)
     placement_line: bytes | None = field(init=False)
-    _upstream_cache: "dict[HostSubset | UrlUpstream, VirtualHost] | None" = field(
+    _upstream_cache: dict[HostSubset | UrlUpstream, VirtualHost] | None = field(
         init=False, repr=False
     )
     _lifetime: Lifetime | None = field(init=False, repr=False)
-    _loaded: "VirtualHost | None" = field(init=False, repr=False)
+    _loaded: VirtualHost | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
@@ -130,7 +130,7 @@ class VirtualHost:
         object.__setattr__(self, "prefix", prefix.encode())
         object.__setattr__(self, "deployments", self._by_deployment() if self.dedicated else None)
 
-    def _by_deployment(self) -> "dict[str, VirtualHost]":
+    def _by_deployment(self) -> dict[str, VirtualHost]:
         groups: dict[str, list[HostEntry]] = {}
         for host in self.dedicated:
             groups.setdefault(host.deployment, []).append(host)
@@ -149,7 +149,7 @@ class VirtualHost:
             )
         return deployments
 
-    def for_deployment(self, deployment_id: str) -> "VirtualHost":
+    def for_deployment(self, deployment_id: str) -> VirtualHost:
         """Return the virtual host that gets a model deployment's new calls; O(1).
 
         These are the deployment's dedicated hosts or, if it has none, the app's other hosts.
@@ -159,7 +159,7 @@ class VirtualHost:
             return self
         return dedicated
 
-    def with_rules(self) -> "VirtualHost":
+    def with_rules(self) -> VirtualHost:
         """Return the virtual host whose config has its compiled rules. See `AppConfig.load`."""
         load = self.config.load
         if load is None:
@@ -199,7 +199,7 @@ class VirtualHost:
         name = self.name or self.prefix[:-1]
         return b"%b.%b" % (name, base) if name and b"." not in name else name
 
-    def for_upstream(self, upstream: HostSubset | UrlUpstream) -> "VirtualHost":
+    def for_upstream(self, upstream: HostSubset | UrlUpstream) -> VirtualHost:
         """Return the virtual host for one of the app's upstreams, cached until the app changes."""
         parts = self._upstream_cache
         if parts is None:

@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Annotated, Any, Literal, Self, TypeVar
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -56,8 +56,6 @@ from smartgw.settings.values import (
     unique,
 )
 from smartgw_hosts import keyfile
-
-FeatureSectionT = TypeVar("FeatureSectionT", bound=FeatureSection)
 
 
 def default_gateway_id() -> str:
@@ -194,7 +192,9 @@ class Settings(Section):
         """The first base domain, or "" until one is set."""
         return self.base_domains[0] if self.base_domains else ""
 
-    def section(self, kind: type[FeatureSectionT]) -> FeatureSectionT:
+    def section[FeatureSectionT: FeatureSection](
+        self, kind: type[FeatureSectionT]
+    ) -> FeatureSectionT:
         """Return a feature's table. In a worker, each call parses the table again."""
         return kind.model_validate(getattr(self, kind.name, {}))
 

@@ -338,7 +338,7 @@ def _from_variable(fields: Fields, key: Key, text: str) -> object:
         if text.lstrip().startswith("["):
             try:
                 return json.loads(text)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return text
         return [part.strip() for part in text.split(",") if part.strip()]
     while inner := get_args(kind):  # unwrap Optional and Literal

@@ -253,7 +253,7 @@ def _number(value: object) -> object:
     return value
 
 
-def unique(values: tuple[T, ...]) -> tuple[T, ...]:
+def unique[V](values: tuple[V, ...]) -> tuple[V, ...]:
     """Return the values unchanged, rejecting duplicates."""
     for index, value in enumerate(values):
         if value in values[:index]:
@@ -414,7 +414,7 @@ def _certificates(value: str) -> str:
     pem = value.encode("ascii", "ignore").decode()  # Comments can be any text.
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         refuse("contains no PEM certificates", fix)
     return pem
 

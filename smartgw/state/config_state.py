@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
 from smartgw.state.disk.bundle import Checksums
@@ -31,7 +31,6 @@ from smartgw.state.kinds import (
 )
 from smartgw.state.lookups import BY_CREATOR, BY_TENANT, Keys, Lookup, LookupBuilder, LookupTables
 
-T = TypeVar("T")
 CanDecrypt = Callable[[str], bool]
 StateChange = Mapping[str, Record | None]
 """Records to write atomically, by key. A value of None deletes the record."""
@@ -100,7 +99,7 @@ def is_newer(entry: Entry | None) -> bool:
     return isinstance(entry, Skipped) and entry.newer
 
 
-class Index(Generic[T]):
+class Index[T]:
     """Identifies a table that `LinkedKind.index` hooks derive from the records.
 
     `Draft.index` updates the table, and `ConfigState.index` reads it.
@@ -131,7 +130,7 @@ class StateDiff:
         """Return the changed keys of a kind, or the marked names of a group."""
         return self.changed.get(group, frozenset())
 
-    def __or__(self, other: "StateDiff") -> "StateDiff":
+    def __or__(self, other: StateDiff) -> StateDiff:
         """Return the union of both diffs. `written` is not carried over."""
         groups = {*self.changed, *other.changed}
         return StateDiff({group: self.of(group) | other.of(group) for group in groups})
@@ -227,7 +226,7 @@ class ConfigState:
         """The number of the last change. Unlike the revision, a restore never lowers it."""
         return self.revision + self.generation_offset
 
-    def with_change(self, change: StateChange) -> "tuple[ConfigState, StateDiff]":
+    def with_change(self, change: StateChange) -> tuple[ConfigState, StateDiff]:
         """Return the state with a change applied, and the diff. The generation is unchanged."""
         draft, revision = Draft(self), self.revision + 1
         for key, record in change.items():
@@ -271,7 +270,7 @@ class ConfigState:
         """The number of records that this version cannot read."""
         return len(self.unreadable)
 
-    def get(self, key: str, model: type[T]) -> T | None:
+    def get[T](self, key: str, model: type[T]) -> T | None:
         """Return the record under a key if it is readable and an instance of `model`, or None."""
         entry = self.records.get(key)
         return (
@@ -300,11 +299,11 @@ class ConfigState:
         record = self.record(key)
         return frozenset(() if record is None else links_at(key).references(self, record))
 
-    def index(self, index: Index[T]) -> PersistentMap[str, T]:
+    def index[T](self, index: Index[T]) -> PersistentMap[str, T]:
         """Return a table that `LinkedKind.index` hooks maintain."""
         return self.indexes.get(index, _EMPTY)
 
-    def find(self, model: type[T], lookup: Lookup, name: str) -> Iterator[T]:
+    def find[T](self, model: type[T], lookup: Lookup, name: str) -> Iterator[T]:
         """Yield the records of a class that a lookup lists under a name, in arbitrary order.
 
         For example, `find(App, BY_TENANT, "acme")`. The cost depends only on the result.
@@ -320,11 +319,11 @@ class ConfigState:
         """Return the keys of the records that `Kind.listed` selects for one kind."""
         return self.indexes.get(prefix, _EMPTY)
 
-    def listed_records(self, prefix: str, model: type[T]) -> Iterator[T]:
+    def listed_records[T](self, prefix: str, model: type[T]) -> Iterator[T]:
         """Yield the records that `Kind.listed` selects, in arbitrary order."""
         return filter(None, (self.get(key, model) for key in self.listed(prefix)))
 
-    def all_of(self, kind: type[T]) -> Iterator[T]:
+    def all_of[T](self, kind: type[T]) -> Iterator[T]:
         """Yield all records of a class in arbitrary order. This is O(n)."""
         for stored in self.records.values():
             if isinstance(stored, Stored) and isinstance(stored.record, kind):
@@ -466,7 +465,7 @@ class Draft:
 
     # ---- for `LinkedKind.index` hooks ----
 
-    def index(self, index: Index[T] | str) -> MapBuilder[str, T]:
+    def index[T](self, index: Index[T] | str) -> MapBuilder[str, T]:
         """Return a derived table for editing. A kind prefix selects its
         `ConfigState.listed` table.
         """
@@ -624,7 +623,7 @@ class GoingBack:
     runs_new_code: bool
     _results: dict[object, Any] = field(default_factory=dict, init=False, compare=False)
 
-    def once(self, compute: "Callable[[GoingBack], T]") -> T:
+    def once[T](self, compute: Callable[[GoingBack], T]) -> T:
         """Return the result of a scan of the states, which must not be repeated for each record."""
         if compute not in self._results:
             self._results[compute] = compute(self)
@@ -650,7 +649,7 @@ class Kept:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LinkedKind(Kind[T]):
+class LinkedKind[T](Kind[T]):
     """A kind whose records depend on other records, or affect them.
 
     Attributes:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.state.config_state import (
@@ -50,7 +50,6 @@ from smartgw.state.kinds import kind_at
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 JOURNAL_ENTRY_FORMAT: Final = SignedFormat(
     b"smartgw-changes", b"smartgw/changes/v1", 1, BUNDLE.max_bytes
@@ -86,7 +85,7 @@ def bundle_of(state: ConfigState, scope: BundleScope, now: float, identity: Iden
     return write_bundle(head, values, identity)
 
 
-def yielding_gil(items: Iterable[T]) -> Iterator[T]:
+def yielding_gil[T](items: Iterable[T]) -> Iterator[T]:
     """Iterate in a worker thread, periodically releasing the GIL for the event loop."""
     for number, item in enumerate(items, 1):
         yield item

@@ -255,7 +255,7 @@ class NameTaken(Exception):
         self.key = key
 
     @classmethod
-    def claimed_by(cls, name: str, key: str) -> "NameTaken":
+    def claimed_by(cls, name: str, key: str) -> NameTaken:
         """Build the error for a name that is claimed by the record under `key`."""
         return cls(name, kind_at(key).claimant(key), key=key)
 

@@ -135,7 +135,7 @@ def parse_response(payload: bytes) -> dict[str, Any]:
     """Parse a JetStream API response. Raises JetStreamError if it is an error or malformed."""
     try:
         response = json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         response = None
     if not isinstance(response, dict):
         raise JetStreamError(0, "invalid response from JetStream")
@@ -290,7 +290,7 @@ def parse_bucket_info(response: Mapping[str, Any]) -> Bucket:
             write_prefix=_write_prefix(str(config["name"]), config.get("mirror")),
             atomic=bool(config.get("allow_atomic") or config.get("mirror")),
         )
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise JetStreamError(0, "invalid stream info from JetStream") from None
 
 
@@ -424,7 +424,7 @@ def parse_past_write(bucket: str, response: Mapping[str, Any]) -> PastWrite:
             _parse_author(headers),
             is_in_history=_IN_HISTORY in headers,
         )
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise JetStreamError(0, "invalid key-value message from JetStream") from None
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal
 
 from smartgw.base.codec import Codec, NewerVersion
 from smartgw.base.creator import Creator
@@ -22,9 +22,8 @@ MAX_BYTES: Final = 60_000
 MAX_VALUES: Final = 4096
 """The approximate limit on JSON values per record, because parsing blocks the event loop."""
 
-Record: TypeAlias = object
+type Record = object
 """An immutable value whose class is the `model` of a `Kind`."""
-R = TypeVar("R")
 SecretMapper = Callable[[str, str], str]
 """Given the name that a secret is bound to and its ciphertext, returns the ciphertext to store."""
 HasFile = Callable[[str], bool]
@@ -75,7 +74,7 @@ class Credential:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Kind(Generic[R]):
+class Kind[R]:
     """Describes how the shared state handles one class of records.
 
     Most kinds need only the attributes up to `tenants`. These hooks see one record at a time. For

@@ -5,7 +5,7 @@ part of each version of the state, and a change updates them in time proportiona
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from smartgw.base.persistent_map import MapBuilder, PersistentMap
 
@@ -26,9 +26,9 @@ BY_CREATOR: Final = Lookup()
 _MAX_TUPLE: Final = 1_024
 """A longer list of keys becomes a map, so that adding a key never copies all the others."""
 
-_Keys: TypeAlias = str | tuple[str, ...] | PersistentMap[str, None]
+type _Keys = str | tuple[str, ...] | PersistentMap[str, None]
 """Most names have a single record, whose key then needs no container."""
-_TableId: TypeAlias = tuple[Lookup, str]
+type _TableId = tuple[Lookup, str]
 
 
 class Keys(Protocol):

@@ -69,7 +69,7 @@ class LossCheck:
         self._expiry_cutoff = now - jetstream.DELETE_MARKER_TTL
 
     @classmethod
-    def of(cls, copy: ConfigState, complete_revision: int, now: float) -> "LossCheck | None":
+    def of(cls, copy: ConfigState, complete_revision: int, now: float) -> LossCheck | None:
         """Return a check, or None if the copy has no data or does not know its revisions."""
         if not copy.bucket or not any(map(BucketKind.STATE.is_data, copy.records)):
             return None

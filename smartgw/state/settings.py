@@ -23,7 +23,7 @@ class SharedSettings:
     text: str = "{}"
 
     @classmethod
-    def of(cls, values: Mapping[str, Any]) -> "SharedSettings":
+    def of(cls, values: Mapping[str, Any]) -> SharedSettings:
         """Build the record from nested tables or dotted keys. A value of None is left out."""
         present = {key: value for key, value in flatten(values).items() if value is not None}
         return cls(json.dumps(present, sort_keys=True, separators=(",", ":")))
@@ -38,7 +38,7 @@ class SharedSettings:
         """The keys of the platform secrets that the values refer to."""
         return {secret_key(None, name) for name in find_secret_references(self.text.encode())}
 
-    def updated(self, values: Mapping[str, Any]) -> "SharedSettings":
+    def updated(self, values: Mapping[str, Any]) -> SharedSettings:
         """Return a copy with some values replaced. None restores a setting's default."""
         return self.of(self.values | flatten(values))
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from smartgw.base.reserved_names import Reserved
@@ -77,8 +77,6 @@ _INCOMPLETE_BATCH: Final = 10_176
 """JetStream's error for a batch that it has dropped, as when it cannot create the batch's file."""
 _REPORTED_DROPS: Final = 3
 _DROP_REPORT_SECONDS: Final = 60.0
-
-T = TypeVar("T")
 
 
 class _Unprepared(Exception):
@@ -361,7 +359,7 @@ class JetStreamStore:
             return False
         try:
             description = await self._follower.kv.describe()
-        except (NatsUnavailable, JetStreamError):
+        except NatsUnavailable, JetStreamError:
             return False
         return jetstream.has_quorum(description)
 
@@ -410,7 +408,7 @@ class JetStreamStore:
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
         return await self._writer.past_write(revision, key)
 
-    async def _run_change(self, key: str, change: Callable[[WriteProgress], Awaitable[T]]) -> T:
+    async def _run_change[T](self, key: str, change: Callable[[WriteProgress], Awaitable[T]]) -> T:
         progress = WriteProgress()
         # Serialize writes to a key, because concurrent writers would keep forcing each other to
         # retry.
@@ -429,7 +427,7 @@ class JetStreamStore:
                 ):
                     await self._writer.wait_for_pause()
                     stored = await self._across_restart(change, progress)
-        except (Conflict, NameTaken):
+        except Conflict, NameTaken:
             self._counters["conflicts"] += 1
             raise
         except (
@@ -454,13 +452,13 @@ class JetStreamStore:
         self._is_storage_suspect = False
         return stored
 
-    async def _across_restart(
+    async def _across_restart[T](
         self, change: Callable[[WriteProgress], Awaitable[T]], progress: WriteProgress
     ) -> T:
         """Run a change, and repeat it if a restart of NATS interrupts it before it is sent."""
         try:
             return await change(progress)
-        except (StateUnavailable, WatchInterrupted, NatsUnavailable):
+        except StateUnavailable, WatchInterrupted, NatsUnavailable:
             if progress.sent or not self._writer.may_be_restarting:
                 raise
         await self._writer.wait_for_restart()
@@ -480,7 +478,7 @@ class JetStreamStore:
                         or _is_credential_by_token(key)
                     )
                     self._check(self._view.current() or self.state, {key: record})
-                except (Conflict, NameTaken, ChangeRefused):
+                except Conflict, NameTaken, ChangeRefused:
                     if synced:
                         raise
                     # Sync and retry, because another gateway may have already removed the cause.

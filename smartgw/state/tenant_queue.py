@@ -3,13 +3,9 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 from smartgw.base.os.executor import BackgroundExecutor
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class TenantQueue:
@@ -43,7 +39,7 @@ class TenantExecutor:
         self._tenants = BackgroundExecutor()
         self._queue = TenantQueue()
 
-    async def run(
+    async def run[**P, T](
         self,
         tenants: frozenset[str] | None,
         work: Callable[P, T],

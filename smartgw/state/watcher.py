@@ -14,7 +14,7 @@ import time
 from collections.abc import Coroutine
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
@@ -81,7 +81,6 @@ _MIN_RESYNC_SECONDS: Final = 0.5
 _RESTORE_HINT: Final = "restore it with `smartgw backup restore --from-gateway`"
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class WatchInterrupted(Exception):
@@ -630,7 +629,7 @@ class BucketFollower(BackgroundService):
         count = delivered.get("consumer_seq") if isinstance(delivered, dict) else None
         return info.get("num_pending") == 0 and count == reader.count
 
-    async def _run_while_healthy(self, operation: Coroutine[Any, Any, T]) -> T:
+    async def _run_while_healthy[T](self, operation: Coroutine[Any, Any, T]) -> T:
         """Run `operation`, raising an error if the watch is interrupted before it finishes."""
         assert self._interrupted is not None
         task = asyncio.create_task(operation)

@@ -63,7 +63,7 @@ class RequestGroup:
         self.seconds = max(self.seconds, seconds)
         self.newest = 0.0
 
-    def add(self, other: "RequestGroup", age: float = 0.0) -> None:
+    def add(self, other: RequestGroup, age: float = 0.0) -> None:
         """Add requests that were summarized `age` seconds ago."""
         self.count += other.count
         self.paths.update(islice(other.paths - self.paths, _MAX_PATHS - len(self.paths)))
@@ -92,7 +92,7 @@ class Outcomes:
             self.failed[reason] = RequestGroup()
         return self.failed[reason]
 
-    def add(self, other: "Outcomes", age: float = 0.0) -> None:
+    def add(self, other: Outcomes, age: float = 0.0) -> None:
         """Add outcomes that were summarized `age` seconds ago."""
         self.served.add(other.served, age)
         for reason, requests in other.failed.items():

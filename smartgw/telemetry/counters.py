@@ -60,7 +60,7 @@ class Histogram:
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
-    def add(self, other: "Histogram") -> None:
+    def add(self, other: Histogram) -> None:
         """Add the observations of a histogram with the same bounds."""
         for index, count in enumerate(other.counts):
             self.counts[index] += count

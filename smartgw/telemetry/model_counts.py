@@ -95,7 +95,7 @@ class ModelLabels(NamedTuple):
     operation: str
     error: str
 
-    def overflow(self) -> "ModelLabels":
+    def overflow(self) -> ModelLabels:
         """Return the labels to use when a table is full. They all come from fixed sets."""
         return self._replace(app_id=_OTHER, model=_OTHER, configured=False, deployment="")
 
@@ -144,7 +144,7 @@ class ModelHistograms:
             if value is not None:
                 histogram.observe(float(value))
 
-    def add(self, other: "ModelHistograms") -> None:
+    def add(self, other: ModelHistograms) -> None:
         """Add the observations of another worker or period."""
         for histogram, other_histogram in zip(self._all(), other._all(), strict=True):
             histogram.add(other_histogram)

@@ -144,7 +144,7 @@ def outcome_of(status: int, reason: str | None) -> RequestOutcome:
     return RequestOutcome.APP_ERROR if status >= 500 else RequestOutcome.SERVED
 
 
-def totals(counters: "Counters") -> dict[str, int]:
+def totals(counters: Counters) -> dict[str, int]:
     """Return the number of finished requests by outcome."""
     counts = dict.fromkeys(map(str, RequestOutcome), 0)
     for reason, count in counters.gateway_errors.items():

@@ -116,7 +116,7 @@ class ProblemType:
     effect: str
     next: str
     next_supervised: str = ""
-    caused_by: tuple["ProblemType", ...] = ()
+    caused_by: tuple[ProblemType, ...] = ()
     symptom: bool = False
     needs_quorum: bool = False
     tenant_text: TenantText | None = None

@@ -2,15 +2,13 @@
 
 from collections.abc import Iterator
 from itertools import chain
-from typing import Final, Generic, TypeVar
-
-V = TypeVar("V")
+from typing import Final
 
 _SHARDS: Final = 1021
 """A prime number, so that the hashes within a shard still differ in their low bits."""
 
 
-class ShardedDict(Generic[V]):
+class ShardedDict[V]:
     """A map split across many dicts, because resizing a single dict of 175,000 names takes
     20 ms.
     """

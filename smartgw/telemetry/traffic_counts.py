@@ -56,7 +56,7 @@ class HostCounts:
             bucket = (ms * ms).bit_length()
             self.times[bucket] = self.times.get(bucket, 0) + 1
 
-    def add(self, other: "HostCounts") -> None:
+    def add(self, other: HostCounts) -> None:
         """Add other counts to these."""
         self.requests += other.requests
         self.seconds += other.seconds
@@ -66,7 +66,7 @@ class HostCounts:
         for bucket, count in other.times.items():
             times[bucket] = times.get(bucket, 0) + count
 
-    def add_requests(self, other: "HostCounts") -> None:
+    def add_requests(self, other: HostCounts) -> None:
         """Add requests that no local host served, ignoring their durations."""
         self.requests += other.requests
         for digit, count in enumerate(other.statuses):
@@ -207,7 +207,7 @@ class TrafficCounts:
         """Count requests that another cluster served."""
         self.forwards[cluster] = self.forwards.get(cluster, 0) + count
 
-    def add(self, other: "TrafficCounts") -> None:
+    def add(self, other: TrafficCounts) -> None:
         """Merge other counts into these, within the row limits."""
         self.tenants.update(other.tenants)
         for call, numbers in other.calls.items():

@@ -94,7 +94,7 @@ class Downstream(ABC):
     @abstractmethod
     def send_head(
         self,
-        exchange: "Exchange",
+        exchange: Exchange,
         status: int,
         phrase: bytes,
         lines: list[bytes],
@@ -119,7 +119,7 @@ class Downstream(ABC):
         """Send more of the response body."""
 
     @abstractmethod
-    def send_end(self, exchange: "Exchange", trailers: list[bytes]) -> None:
+    def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         """End the response body."""
 
     @abstractmethod
@@ -139,7 +139,7 @@ class Downstream(ABC):
         self.reset()
 
     @abstractmethod
-    def upgrade(self, exchange: "Exchange", head: ResponseHead, upstream: "UpstreamStream") -> None:
+    def upgrade(self, exchange: Exchange, head: ResponseHead, upstream: UpstreamStream) -> None:
         """Send a 101 response, then relay bytes."""
 
     @abstractmethod
@@ -163,12 +163,12 @@ class UpstreamStream(ABC):
 
     @property
     @abstractmethod
-    def unanswered(self) -> "Exchange | None":
+    def unanswered(self) -> Exchange | None:
         """The exchange that is waiting for a response head on this stream, or None."""
 
     @abstractmethod
     def send_request(
-        self, exchange: "Exchange", request: RequestHead, pending: list[bytes] | None
+        self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
     ) -> None:
         """Send the request head, and the part of the body that has arrived.
 
@@ -283,7 +283,7 @@ class ConnectionPool(HostCandidate, ABC):
         return
 
     @abstractmethod
-    def acquire(self, exchange: "Exchange") -> UpstreamStream | None:
+    def acquire(self, exchange: Exchange) -> UpstreamStream | None:
         """Return a free stream, or queue the exchange and return None.
 
         A queued exchange is later passed to `ExchangeHandler.stream_ready`, or to `attempt_failed`
@@ -291,11 +291,11 @@ class ConnectionPool(HostCandidate, ABC):
         """
 
     @abstractmethod
-    def withdraw(self, exchange: "Exchange") -> None:
+    def withdraw(self, exchange: Exchange) -> None:
         """Remove an exchange from the queue, if it is still waiting for a connection."""
 
     @abstractmethod
-    def done(self, exchange: "Exchange") -> None:
+    def done(self, exchange: Exchange) -> None:
         """Release an exchange that has ended or moves to another pool."""
 
     def reached_limit(self) -> CapacityLimit | None:
@@ -327,15 +327,15 @@ class CallHandler(ABC):
     """Receives the events of each exchange with a `PricedCall`, in the order of these methods."""
 
     @abstractmethod
-    def request_body(self, exchange: "Exchange", payload: bytes) -> bool:
+    def request_body(self, exchange: Exchange, payload: bytes) -> bool:
         """Inspect a part of the request body. Return True if the proxy must not send it."""
 
     @abstractmethod
-    def request_end(self, exchange: "Exchange") -> None:
+    def request_end(self, exchange: Exchange) -> None:
         """Continue a call that has been `holding` its body."""
 
     @abstractmethod
-    def reserve(self, exchange: "Exchange") -> bool:
+    def reserve(self, exchange: Exchange) -> bool:
         """Charge the call before a host of this cluster gets it.
 
         Returns:
@@ -344,36 +344,34 @@ class CallHandler(ABC):
 
     @abstractmethod
     def for_host(
-        self, exchange: "Exchange", request: RequestHead, pending: list[bytes] | None
+        self, exchange: Exchange, request: RequestHead, pending: list[bytes] | None
     ) -> tuple[RequestHead, list[bytes] | None]:
         """Return the request head and buffered body to send to a local host."""
 
     @abstractmethod
-    def response(
-        self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool
-    ) -> None:
+    def response(self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool) -> None:
         """Retry the call, or pass its final response to `Proxy.deliver`."""
 
     @abstractmethod
-    def sanitize(self, exchange: "Exchange", head: ResponseHead) -> None:
+    def sanitize(self, exchange: Exchange, head: ResponseHead) -> None:
         """Remove the response headers that neither plugins nor the client may see."""
 
     @abstractmethod
     def response_start(
-        self, exchange: "Exchange", head: ResponseHead, payload: bytes, done: bool
+        self, exchange: Exchange, head: ResponseHead, payload: bytes, done: bool
     ) -> bytes:
         """Adjust the head that the client gets, and return the first bytes of its body."""
 
     @abstractmethod
-    def response_body(self, exchange: "Exchange", payload: bytes) -> bytes:
+    def response_body(self, exchange: Exchange, payload: bytes) -> bytes:
         """Read more of the response body, and return the bytes that the client gets now."""
 
     @abstractmethod
-    def response_end(self, exchange: "Exchange") -> bytes | None:
+    def response_end(self, exchange: Exchange) -> bytes | None:
         """Return the last bytes for the client, or None if the response was held back."""
 
     @abstractmethod
-    def settle(self, exchange: "Exchange") -> None:
+    def settle(self, exchange: Exchange) -> None:
         """Charge the final cost, and release the resources of the call."""
 
 
@@ -448,7 +446,7 @@ class AttemptDestination:
 
     __slots__ = ("attempt", "deployed", "is_local", "plan", "target", "upstream")
 
-    def __init__(self, exchange: "Exchange") -> None:
+    def __init__(self, exchange: Exchange) -> None:
         self.is_local: bool = exchange.to_peer is None
         self.target: VirtualHost | None = exchange.target
         self.upstream: str = "" if exchange.routed is None else exchange.routed.upstream
@@ -456,7 +454,7 @@ class AttemptDestination:
         self.plan: RetryPlan | None = exchange.plan
         self.attempt: Attempt | None = None if self.plan is None else self.plan.attempt
 
-    def restore(self, exchange: "Exchange") -> None:
+    def restore(self, exchange: Exchange) -> None:
         """Point the request at this upstream again, and forget which hosts have failed it."""
         exchange.target = self.target
         exchange.to_peer = None

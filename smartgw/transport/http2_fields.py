@@ -76,7 +76,7 @@ class _UncachedHeader:
     __slots__ = ("name", "never_indexed", "next", "prefix")
 
     def __init__(
-        self, spelling: bytes, never_indexed: bool, following: "_UncachedHeader | None"
+        self, spelling: bytes, never_indexed: bool, following: _UncachedHeader | None
     ) -> None:
         self.prefix = spelling + b": "
         self.name = spelling.lower()

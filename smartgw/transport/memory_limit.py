@@ -87,7 +87,7 @@ class MemoryLimit:
         idle = _IDLE_GATEWAY_BYTES if workers == 1 else _IDLE_BYTES
         return max(_MIN_CONFIG_BYTES, int(self.per_process * _CONFIG_SHARE) - idle)
 
-    def connections(self, limits: "LimitsConfig") -> tuple[int, CapacityLimit]:
+    def connections(self, limits: LimitsConfig) -> tuple[int, CapacityLimit]:
         """Return a process's maximum number of client connections, and the limit that sets it."""
         by_files, _ = connection_limits(descriptors.open_file_limit(), limits.connections)
         by_memory = max(_MIN_CONNECTIONS, (self.per_process - _IDLE_BYTES) // CONNECTION_BYTES)
@@ -97,7 +97,7 @@ class MemoryLimit:
             return by_files, CapacityLimit.OPEN_FILES
         return limits.connections, CapacityLimit.CONNECTIONS
 
-    def buffered_body_bytes(self, limits: "LimitsConfig") -> tuple[int, CapacityLimit]:
+    def buffered_body_bytes(self, limits: LimitsConfig) -> tuple[int, CapacityLimit]:
         """Return how many bytes of model calls a process may buffer, and the limit that sets it."""
         by_memory = self.per_process // 2
         if by_memory < limits.buffered_body_bytes:
@@ -123,7 +123,7 @@ class SocketMemory:
         return max(0, memory.socket_buffers(self.statistics) - self.allowance) // self.workers
 
 
-def socket_memory(settings: "Settings", limit: MemoryLimit) -> SocketMemory | None:
+def socket_memory(settings: Settings, limit: MemoryLimit) -> SocketMemory | None:
     """Return None unless socket buffers can get the gateway killed.
 
     Outside a cgroup's limit, the kernel bounds them by itself (`tcp_mem`).
@@ -137,7 +137,7 @@ def socket_memory(settings: "Settings", limit: MemoryLimit) -> SocketMemory | No
     return SocketMemory(statistics, allowance, settings.processes.workers)
 
 
-def memory_limit(settings: "Settings") -> MemoryLimit:
+def memory_limit(settings: Settings) -> MemoryLimit:
     """Return the gateway's memory limit. This reads files, so don't call it for each request."""
     workers = settings.processes.workers
     if settings.limits.memory_mib is not None:

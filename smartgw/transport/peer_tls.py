@@ -73,7 +73,7 @@ def _pem(identity: Identity, cluster: str) -> bytes:
     return _self_signed(key, cluster)
 
 
-def _self_signed(key: "Ed25519PrivateKey | EllipticCurvePrivateKey", common_name: str) -> bytes:
+def _self_signed(key: Ed25519PrivateKey | EllipticCurvePrivateKey, common_name: str) -> bytes:
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

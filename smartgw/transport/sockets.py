@@ -75,7 +75,7 @@ def queued_bytes(sock: Any) -> int:
         queued = int.from_bytes(fcntl.ioctl(sock.fileno(), _SIOCOUTQNSD, bytes(4)), sys.byteorder)
         # A reset discards the data, but leaves that count unchanged.
         is_alive = queued and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _TCP_CLOSE
-    except (OSError, AttributeError, ValueError):
+    except OSError, AttributeError, ValueError:
         return 0
     return queued if is_alive else 0
 
@@ -85,7 +85,7 @@ def buffer_bytes(sock: Any) -> int:
     try:
         info = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _BUFFER_MEMORY.size)
         return sum(_BUFFER_MEMORY.unpack(info))
-    except (OSError, AttributeError, ValueError, struct.error):
+    except OSError, AttributeError, ValueError, struct.error:
         return 0
 
 
@@ -115,7 +115,7 @@ def seconds_since_data(transport: BufferedWriter) -> float:
     try:
         sock = transport.get_extra_info("socket")
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return 0.0
     return int.from_bytes(info[52:], sys.byteorder) / 1000  # `tcpi_last_data_recv`
 
@@ -153,7 +153,7 @@ def tcp_state(transport: BufferedWriter) -> TcpState:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_PROGRESS.size)
         timeouts, ms_since_ack, acked, received, not_sent = _TCP_PROGRESS.unpack(info)
         holds_data = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO) > 0
-    except (OSError, AttributeError, ValueError, struct.error):
+    except OSError, AttributeError, ValueError, struct.error:
         return TcpState()
     return TcpState(
         timeouts=timeouts,
@@ -186,7 +186,7 @@ def accept_queue_length(sock: socket.socket) -> int:
     """Return the number of connections in the queue of a listening socket, 0 if it is unknown."""
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return 0
     # For a listening socket, Linux reports it as `tcpi_unacked`.
     return int(struct.unpack_from("I", info, 24)[0])

@@ -124,7 +124,7 @@ class DeadlineChecker:
 class Timeouts:
     """The settings of `[timeouts]`, in seconds. Compiled code reads these without a lookup."""
 
-    def __init__(self, config: "TimeoutsConfig") -> None:
+    def __init__(self, config: TimeoutsConfig) -> None:
         self.head = config.request_headers
         self.request_body = config.request_body_idle
         self.keepalive = config.keepalive

@@ -31,7 +31,7 @@ class RelayEnd(asyncio.Protocol):
 
     __slots__ = ("_on_lost", "blocked", "ended", "lost", "other", "relay", "transport")
 
-    def __init__(self, relay: "UpgradeRelay", on_lost: Callable[[], None]) -> None:
+    def __init__(self, relay: UpgradeRelay, on_lost: Callable[[], None]) -> None:
         self.relay = relay
         self.transport: asyncio.Transport
         self.other: RelayEnd
@@ -133,7 +133,7 @@ class WebSocketUpstreamEnd(RelayEnd):
 
     __slots__ = ("_closing", "_frames", "_paused", "_unparsed")
 
-    def __init__(self, relay: "UpgradeRelay", on_lost: Callable[[], None]) -> None:
+    def __init__(self, relay: UpgradeRelay, on_lost: Callable[[], None]) -> None:
         super().__init__(relay, on_lost)
         self._frames = FrameTracker()
         self._paused = False
@@ -218,7 +218,7 @@ class UpgradeRelay(UpgradedConnection):
         checker: DeadlineChecker,
         idle: float,
         on_lost: tuple[Callable[[], None], Callable[[], None]],
-        on_closed: Callable[["UpgradeRelay"], None],
+        on_closed: Callable[[UpgradeRelay], None],
         *,
         websocket: bool,
     ) -> None:

@@ -274,7 +274,7 @@ def machine() -> dict[str, str]:
 def _version(name: str) -> str:
     try:
         process = subprocess.run(version_command(name), capture_output=True, text=True, timeout=10)
-    except (MissingDependency, OSError, subprocess.TimeoutExpired):
+    except MissingDependency, OSError, subprocess.TimeoutExpired:
         return ""
     match = re.search(r"\d+\.\d+\.\d+", process.stdout + process.stderr)
     return match[0] if match else ""

@@ -203,7 +203,7 @@ class Platform:
         self.fleet = Fleet(folder, APP_PORT)
         self._hosted = 0
 
-    def __enter__(self) -> "Platform":
+    def __enter__(self) -> Platform:
         self.start(
             *("init", f"--domain={BASE_DOMAIN}", f"--address={ADDRESS}", "--id=gw-1"),
             *("--workers=1", "--acme-directory=local", "--foreground"),
@@ -321,7 +321,7 @@ class Platform:
         self.processes()
         try:
             return self.request("GET", "/readyz")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def visit(self, hostname: str, path: str = "/") -> int:
@@ -334,7 +334,7 @@ class Platform:
                 connection.sock = self._tls.wrap_socket(plain, server_hostname=hostname)
                 connection.request("GET", path)
                 return connection.getresponse().status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0
 
     def serves_customers(self) -> bool:

@@ -26,7 +26,7 @@ class Feature:
     title: str
     app: App
     load: Load
-    baseline: "Feature | None" = None
+    baseline: Feature | None = None
     counts_origin: bool = False
 
 

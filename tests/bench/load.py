@@ -273,5 +273,5 @@ def read_result(text: str) -> Result:
     """Parse the output of `write_result`. Raises LoadFailed for anything else."""
     try:
         return Result(**json.loads(text))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise LoadFailed(text.strip()[-1000:] or "no result") from None

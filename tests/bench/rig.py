@@ -122,7 +122,7 @@ class RunningProxy:
         """Whether `smartgw init` set this proxy up."""
         return self.proxy.has_two_hops and self.proxy.family == "smartgw"
 
-    def connect(self, hostname: str) -> "ProbeClient":
+    def connect(self, hostname: str) -> ProbeClient:
         """Open a client connection. Two-hop cases use TLS, because `init` redirects plain HTTP."""
         if self.proxy.has_two_hops:
             return ProbeClient(self.site.tls_port, hostname, tls=True)

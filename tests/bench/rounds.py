@@ -6,12 +6,8 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 from tests.bench import compare, publish
-
-_Key = TypeVar("_Key")
-_Result = TypeVar("_Result")
 
 
 def add_options(parser: argparse.ArgumentParser, *, publishes: bool = True) -> None:
@@ -51,14 +47,14 @@ def prepare(args: argparse.Namespace, detail: str) -> str:
     )
 
 
-def repeat(
-    rounds: int, measure_all: Callable[[], Iterable[tuple[_Key, _Result]]]
-) -> Mapping[_Key, list[_Result]]:
+def repeat[Key, Result](
+    rounds: int, measure_all: Callable[[], Iterable[tuple[Key, Result]]]
+) -> Mapping[Key, list[Result]]:
     """Return the results of all rounds for each key.
 
     A round measures everything once, so that a drift in the machine's speed affects all keys alike.
     """
-    results: dict[_Key, list[_Result]] = {}
+    results: dict[Key, list[Result]] = {}
     for number in range(1, rounds + 1):
         print(f"round {number} of {rounds}", file=sys.stderr)
         for key, result in measure_all():

@@ -216,5 +216,5 @@ class History:
         path.write_bytes(TypeAdapter(History).dump_json(self))
 
     @staticmethod
-    def load(path: Path) -> "History":
+    def load(path: Path) -> History:
         return TypeAdapter(History).validate_json(path.read_bytes())

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator
 from itertools import cycle
 from pathlib import Path
-from typing import TypeVar
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from tests.chaos import topology
@@ -23,8 +22,6 @@ from tests.support.guides.reader import TOKEN
 from tests.support.machines.disks import Disk, can_create_disks
 from tests.support.machines.internet import Internet, LinuxMachine
 from tests.support.paths import REPO
-
-T = TypeVar("T")
 
 _RETRY_SECONDS = 180
 _COMMAND_SECONDS = 300
@@ -41,7 +38,7 @@ _ROLES = {
 """Patterns for the command line of each kind of process."""
 
 
-def retry(attempt: Callable[[], T]) -> T:
+def retry[T](attempt: Callable[[], T]) -> T:
     """Repeat a failing command, as an operator would. Raises its last AssertionError."""
     deadline = time.monotonic() + _RETRY_SECONDS
     while True:

@@ -281,11 +281,11 @@ class ZoneCatalog:
     deepest: int = 0
 
     @classmethod
-    def of(cls, zones: Iterable[Zone]) -> "ZoneCatalog":
+    def of(cls, zones: Iterable[Zone]) -> ZoneCatalog:
         """Return the catalog of these zones."""
         return cls().changed(zones)
 
-    def changed(self, zones: Iterable[Zone] = (), removed: Iterable[bytes] = ()) -> "ZoneCatalog":
+    def changed(self, zones: Iterable[Zone] = (), removed: Iterable[bytes] = ()) -> ZoneCatalog:
         """Return a catalog with `zones` added or replaced and the `removed` origins deleted."""
         changes: dict[bytes, Zone | None] = dict.fromkeys(removed)
         changes.update((zone.origin, zone) for zone in zones)

@@ -205,7 +205,7 @@ def violated_rule(rdtypes: frozenset[int], *, at_apex: bool) -> ZoneRule | None:
     return None
 
 
-def _finish(draft: "_Draft", changes: Iterable[Change]) -> Zone:
+def _finish(draft: _Draft, changes: Iterable[Change]) -> Zone:
     for change in changes:
         draft.put(change)
         if len(draft.changed) > MAX_ZONE_NAMES:

@@ -107,7 +107,7 @@ class MasterRefused(ValueError):
         self.rule = rule
 
     @classmethod
-    def together(cls, errors: Sequence["MasterRefused"]) -> "MasterRefused":
+    def together(cls, errors: Sequence[MasterRefused]) -> MasterRefused:
         """Return one error whose message has a line for each of several, in the file's order."""
         first, *others = sorted(errors, key=lambda error: (not error.line, error.line))
         combined = cls(first.line, "", first.rule)
@@ -219,7 +219,7 @@ def rdata_text(rdtype: int, wire: bytes) -> str:
     text = rdata.to_text()
     try:
         round_trips = dns.rdata.from_text(rdata.rdclass, rdata.rdtype, text).to_wire() == wire
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         round_trips = False
     return text if round_trips else f"\\# {len(wire)} {wire.hex()}"
 

@@ -215,7 +215,7 @@ def read_question_type(text: str) -> int:
     try:
         number = int(text) if text.isascii() and text.isdigit() else 0
         code = number or int(dns.rdatatype.from_text(text))
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         code = 0
     if not 0 < code <= 65_535:
         raise RecordRefused("type", f"there is no record type {text[:64]!r}")

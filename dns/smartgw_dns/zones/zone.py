@@ -20,7 +20,7 @@ from enum import Enum
 from functools import lru_cache
 from itertools import compress
 from operator import is_not
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import dns.name
 import dns.rdata
@@ -84,8 +84,6 @@ def order(key: bytes) -> tuple[bytes, ...]:
     return tuple(key[at + 1 : at + 1 + key[at]] for at in reversed(label_offsets(key)))
 
 
-V = TypeVar("V")
-
 # When the average shard exceeds this many entries, the number of shards is quadrupled.
 _MAX_SHARD_ENTRIES = 64
 _GROWTH = 4
@@ -94,7 +92,7 @@ _SHARD_SHIFT = 32
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class BytesMap(Generic[V]):
+class BytesMap[V]:
     """An immutable map from bytes to non-None values. Maps are compared by identity.
 
     Attributes:
@@ -114,11 +112,13 @@ class BytesMap(Generic[V]):
         for part in self._parts:
             yield from part.items()
 
-    def differing(self, other: "BytesMap[V]") -> Iterator[bytes]:
+    def differing(self, other: BytesMap[V]) -> Iterator[bytes]:
         """Yield the keys whose values are not identical in both maps, skipping shared shards."""
         own_parts, other_parts = self._parts, other._parts
         if len(own_parts) == len(other_parts):
-            unshared = [*compress(range(len(own_parts)), map(is_not, own_parts, other_parts))]
+            unshared = [
+                *compress(range(len(own_parts)), map(is_not, own_parts, other_parts, strict=True))
+            ]
             own_parts, other_parts = (
                 tuple(parts[at] for at in unshared) for parts in (own_parts, other_parts)
             )
@@ -127,7 +127,7 @@ class BytesMap(Generic[V]):
         for part in other_parts:
             yield from (key for key in part if self.get(key) is None)
 
-    def changed(self, changes: Mapping[bytes, V | None]) -> "BytesMap[V]":
+    def changed(self, changes: Mapping[bytes, V | None]) -> BytesMap[V]:
         """Return a copy with these changes applied. A value of None removes its key."""
         needed = self.size + len(changes)
         if needed > _MAX_SHARD_ENTRIES * len(self._parts):
@@ -283,7 +283,7 @@ class Zone:
         records: int,
         leading: BytesMap[Entry],
         declared: frozenset[bytes],
-    ) -> "Zone":
+    ) -> Zone:
         """Return the zone with these entries.
 
         Raises ValueError unless there is exactly one SOA at the origin.
@@ -299,7 +299,7 @@ class Zone:
         return cls(origin, entries, apex, negative, serial, records, leading, declared=declared)
 
     @classmethod
-    def unknown(cls, origin: bytes) -> "Zone":
+    def unknown(cls, origin: bytes) -> Zone:
         """Return a zone with unknown content. All its answers are SERVFAIL."""
         return cls(origin, BytesMap(), Entry(origin, (), 0), RRset(SOA, 0, ()), 0, 0, BytesMap())
 

@@ -7,7 +7,7 @@ import ssl
 import time
 from collections.abc import Callable, Collection
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw_hosts.containers.model import Container
 from smartgw_hosts.pinned_tls import unverified_tls
@@ -26,7 +26,6 @@ DOWN_GRACE_SECONDS: Final = 30.0
 """How long a container may be down, for example while it starts, before that is a problem."""
 
 _log = logging.getLogger(__name__)
-_P = TypeVar("_P", bound=asyncio.Protocol)
 
 
 # Loading the system's CAs takes tens of milliseconds, so containers share their contexts.
@@ -134,7 +133,9 @@ class ContainerPool(AppPool):
             "0.0.0.0, and that the agent can reach the container's network"
         )
 
-    async def _open_transport(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def _open_transport[P: asyncio.Protocol](
+        self, factory: Callable[[], P]
+    ) -> tuple[asyncio.Transport, P]:
         if not self._closed:
             async with asyncio.timeout(None) as timeout:
                 self._connect_timeouts.add(timeout)
@@ -147,7 +148,9 @@ class ContainerPool(AppPool):
             transport.abort()
         raise ConnectionRefusedError("the container is gone")
 
-    async def _open_verified(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def _open_verified[P: asyncio.Protocol](
+        self, factory: Callable[[], P]
+    ) -> tuple[asyncio.Transport, P]:
         try:
             transport, protocol = await super()._open_transport(factory)
         except OSError as error:

@@ -157,7 +157,7 @@ async def _send_http2(pool: AppPool, head: bytes) -> Answer:
                     return Answer(int(headers[b":status"]), location=location)
                 if isinstance(event, http2_library.StreamClosed):
                     return Answer(STREAM_RESET, "a reset stream")
-    except (OSError, http2_library.NGH2Error):
+    except OSError, http2_library.NGH2Error:
         pass
     finally:
         transport.abort()

@@ -80,7 +80,7 @@ class _VolatileHeader:
 
     __slots__ = ("kind", "next", "prefix")
 
-    def __init__(self, prefix: bytes, kind: int, following: "_VolatileHeader | None") -> None:
+    def __init__(self, prefix: bytes, kind: int, following: _VolatileHeader | None) -> None:
         self.prefix = prefix
         self.kind = kind
         self.next = following
@@ -216,7 +216,7 @@ class RequestHead:
 
     def copy(
         self, method: bytes, target: bytes, authority: bytes, lines: list[bytes]
-    ) -> "RequestHead":
+    ) -> RequestHead:
         """Return a copy of this head with the given values replaced."""
         head = RequestHead()
         head.method = method

@@ -192,7 +192,7 @@ class BodyScheduler:
             self._sparse_bytes = 0
         try:
             self._send(number, backlog)
-        except (http2_library.StreamUnavailableError, http2_library.StreamProtocolError):
+        except http2_library.StreamUnavailableError, http2_library.StreamProtocolError:
             self.discard(number)  # the stream was reset earlier in this flush
         return True
 

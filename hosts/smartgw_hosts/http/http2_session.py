@@ -9,7 +9,7 @@ Both sides pass the received frames on to their streams.
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget, BufferingStream
@@ -362,7 +362,7 @@ class Http2Session(asyncio.Protocol):
         if size and not self._closing:
             try:
                 self._h2.acknowledge_received_data(size, number)
-            except (ValueError, http2_library.NGH2Error):
+            except ValueError, http2_library.NGH2Error:
                 return  # the library already did this when the stream closed
             if not self._flushing and self._h2.want_write:
                 self.flush_soon()
@@ -628,11 +628,7 @@ class ResponseStream(ReceivingStream, Protocol):
         """Handle the end of the stream."""
 
 
-RequestT = TypeVar("RequestT", bound=RequestStream)
-ResponseT = TypeVar("ResponseT", bound=ResponseStream)
-
-
-class Http2ServerSession(Http2Session, Generic[RequestT]):
+class Http2ServerSession[RequestT: RequestStream](Http2Session):
     """The server side of an HTTP/2 connection."""
 
     __slots__ = ("_streams",)
@@ -756,7 +752,7 @@ class Http2ServerSession(Http2Session, Generic[RequestT]):
             self.flush_soon()
 
 
-class Http2ClientSession(Http2Session, Generic[ResponseT]):
+class Http2ClientSession[ResponseT: ResponseStream](Http2Session):
     """The client side of an HTTP/2 connection.
 
     Attributes:

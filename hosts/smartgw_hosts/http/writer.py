@@ -30,7 +30,7 @@ class FlushQueue:
         self._callbacks: list[Callable[[], None]] = []
         self._scheduled = False
 
-    def add(self, writer: "BufferedWriter") -> None:
+    def add(self, writer: BufferedWriter) -> None:
         """Flush this writer at the end of the iteration."""
         if not self._scheduled:
             self._schedule()
@@ -160,12 +160,7 @@ class BufferedWriter:
         if self._posted:
             data = (self._posted, *data)
             self._posted = b""
-        transport: Any = self._transport
-        if isinstance(transport, asyncio.Transport):  # uvloop's transports are not
-            # In early Python 3.12 and 3.13, `writelines` applies no backpressure (CVE-2024-12254).
-            transport.write(b"".join(data))
-        else:
-            transport.writelines(data)
+        self._transport.writelines(data)
 
     def write_eof(self) -> None:
         if self._posted:

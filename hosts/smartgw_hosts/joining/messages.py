@@ -84,7 +84,7 @@ class CheckInResponse:
         return json.dumps(document).encode()
 
     @classmethod
-    def parse(cls, data: bytes) -> "CheckInResponse":
+    def parse(cls, data: bytes) -> CheckInResponse:
         """The inverse of `encode`. Raises ValueError."""
         document: dict[str, Any] = dict(parse_object(data))
         try:
@@ -111,5 +111,5 @@ class CheckInResponse:
                 clusters_age=float(document["clusters_age"]),
                 nats=access,
             )
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             raise ValueError("the gateway's response lacks a required field") from None

@@ -53,7 +53,7 @@ class JoinToken:
         return encode_token(_PREFIX, self.secret, self.pins, details)
 
     @classmethod
-    def parse(cls, text: str) -> "JoinToken":
+    def parse(cls, text: str) -> JoinToken:
         """Parse the token in a text, such as the whole output of `smartgw invite host`.
 
         Raises:

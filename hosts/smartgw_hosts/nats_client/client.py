@@ -176,7 +176,7 @@ class NatsClient:
         """The version of the connected server, or "" without a connection."""
         return "" if self._connection is None else self._connection.server_version
 
-    def pinned_to(self, address: NatsAddress) -> "NatsClient":
+    def pinned_to(self, address: NatsAddress) -> NatsClient:
         """Return a new client with the same credentials that connects only to `address`.
 
         The client is not started, and it leaves logging of connects and disconnects to its owner.
@@ -288,11 +288,9 @@ class NatsClient:
         if connection is not None and connection.alive:
             with contextlib.suppress(Exception):
                 await connection.round_trip(min(1.0, self._timeout))
-        while task is not None and not task.done():
-            # Cancel repeatedly: before Python 3.12, wait_for() loses a cancellation that arrives
-            # just as the dial fails.
+        if task is not None:
             task.cancel()
-            await asyncio.wait({task}, timeout=0.1)
+            await asyncio.wait({task})
         self.queue.close()
 
     # --- the connection

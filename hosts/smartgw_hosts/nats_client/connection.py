@@ -8,7 +8,6 @@ import asyncio
 import ssl
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 from urllib.parse import SplitResult, unquote, urlsplit
@@ -326,7 +325,4 @@ class NatsConnection(Client):
             if task is not None:
                 task.cancel()
         if self._transport is not None and (writer := self._writer()) is not None:
-            # In early releases of Python 3.11, such as Debian 12's, a TLS transport that the
-            # library has closed after losing the connection raises AttributeError here.
-            with suppress(AttributeError):
-                writer.transport.abort()
+            writer.transport.abort()

@@ -12,12 +12,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from queue import SimpleQueue
-from typing import ParamSpec, Protocol, TypeVar
+from typing import Protocol
 
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAX_QUEUED_BYTES = 32 << 20
 """Maximum size of unhandled messages across all subscriptions."""
@@ -200,7 +197,7 @@ class NatsQueue:
         if self._scheduled:
             loop.call_later(pause, self._run_batch)
 
-    def _submit(self, jobs: Sequence["_PendingJob"]) -> None:
+    def _submit(self, jobs: Sequence[_PendingJob]) -> None:
         try:
             if self._worker is None:
                 self._worker = _WorkerThread()
@@ -253,7 +250,7 @@ class NatsQueue:
         subscription.queued -= 1
         self._bytes -= size
 
-    def _run(self, callback: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
+    def _run[**P, T](self, callback: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
         try:
             return callback(*args, **kwargs)
         # A handler can also raise CancelledError by reading a canceled future. Neither may stop the

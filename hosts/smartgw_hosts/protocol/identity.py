@@ -29,7 +29,7 @@ SIGNATURE_BYTES = 64
 _PKCS8 = bytes.fromhex("302e020100300506032b657004220420")
 _PREFIX = "ed25519:"
 _HEX = re.compile(r"[0-9A-Fa-f]{64}")
-_KEYS_IN_USE: "WeakValueDictionary[str, PublicKey]" = WeakValueDictionary()
+_KEYS_IN_USE: WeakValueDictionary[str, PublicKey] = WeakValueDictionary()
 """Every heartbeat has the host's key, and checking a key costs as much as checking a signature.
 
 The references are weak, so the key of a refused message disappears with the message.
@@ -51,11 +51,11 @@ def decode64(text: str) -> bytes:
     Python's decoder ignores invalid characters and unused bits, so one value could otherwise have
     several encodings and be mistaken for different values.
     """
-    if "+" in text or "/" in text:  # Python 3.15 would print a warning.
+    if "+" in text or "/" in text:  # Python would print a warning.
         raise ValueError("not base64url")
     try:
         data = base64.urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
-    except (UnicodeEncodeError, binascii.Error):
+    except UnicodeEncodeError, binascii.Error:
         raise ValueError("not base64url") from None
     if encode64(data) != text:
         raise ValueError("not canonical base64url without padding")
@@ -101,7 +101,7 @@ class PublicKey:
             )
 
     @classmethod
-    def parse(cls, text: str) -> "PublicKey":
+    def parse(cls, text: str) -> PublicKey:
         """Parse `ed25519:` with 43 characters of base64url, or 64 hex digits. Raises KeyRefused."""
         key = _KEYS_IN_USE.get(text)
         if key is None:

@@ -7,7 +7,7 @@ subject, which names the cluster, the host and the message kind.
 from dataclasses import dataclass
 from enum import StrEnum
 from json import dumps
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw_hosts.protocol.addresses import AddressRefused, parse_address
 from smartgw_hosts.protocol.identity import (
@@ -36,7 +36,6 @@ COUNTER_RANGE = range(1 << 53)
 7493 2.2).
 """
 
-_T = TypeVar("_T")
 
 _MAGIC = b"smartgw1 "
 _SIGNATURE_CHARACTERS = len(encode64(bytes(SIGNATURE_BYTES)))
@@ -176,7 +175,7 @@ class SignedMessage:
     size: int
     cached_result: tuple[PublicKey, bool] | None = None
 
-    def try_key(self, key: PublicKey) -> "SignedMessage":
+    def try_key(self, key: PublicKey) -> SignedMessage:
         """Verify against `key` and return a copy with the result cached for `check`."""
         cached_result = key, self._is_signed_by(key)
         return SignedMessage(self.claims, self.signed, self.signature, self.size, cached_result)
@@ -425,7 +424,7 @@ def _read_apps(document: dict[str, object]) -> tuple[str, ...]:
     )
 
 
-def _get_typed(document: dict[str, object], name: str, kind: type[_T]) -> _T:
+def _get_typed[T](document: dict[str, object], name: str, kind: type[T]) -> T:
     value = document.get(name)
     # Compare exact types, because bool is a subclass of int.
     if type(value) is not kind:

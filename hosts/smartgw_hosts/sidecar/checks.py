@@ -67,7 +67,7 @@ async def _get(dial: Dial, provider: Provider, path: str, host: str) -> _Respons
                     return _Response(status, redirect[1].decode() if redirect else "")
     except TimeoutError:
         return _Response(0, timed_out=True)
-    except (OSError, EOFError, asyncio.LimitOverrunError):
+    except OSError, EOFError, asyncio.LimitOverrunError:
         pass
     finally:
         transport.abort()

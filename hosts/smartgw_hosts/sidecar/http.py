@@ -115,16 +115,16 @@ class Registry(Protocol):
     responder: ChallengeResponder
     guard: WriteGuard | None
 
-    def opened(self, connection: "SidecarConnection") -> bool:
+    def opened(self, connection: SidecarConnection) -> bool:
         """Add a new connection. Return False if there are too many."""
 
-    def on_first_request(self, connection: "SidecarConnection", *, proven: bool) -> bool:
+    def on_first_request(self, connection: SidecarConnection, *, proven: bool) -> bool:
         """Record the first request of a connection. Return False if the connection must close.
 
         `proven`: it was a valid challenge.
         """
 
-    def lost(self, connection: "SidecarConnection") -> None: ...
+    def lost(self, connection: SidecarConnection) -> None: ...
 
 
 class SidecarConnection(asyncio.Protocol):
@@ -449,7 +449,7 @@ class HttpConnection(SidecarConnection):
         if self._reading is Reading.BODY and self._body.done:
             self._body_progress()
 
-    def _on_connected(self, task: "asyncio.Task[AppConnection]") -> None:
+    def _on_connected(self, task: asyncio.Task[AppConnection]) -> None:
         self._connecting = None
         if task.cancelled():
             return

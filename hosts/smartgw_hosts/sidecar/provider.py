@@ -152,7 +152,7 @@ class Provider:
         """Whether to test how the app treats the client's Host header."""
         return self._probe_host_header and not self._replaces_host
 
-    def for_server(self, address: Address) -> "Provider":
+    def for_server(self, address: Address) -> Provider:
         """Return the same options for another server."""
         other = copy.copy(self)
         other._set_address(address)

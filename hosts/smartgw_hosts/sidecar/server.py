@@ -12,7 +12,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 from smartgw_hosts import system
 from smartgw_hosts.http.relay import reset
@@ -28,15 +28,12 @@ from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
     check_shutdown_timeout,
-    run_cleanup,
     wait_at_most,
 )
 from smartgw_hosts.write_guard import WriteGuard
 
-T = TypeVar("T")
 
-
-class ConnectionSlots(Generic[T]):
+class ConnectionSlots[T]:
     """Limits connections to `limit` slots. A connection is new until its first request.
 
     `is_idle` returns whether a connection can be closed without losing a request.
@@ -225,7 +222,7 @@ class Sidecar:
         Args:
             grace: seconds to wait instead of `shutdown_timeout`.
         """
-        await run_cleanup(self._shut_down(self._shutdown_timeout if grace is None else grace))
+        await self._shut_down(self._shutdown_timeout if grace is None else grace)
 
     async def hand_over(self) -> None:
         """Stop accepting, because another process serves. `stop` then waits for all requests."""

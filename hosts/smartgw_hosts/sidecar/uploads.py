@@ -27,7 +27,7 @@ class UploadBudget:
     def __init__(self) -> None:
         self.free = BUDGET_BYTES
 
-    def begin(self, pool: AppPool, request: RequestHead, head: bytes) -> "Upload | None":
+    def begin(self, pool: AppPool, request: RequestHead, head: bytes) -> Upload | None:
         """Return the upload that collects a request's body, or None if the body is streamed."""
         if not 0 < request.length <= MAX_UPLOAD_BYTES:
             return None
@@ -71,7 +71,7 @@ class Upload:
             self._probe.add_done_callback(partial(self._on_probed, on_result))
 
     def _on_probed(
-        self, on_result: Callable[[bool], None], probe: "asyncio.Task[AppConnection]"
+        self, on_result: Callable[[bool], None], probe: asyncio.Task[AppConnection]
     ) -> None:
         if probe.cancelled():
             return

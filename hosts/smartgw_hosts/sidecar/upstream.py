@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw_hosts import system
 from smartgw_hosts.http.heads import (
@@ -62,7 +62,6 @@ BUFFER_BYTES: Final = 65_536
 
 _log = logging.getLogger(__name__)
 _log_limited = RateLimitedLogger(60.0, _log)
-_P = TypeVar("_P", bound=asyncio.Protocol)
 
 # Local resource exhaustion errors, which say nothing about the app's health.
 _LOCAL_ERRNOS = frozenset(
@@ -78,7 +77,7 @@ async def speaks_http2(reader: asyncio.StreamReader, transport: asyncio.WriteTra
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
             frame = await reader.readexactly(9)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return False
     return frame[3] == 4
 
@@ -148,7 +147,7 @@ class AppPool:
         """Whether gateways should send requests to this host."""
         return self.up
 
-    def for_request(self, request: RequestHead) -> "AppPool":
+    def for_request(self, request: RequestHead) -> AppPool:
         """Return the pool of the server for this request."""
         return self
 
@@ -173,7 +172,9 @@ class AppPool:
         _, connection = await self.dial(lambda: AppConnection(self))
         return connection
 
-    async def dial(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def dial[P: asyncio.Protocol](
+        self, factory: Callable[[], P]
+    ) -> tuple[asyncio.Transport, P]:
         """Open a connection with this protocol. Raises OSError, including TimeoutError."""
         started_at = time.monotonic()
         try:
@@ -189,7 +190,9 @@ class AppPool:
             self._set_state(None)
         return opened_connection
 
-    async def _open_transport(self, factory: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def _open_transport[P: asyncio.Protocol](
+        self, factory: Callable[[], P]
+    ) -> tuple[asyncio.Transport, P]:
         provider = self.provider
         if provider is not None and provider.address.socket:
             loop = asyncio.get_running_loop()

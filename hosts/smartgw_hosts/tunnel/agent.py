@@ -36,7 +36,6 @@ from smartgw_hosts.tasks import (
     SHUTDOWN_TIMEOUT,
     cancel_and_wait,
     check_shutdown_timeout,
-    run_cleanup,
     spawn,
     wait_at_most,
 )
@@ -286,13 +285,13 @@ class TunnelClient(ABC):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await run_cleanup(self._shut_down())
+        await self._shut_down()
 
     async def leave(self) -> None:
         """Leave the rotation for good, and give requests `shutdown_timeout` seconds to finish."""
         self._stopping = True
         await cancel_and_wait(*self._tasks, *self._dials)
-        await run_cleanup(self._drain_tunnels())
+        await self._drain_tunnels()
 
     def hand_over(self) -> None:
         """Let requests finish however long they take, because a newer process serves new ones."""

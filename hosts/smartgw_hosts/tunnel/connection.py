@@ -112,7 +112,7 @@ class Containers(Protocol):
     def find(self, name: bytes) -> ContainerTarget | None:
         """Return the container with this name, or None if the agent does not have it."""
 
-    def on_poll(self, tunnel: "TunnelConnection", poll: Poll) -> None:
+    def on_poll(self, tunnel: TunnelConnection, poll: Poll) -> None:
         """Handle a gateway's poll, which waits until `tunnel.answer_poll` is called."""
 
 
@@ -130,25 +130,25 @@ class TunnelOwner(Protocol):
 
     def on_replicas_listed(
         self,
-        tunnel: "TunnelConnection",
+        tunnel: TunnelConnection,
         replicas: Mapping[str, str | None],
         search: list[str] | None,
     ) -> None:
         """Handle the replica list and search URLs sent by a gateway."""
 
-    def keys_listed(self, tunnel: "TunnelConnection", keys: tuple[PublicKey, ...]) -> None:
+    def keys_listed(self, tunnel: TunnelConnection, keys: tuple[PublicKey, ...]) -> None:
         """Handle the cluster keys that a gateway has listed."""
 
     def placements_listed(self, cluster: str, notice: str) -> None:
         """Handle the notice of placements from a gateway of `cluster`."""
 
-    def backed_up(self, tunnel: "TunnelConnection") -> None:
+    def backed_up(self, tunnel: TunnelConnection) -> None:
         """Handle a tunnel that lost packets have slowed down. Repeated while that lasts."""
 
-    def draining(self, tunnel: "TunnelConnection") -> None:
+    def draining(self, tunnel: TunnelConnection) -> None:
         """Open a successor for a tunnel that is silent, or gets no more requests."""
 
-    def lost(self, tunnel: "TunnelConnection") -> None:
+    def lost(self, tunnel: TunnelConnection) -> None:
         """Forget a tunnel that has ended."""
 
 
@@ -315,7 +315,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         """End the tunnel and all requests on it."""
         self.transport.abort()
 
-    def evict(self, stream: "TunneledRequest") -> None:
+    def evict(self, stream: TunneledRequest) -> None:
         """Reset a stream for lack of memory, with a code that does not blame the app."""
         if self.is_stream_open(stream):
             self._reset(stream.number, ENHANCE_YOUR_CALM)
@@ -341,7 +341,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
 
     # ---- inventory polls ----
 
-    def on_poll(self, stream: "TunneledRequest", poll: Poll, containers: Containers) -> None:
+    def on_poll(self, stream: TunneledRequest, poll: Poll, containers: Containers) -> None:
         """Hold a poll in place of the previous one. A draining tunnel holds none."""
         self.answer_poll(b"")
         self.poll = poll
@@ -357,7 +357,7 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
             self.forget_poll(stream)
             stream.send_control_reply(inventory)
 
-    def forget_poll(self, stream: "TunneledRequest") -> None:
+    def forget_poll(self, stream: TunneledRequest) -> None:
         """Forget the waiting poll if it belongs to this stream."""
         if stream is self._poll_stream:
             self.poll = None
@@ -653,7 +653,7 @@ class TunneledRequest:
 
     # ---- the app ----
 
-    def _on_connected(self, task: "asyncio.Task[Any]") -> None:
+    def _on_connected(self, task: asyncio.Task[Any]) -> None:
         self._connecting = None
         if task.cancelled():
             return

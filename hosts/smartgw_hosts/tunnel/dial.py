@@ -235,7 +235,7 @@ class GatewayDialer:
         )
 
     async def _connect_ip(
-        self, url: Address, proxy: "_ForwardProxy | None", ip: str, turns: HandshakeTurns
+        self, url: Address, proxy: _ForwardProxy | None, ip: str, turns: HandshakeTurns
     ) -> GatewayConnection:
         if url.scheme == "http" and not self._insecure and not ip.startswith(_LOOPBACK):
             raise OSError("connections without TLS are allowed only to this machine; use https://")

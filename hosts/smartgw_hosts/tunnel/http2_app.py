@@ -54,13 +54,13 @@ class Http2AppPool:
         """Whether a connection is open or being opened."""
         return bool(self._open) or self._dialing is not None
 
-    def take(self) -> "AppStream | None":
+    def take(self) -> AppStream | None:
         """Return a stream for a request, or None if another connection is needed."""
         return next(
             (AppStream(session, self.windows) for session in self._open if session.has_room), None
         )
 
-    async def connect(self) -> "AppStream":
+    async def connect(self) -> AppStream:
         """Open a connection and return a stream on it. Raises OSError, including TimeoutError."""
         while (stream := self.take()) is None:
             if self._dialing is None:
@@ -82,7 +82,7 @@ class Http2AppPool:
             if session is not None and session not in self._open:
                 session.transport.abort()
 
-    def lost(self, session: "AppSession") -> None:
+    def lost(self, session: AppSession) -> None:
         """Forget a connection that has closed."""
         if session in self._open:
             self._open.remove(session)
@@ -121,7 +121,7 @@ class AppSession(Http2ClientSession["AppStream"]):
         open_ = not (self._draining or self._closing) and self._h2.can_send_request
         return open_ and len(self.streams) < self._max_streams
 
-    def open(self, stream: "AppStream", headers: Pairs) -> None:
+    def open(self, stream: AppStream, headers: Pairs) -> None:
         """Send the head of a request."""
         if replaced := self._apps.pseudo_headers:
             headers = tuple((name, replaced.get(name, value)) for name, value in headers)
@@ -130,7 +130,7 @@ class AppSession(Http2ClientSession["AppStream"]):
         self._add_window_update_credit(1)
         self.flush_soon()
 
-    def grow_window(self, stream: "AppStream", received: int) -> None:
+    def grow_window(self, stream: AppStream, received: int) -> None:
         """Grow a response's window, as long as the tunnel keeps up."""
         window = stream.window
         if window.record_received(received, paused=stream.paused, now=self.loop.time()):

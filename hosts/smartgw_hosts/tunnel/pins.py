@@ -64,7 +64,7 @@ class PinnedKeys:
             if not keys:
                 raise ValueError("it lists no key")
             return keys, parse_keys(fields.get("retired"), _MAX_RETIRED + MAX_PINS)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return (), ()
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error

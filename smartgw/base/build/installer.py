@@ -537,7 +537,7 @@ class _Installation:
         for words in commands:
             if not words or self.versions not in Path(words[0]).parents:
                 continue
-            options = dict(zip(words, words[1:], strict=False))  # noqa: RUF007 - for Python 3.8
+            options = dict(zip(words, words[1:], strict=False))
             environment = Path(words[0]).parents[1]
             if "run" in words and os.path.isabs(options.get("--dir", "")):
                 found.add((Path(options["--dir"]), environment))

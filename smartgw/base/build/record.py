@@ -114,5 +114,5 @@ def _commit(root: Path) -> str:
     try:
         modified = git("status", "--porcelain", "pyproject.toml", *_PACKAGES)
         return git("rev-parse", "HEAD").strip() + ("-modified" if modified else "")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""

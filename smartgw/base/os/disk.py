@@ -7,10 +7,7 @@ import weakref
 from collections.abc import Callable
 from concurrent import futures
 from functools import partial
-from typing import Final, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Final
 
 STALL_SECONDS: Final = 0.5
 """An unsynced write normally takes microseconds, so the disk has stalled if it takes this long."""
@@ -21,7 +18,7 @@ _executor: Final = futures.ThreadPoolExecutor(16, "disk")
 _Jobs = queue.SimpleQueue[tuple[Callable[[], object], futures.Future[None]] | None]
 
 
-async def run(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, for work that writes to the disk."""
     job = partial(work, *args, **kwargs)
     return await asyncio.get_running_loop().run_in_executor(_executor, job)

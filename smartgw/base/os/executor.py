@@ -7,12 +7,9 @@ while the work runs.
 import asyncio
 import gc
 from collections.abc import Callable
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from smartgw.base.os import memory
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _FREEZE_THRESHOLD: Final = 100_000
 """If a job allocates more objects than this, they are excluded from garbage collection."""
@@ -24,7 +21,7 @@ class BackgroundExecutor:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
-    async def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in a thread once earlier jobs have finished, and return its result."""
         async with self._lock:
             gc.disable()

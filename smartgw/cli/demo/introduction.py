@@ -80,7 +80,8 @@ def _failover(info: DemoInfo, pid: int) -> Iterator[str]:
 
 
 def _cluster(info: DemoInfo, cluster_id: str) -> Mapping[str, Any]:
-    return next(cluster for cluster in info["clusters"] if cluster["id"] == cluster_id)
+    clusters: list[Mapping[str, Any]] = info["clusters"]
+    return next(cluster for cluster in clusters if cluster["id"] == cluster_id)
 
 
 def _port(cluster: Mapping[str, Any], scheme: str = "http") -> str:

@@ -127,7 +127,7 @@ class Layout:
         """Return the layout of an earlier demo, or None if no demo has finished its setup."""
         try:
             return cls(**json.loads((folder / "layout.json").read_bytes()))
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return None
 
     def save(self) -> None:

@@ -159,7 +159,12 @@ def _responses(call: Mapping[str, Any]) -> ModelResponse:
     final_response = {**base, "status": status, "output": output, "usage": usage}
 
     def events() -> Iterator[bytes]:
-        initial_response = {**base, "status": "in_progress", "output": [], "usage": None}
+        initial_response: dict[str, Any] = {
+            **base,
+            "status": "in_progress",
+            "output": [],
+            "usage": None,
+        }
         position = {"item_id": "msg-demo", "output_index": 0, "content_index": 0}
         payloads: list[dict[str, Any]] = [
             {"type": "response.created", "response": initial_response}

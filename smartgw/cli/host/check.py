@@ -51,7 +51,7 @@ async def check(host: Host, direct: Direct, create_host: HostFactory) -> int:
     return await print_steps(_Check(host, direct).steps(create_host), as_json=host.options.json)
 
 
-async def print_steps(results: AsyncGenerator[CheckResult, None], *, as_json: bool) -> int:
+async def print_steps(results: AsyncGenerator[CheckResult], *, as_json: bool) -> int:
     """Print one line per step, stopping at the first failure, and return the exit code."""
     async with aclosing(results) as steps:
         async for step in steps:
@@ -88,7 +88,7 @@ class _Check:
         self._direct = direct
         self._gateways = [ApiEndpoint(url) for url in host.options.gateway]
 
-    async def steps(self, create_host: HostFactory) -> AsyncGenerator[CheckResult, None]:
+    async def steps(self, create_host: HostFactory) -> AsyncGenerator[CheckResult]:
         """Yield the result of each step. The caller stops after the first failure."""
         host = self._host
         for server in upstream_servers(host):
@@ -125,7 +125,7 @@ class _Check:
 
     # ---- a host started for this check ----
 
-    async def _check_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult, None]:
+    async def _check_new_host(self, agent: HostAgent) -> AsyncGenerator[CheckResult]:
         host, servers = self._host, ", ".join(agent.nats.addresses)
         if not await _wait_until(lambda: agent.nats_connected, NATS_CONNECT_TIMEOUT):
             fix = "start NATS, or check --nats, --nats-nkey and --nats-ca"
@@ -226,7 +226,7 @@ class _Check:
                 probe, response.status, response.read(challenge.MAX_CHALLENGE_BYTES)
             )
             return verdict.ok or verdict.refusal is ChallengeRefusal.UNTRUSTED
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

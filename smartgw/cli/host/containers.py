@@ -90,7 +90,7 @@ def run(host: Host) -> int:
     return 0
 
 
-def _create_agent(host: Host) -> tuple[Source, "ContainerAgent"]:
+def _create_agent(host: Host) -> tuple[Source, ContainerAgent]:
     """Create the source and its agent. Raises OSError, ValueError or keyfile.KeyFileError."""
     try:
         from smartgw_hosts.containers.agent import ContainerAgent
@@ -108,9 +108,7 @@ def _create_agent(host: Host) -> tuple[Source, "ContainerAgent"]:
     return source, ContainerAgent(source, region=host.options.region, on_url=on_url, **options)
 
 
-async def _steps(
-    host: Host, source: Source, agent: "ContainerAgent"
-) -> AsyncGenerator[CheckResult, None]:
+async def _steps(host: Host, source: Source, agent: ContainerAgent) -> AsyncGenerator[CheckResult]:
     """Yield the result of each check. The caller stops after the first failure."""
     inventory = await _list_once(source)
     if inventory is None:

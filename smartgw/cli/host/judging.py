@@ -86,5 +86,5 @@ def _ask_service(service: Service, host: Host, request: Request) -> bool:
                     if message["event"] == "passed":
                         return True
                     say(text)
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             return False

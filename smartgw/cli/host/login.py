@@ -234,5 +234,5 @@ def _app_path(app: str) -> str:
 def _saved_token(path: Path) -> JoinToken | None:
     try:
         return JoinToken.parse(path.read_text(encoding="ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -117,9 +117,9 @@ def _ask(name: str, deadline: float) -> Neighbor | None:
         answer = json.loads(_read(name, deadline))
         levels = {_escape(app): _escape(level) for app, level in answer["levels"].items()}
         return Neighbor(_escape(answer["host_id"]), _escape(answer["address"]), levels)
-    except (TimeoutError, BlockingIOError):  # it is suspended, or busy
+    except TimeoutError, BlockingIOError:  # it is suspended, or busy
         return _SILENT
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None
 
 

@@ -37,7 +37,7 @@ class Process:
     app_port: int | None
     is_retired: bool = False
 
-    def can_share_port(self, other: "Process") -> bool:
+    def can_share_port(self, other: Process) -> bool:
         """Return whether either process can take a connection that was meant for the other."""
         has_same_port = self.listen_port == other.listen_port
         return has_same_port and (self.apps, self.http2) == (other.apps, other.http2)

@@ -100,7 +100,7 @@ class Role:
     version: str
 
     @classmethod
-    def of(cls, options: Options) -> "Role":
+    def of(cls, options: Options) -> Role:
         join = options.join
         assert join is not None
         values = dict(options.given)
@@ -120,7 +120,7 @@ class Role:
             version=values.get("app-version", ""),
         )
 
-    def is_same_host(self, other: "Role") -> bool:
+    def is_same_host(self, other: Role) -> bool:
         if self.single_use_id and self.single_use_id == other.single_use_id:
             return True
         return (
@@ -130,11 +130,11 @@ class Role:
             and self.allowed_apps == other.allowed_apps
         )
 
-    def shares_apps(self, other: "Role") -> bool:
+    def shares_apps(self, other: Role) -> bool:
         # The URLs identify the installation, because its keys may have been rotated.
         return bool(set(self.apps) & set(other.apps) and set(self.urls) & set(other.urls))
 
-    def supersedes(self, other: "Role") -> bool:
+    def supersedes(self, other: Role) -> bool:
         return (
             self.shares_apps(other)
             and self.cluster == other.cluster

@@ -95,7 +95,7 @@ def restoring_on_error(service: Service) -> Iterator[None]:
             saved.append((path, file.read(), os.fstat(file.fileno())))
     try:
         yield
-    except (OSError, CommandError):
+    except OSError, CommandError:
         with suppress(OSError, CommandError):
             for path, text, status in saved:
                 if update_file(path, text, mode=status.st_mode & 0o644):

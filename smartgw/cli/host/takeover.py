@@ -93,7 +93,7 @@ class Takeover:
             pid: each for pid, each in found.items() if pid != os.getpid() and not each.is_retired
         }
 
-    async def __aenter__(self) -> "Takeover":
+    async def __aenter__(self) -> Takeover:
         if self._directory is not None:
             system.on_retire_signal(self._is_replaced.set)
             self._stack.enter_context(processes.registered(self._directory, self._own))

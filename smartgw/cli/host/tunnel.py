@@ -57,7 +57,7 @@ def command_errors() -> Iterator[None]:
         raise CommandError(str(error)) from None
 
 
-def tunnel_options(host: Host) -> "TunnelOptions":
+def tunnel_options(host: Host) -> TunnelOptions:
     """Return how to reach the gateways. Raises OSError, ValueError or keyfile.KeyFileError."""
     tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
     tunnel, cluster = _connection(host), host.options.cluster
@@ -94,7 +94,7 @@ def _report_soon(host: Host, url: str) -> None:
     spawn(_reports, report_started(host, url), name="smartgw-host-report")
 
 
-def _create_agent(host: Host) -> "TunnelAgent":
+def _create_agent(host: Host) -> TunnelAgent:
     """Create the tunnel agent. Raises OSError, ValueError or keyfile.KeyFileError."""
     try:
         # Imported lazily, because only tunnel hosts have the HTTP/2 library installed.
@@ -115,7 +115,7 @@ def _create_agent(host: Host) -> "TunnelAgent":
     )
 
 
-def serve(host: Host, agent: "TunnelClient", name: str) -> None:
+def serve(host: Host, agent: TunnelClient, name: str) -> None:
     """Run the agent until it is stopped or superseded. `name` describes it in the log."""
     if system.IS_LINUX:
         from smartgw.base.os.memory import tune_for_traffic
@@ -133,7 +133,7 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-async def _serve(host: Host, agent: "TunnelClient", name: str) -> None:
+async def _serve(host: Host, agent: TunnelClient, name: str) -> None:
     from smartgw_hosts.tunnel.agent import Superseded
 
     if host.options.insecure:
@@ -159,7 +159,7 @@ async def _serve(host: Host, agent: "TunnelClient", name: str) -> None:
                 _log.info("shutting down: waiting for in-flight requests to finish")
 
 
-async def _wait(host: Host, agent: "TunnelClient", takeover: Takeover) -> None:
+async def _wait(host: Host, agent: TunnelClient, takeover: Takeover) -> None:
     """Return once this process has been replaced. Raises Superseded, Replaced or CommandError."""
     tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(takeover.wait_until_replaced())]
     # A service gets a new token together with a new process, which this one must not compete with.
@@ -176,7 +176,7 @@ async def _wait(host: Host, agent: "TunnelClient", takeover: Takeover) -> None:
         await cancel_and_wait(*tasks)
 
 
-async def _fail_on_unusable_token(agent: "TunnelClient") -> None:
+async def _fail_on_unusable_token(agent: TunnelClient) -> None:
     await agent.wait_for_unusable_token()
     raise CommandError(
         "the join token is used up or has expired; get a new command from the dashboard or from: "
@@ -184,7 +184,7 @@ async def _fail_on_unusable_token(agent: "TunnelClient") -> None:
     )
 
 
-async def _steps(host: Host) -> AsyncGenerator[CheckResult, None]:
+async def _steps(host: Host) -> AsyncGenerator[CheckResult]:
     """Yield the result of each check. The caller stops after the first failure."""
     for server in upstream_servers(host):
         yield await check_app(server, http2=host.options.http2)
@@ -193,7 +193,7 @@ async def _steps(host: Host) -> AsyncGenerator[CheckResult, None]:
         yield result
 
 
-async def check_tunnels(host: Host, agent: "TunnelClient") -> AsyncGenerator[CheckResult, None]:
+async def check_tunnels(host: Host, agent: TunnelClient) -> AsyncGenerator[CheckResult]:
     """Yield whether the gateways accept this host's tunnels."""
     if host.join:  # a token also lists addresses that only some hosts can reach
         yield await _check_tunnel(agent, None, _connection(host).urls[0])
@@ -202,7 +202,7 @@ async def check_tunnels(host: Host, agent: "TunnelClient") -> AsyncGenerator[Che
             yield await _check_tunnel(agent, number, url)
 
 
-async def _check_tunnel(agent: "TunnelClient", number: int | None, url: str) -> CheckResult:
+async def _check_tunnel(agent: TunnelClient, number: int | None, url: str) -> CheckResult:
     """Check whether a gateway accepts this host's tunnels."""
     from smartgw_hosts.tunnel.dial import TunnelRefused
 

@@ -24,7 +24,7 @@ class _Place:
     request: web.Request
     network: str
     eviction: asyncio.Timeout
-    allowance: "Allowance[_Place]"
+    allowance: Allowance[_Place]
     waiting: FairShare
     group: str | None = None
 

@@ -152,7 +152,7 @@ class Audit:
         if (written := self._queue(*lines)) is not None:
             await asyncio.wait((written,), timeout=_TIMEOUT)
 
-    def _queue(self, *lines: Mapping[str, Any]) -> "asyncio.Future[None] | None":
+    def _queue(self, *lines: Mapping[str, Any]) -> asyncio.Future[None] | None:
         """Queue lines. Return a future that completes once they are written, or None if dropped."""
         if self._sink == "off":
             return None

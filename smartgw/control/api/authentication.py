@@ -296,7 +296,7 @@ class IssuerKeys:
         finally:
             self._read_task = None
 
-    async def _discover_jwks_url(self) -> "str | KeyLoadFailure":
+    async def _discover_jwks_url(self) -> str | KeyLoadFailure:
         """Return the issuer's JWKS URL, using OpenID Connect Discovery."""
         discovery_url = f"{self.name.rstrip('/')}/.well-known/openid-configuration"
         document = await _fetch_document(discovery_url, self._resolver, self._tls)
@@ -315,7 +315,7 @@ class IssuerKeys:
             return KeyLoadFailure("has no https jwks_uri in its discovery document")
         return url
 
-    def _apply(self, content: "bytes | KeyLoadFailure") -> None:
+    def _apply(self, content: bytes | KeyLoadFailure) -> None:
         """Apply a newly loaded JWK set, or record why loading failed."""
         if isinstance(content, bytes):
             try:

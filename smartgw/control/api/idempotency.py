@@ -119,7 +119,7 @@ def _fingerprint(call: ApiRequest) -> str:
     elif isinstance(body, bytes):
         try:
             body = json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             body = hashlib.sha256(body).hexdigest()
     query = sorted(
         pair for pair in parse_qsl(request.rel_url.raw_query_string) if pair[0] != "wait"

@@ -85,7 +85,7 @@ def parse_unix_time(text: str) -> float:
         if moment.tzinfo is None:
             raise ValueError("no offset")
         return moment.timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(
             "must be a timestamp with a UTC offset, such as 2027-01-31T12:00:00Z"
         ) from None

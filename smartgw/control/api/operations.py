@@ -4,7 +4,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from aiohttp import web
 from pydantic import BaseModel
@@ -25,9 +25,6 @@ from smartgw.control.api.responses import (
 from smartgw.proxy.auth.jwt import Caller
 
 MAX_BODY: Final = 64 << 10
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 
 
 class Access(StrEnum):
@@ -257,7 +254,7 @@ def _models(handler: Callable[..., object]) -> dict[str, Any]:
     return {name: annotations[name] for name in ("query", "body") if name in annotations}
 
 
-def with_arguments(handler: Callable[..., Awaitable[T]]) -> Callable[[Any], Awaitable[T]]:
+def with_arguments[T](handler: Callable[..., Awaitable[T]]) -> Callable[[Any], Awaitable[T]]:
     """Wrap a handler so that it receives the call's `query` and `body` as arguments."""
     names = tuple(_models(handler))
     return lambda call: handler(call, **{name: getattr(call, name) for name in names})
@@ -268,7 +265,7 @@ def ok(model: type[BaseModel]) -> ResponseSpec:
     return ResponseSpec(200, " ".join((model.__doc__ or "").partition("\n\n")[0].split()), model)
 
 
-def endpoint(
+def endpoint[F: Callable[..., Awaitable[object]]](
     method: str,
     path: str,
     *responses: ResponseSpec | type[BaseModel],

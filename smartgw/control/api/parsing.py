@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
@@ -36,7 +36,6 @@ _SMALL_BODY_BYTES: Final = 1 << 10
 """The errors of such a body cannot reach `_MAX_VALIDATION_BYTES`, whatever its shape."""
 _MAX_ERRORS: Final = 200
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
-M = TypeVar("M", bound=BaseModel)
 OnBytes = Callable[[int, int], None]
 """Called with the size of each request body chunk and the running total. May raise ApiError."""
 
@@ -161,7 +160,7 @@ def json_object(data: bytes) -> Mapping[str, Any]:
         ) from None
 
 
-def validated(model: type[M], data: bytes) -> M:
+def validated[M: BaseModel](model: type[M], data: bytes) -> M:
     """Parse JSON into a model. Raises BadBody with the first validation errors."""
     is_small = len(data) <= _SMALL_BODY_BYTES
     if not is_small and validation_memory(json.loads(data)) > _MAX_VALIDATION_BYTES:
@@ -209,7 +208,7 @@ async def read_limited(request: web.Request, max_bytes: int, on_bytes: OnBytes) 
                         f"the request body exceeds the limit of {max_bytes} bytes",
                     )
                 on_bytes(len(chunk), len(data))
-    except (ConnectionError, TimeoutError, web.RequestPayloadError):
+    except ConnectionError, TimeoutError, web.RequestPayloadError:
         message = f"the request body was not fully received within {seconds:g} s"
         raise ApiError(400, "bad_body", message, pointer="") from None
     return bytes(data)

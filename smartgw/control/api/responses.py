@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
@@ -25,7 +25,6 @@ from smartgw.transport.limit_headers import LimitHeaders
 _log = logging.getLogger(__name__)
 
 
-T = TypeVar("T")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 RequestState = MutableMapping[Any, Any]
 """What is known about a request, by `web.RequestKey`. A `web.Request` is such a mapping."""
@@ -110,7 +109,7 @@ class ApiError(Exception):
             self.body_fields["parameter"] = parameter
         self.body_fields.update(extra_fields or {})
 
-    def with_message(self, message: str) -> "ApiError":
+    def with_message(self, message: str) -> ApiError:
         """Replace the message, and return this error."""
         self.message = self.body_fields["message"] = message
         return self
@@ -131,7 +130,7 @@ def bad_parameter(name: str, message: str) -> ApiError:
     return ApiError(400, "bad_parameter", message, parameter=name)
 
 
-def parameter(read: Callable[[str], T], text: str, name: str) -> T:
+def parameter[T](read: Callable[[str], T], text: str, name: str) -> T:
     """Parse a parameter with `read`, converting ValueError to an ApiError that names it."""
     try:
         return read(text)
@@ -238,7 +237,7 @@ async def handle_errors(request: web.Request, handler: Handler) -> web.StreamRes
     return response
 
 
-async def catch_errors(
+async def catch_errors[T](
     pending: Awaitable[T], request_id: str, method: str, path: str
 ) -> T | web.Response:
     """Await a response, converting exceptions to error responses. `path` is used in messages."""

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from aiohttp import web
 from aiohttp.web_urldispatcher import MatchInfoError
@@ -35,10 +35,8 @@ from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.tasks import cancel_and_wait
 
-T = TypeVar("T")
 
-
-class ConnectionTable(Generic[T]):
+class ConnectionTable[T]:
     """Limits the number of connections. A new connection may evict an idle connection."""
 
     def __init__(self, max_connections: int) -> None:
@@ -201,7 +199,7 @@ class _Server(web.Server):
 
     timeouts: TimeoutsConfig
     watch: DeadlineChecker
-    table: "ConnectionTable[_Connection] | None"
+    table: ConnectionTable[_Connection] | None
     draining = False
 
     def start_monitoring(self, timeouts: TimeoutsConfig, max_connections: int | None) -> None:

@@ -78,7 +78,7 @@ class ReportedChange(ReportModel):
         digest = sha256(f"{self.request_id} {self.action} {self.subject}".encode())
         return f"{int(self.time * 1_000_000):019}-{digest.hexdigest()[:16]}"
 
-    def with_owners(self, owners: ChangeOwners, author: Permissions) -> "ReportedChange":
+    def with_owners(self, owners: ChangeOwners, author: Permissions) -> ReportedChange:
         """Return the change with the fields that decide who may see it."""
         tenants, scope = owners.only_tenants, author.tenants
         is_small_scope = scope is not None and len(scope) <= MAX_OWNERS
@@ -90,7 +90,7 @@ class ReportedChange(ReportModel):
             }
         )
 
-    def seen_by(self, permissions: Permissions) -> "ReportedChange | None":
+    def seen_by(self, permissions: Permissions) -> ReportedChange | None:
         """Return the change as a caller may see it, or None if it concerns anyone else."""
         if permissions.can_access(None):
             return self

@@ -120,7 +120,7 @@ class ReportedProblem(ReportModel):
         return self.id, self.kind, self.name
 
     @classmethod
-    def of(cls, tracked: TrackedProblem) -> "ReportedProblem":
+    def of(cls, tracked: TrackedProblem) -> ReportedProblem:
         """Convert a tracked problem for a report, truncating long texts."""
         problem = tracked.problem
         cause = None
@@ -351,7 +351,7 @@ class GatewayReport(ReportModel):
         """Encode the report as a signed message, with a zero signature if there is no key."""
         return sign_message(CONTEXT, self.as_json(), identity)
 
-    def as_remote(self, scope: BundleScope, bucket: str) -> "GatewayReport":
+    def as_remote(self, scope: BundleScope, bucket: str) -> GatewayReport:
         """Return a remote gateway's report, reduced to the fields that can be trusted.
 
         The report's problems are dropped too, because they contain advice for operators and the
@@ -428,7 +428,7 @@ def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> GatewayRe
         report = GatewayReport.model_validate_json(data)
         check_id("cluster id", report.cluster)
         check_id("gateway id", report.gateway)
-    except (ValidationError, ValueError):
+    except ValidationError, ValueError:
         return None
     # Any gateway in the cluster may relay a remote gateway's report.
     sender = subject.split(".")[-2] if report.tenants else report.gateway

@@ -330,7 +330,7 @@ class NatsMonitor:
                 self._buckets.pop(name, None)
             elif (previous := self._buckets.get(name)) is not None:
                 self._buckets[name] = BucketStatus(name, previous.configured, error=str(error))
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             self._buckets[name] = BucketStatus(name, 0, error="malformed response")
 
 

@@ -38,7 +38,7 @@ class AckResults:
     silent: list[str] = field(default_factory=list)
     final: bool = True
 
-    def for_tenant(self, own: Collection[str], others: Collection[str]) -> "AckResults":
+    def for_tenant(self, own: Collection[str], others: Collection[str]) -> AckResults:
         """Return the results, redacted for a tenant.
 
         The platform's gateways are numbered instead of named. Rejection details are removed,

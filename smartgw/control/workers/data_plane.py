@@ -23,10 +23,8 @@ from smartgw.proxy.worker.topics import (
     DeferredTopic,
     Handlers,
     KeyedTopic,
-    R,
     Rpc,
     Stage,
-    T,
     Topic,
     merge_into,
 )
@@ -96,15 +94,15 @@ class DataPlane:
 
     # ---- publishing ----
 
-    def publish(self, topic: Topic[T], value: T) -> None:
+    def publish[T](self, topic: Topic[T], value: T) -> None:
         """Publish a topic's new value, or the changes of a keyed topic."""
         self.local.handlers.notify(topic, value)
 
-    async def publish_deferred(self, topic: DeferredTopic[T], value: T) -> None:
+    async def publish_deferred[T](self, topic: DeferredTopic[T], value: T) -> None:
         """Publish a deferred topic's new value. Await `wait_applied` before and after this call."""
         await self.local.handlers.dispatch_async(topic.name, value)
 
-    def broadcast(self, event: ChannelEvent[T], value: T) -> None:
+    def broadcast[T](self, event: ChannelEvent[T], value: T) -> None:
         """Send an event to the processes that are serving traffic, ahead of any pending topics."""
         self.local.handlers.notify(event, value)
 
@@ -206,7 +204,7 @@ class DataPlane:
         """Explain how a request would be routed, or return None if no process responds."""
         return await self.local.handlers.call(EXPLAIN, query)
 
-    async def call_all(self, call: Rpc[T, R], argument: T) -> list[R | None]:
+    async def call_all[T, R](self, call: Rpc[T, R], argument: T) -> list[R | None]:
         """Return each serving process's response to a call, or None if it did not respond."""
         response = await self.local.handlers.call(call, argument)
         return [response]
@@ -268,7 +266,7 @@ class WorkerPool(DataPlane):
 
     # ---- publishing ----
 
-    def publish(self, topic: Topic[T], value: T) -> None:
+    def publish[T](self, topic: Topic[T], value: T) -> None:
         if topic.in_control_process:
             super().publish(topic, value)
         before = self._state.retained.get(topic)
@@ -280,10 +278,10 @@ class WorkerPool(DataPlane):
         elif topic.stage is not Stage.IMMEDIATE or before is None or before.value != value:
             self._retain(topic, value)
 
-    async def publish_deferred(self, topic: DeferredTopic[T], value: T) -> None:
+    async def publish_deferred[T](self, topic: DeferredTopic[T], value: T) -> None:
         self.publish(topic, value)
 
-    def broadcast(self, event: ChannelEvent[T], value: T) -> None:
+    def broadcast[T](self, event: ChannelEvent[T], value: T) -> None:
         for feed in self._feeds():
             feed.channel.notify(event, value)
 
@@ -410,7 +408,7 @@ class WorkerPool(DataPlane):
                         return explanation
         return None
 
-    async def call_all(self, call: Rpc[T, R], argument: T) -> list[R | None]:
+    async def call_all[T, R](self, call: Rpc[T, R], argument: T) -> list[R | None]:
         async def response_of(feed: Feed) -> R | None:
             with contextlib.suppress(TimeoutError, ConnectionError):
                 async with asyncio.timeout(CALL_SECONDS):

@@ -200,7 +200,7 @@ def _kernel_state(pid: int | None) -> str:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         return f", state {state} in {Path(f'/proc/{pid}/wchan').read_text()}"
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""
 
 
@@ -310,7 +310,7 @@ class WorkerSlot:
         if self.feed is not None:
             self.feed.channel.send(message)
 
-    def refresh(self) -> "asyncio.Future[None]":
+    def refresh(self) -> asyncio.Future[None]:
         """Request a report. The future completes with the next report or when the worker exits."""
         if self._next_report is None:
             self._next_report = asyncio.get_running_loop().create_future()

@@ -152,7 +152,7 @@ class Combiner:
 
     # ---- routes ----
 
-    def _with_routes(self, old: "_Routes", new: "_Routes") -> Json | None:
+    def _with_routes(self, old: _Routes, new: _Routes) -> Json | None:
         """Return the older rules with the guards of the newest routes, or None."""
         gates = new.gates(old)
         routes: dict[str, Json] = {}
@@ -180,7 +180,7 @@ class Combiner:
         added = (each.guarded for each in additions)
         return document | {"routes": [*added, *(old.values | routes).values()]}
 
-    def _additions(self, old: "_Routes", new: "_Routes", changed: set[str]) -> list["_Addition"]:
+    def _additions(self, old: _Routes, new: _Routes, changed: set[str]) -> list[_Addition]:
         """Return the newest routes that add a guard, and the exceptions to such a guard."""
         names = set(old.values)
         candidates = {
@@ -206,9 +206,7 @@ class Combiner:
             if name in needed or new.takes_from(name, guarded)
         ]
 
-    def _addition(
-        self, old: "_Routes", new: "_Routes", route: Route, names: set[str]
-    ) -> "_Addition":
+    def _addition(self, old: _Routes, new: _Routes, route: Route, names: set[str]) -> _Addition:
         """Turn a newest route into one that leads where its requests went under the older rules."""
         value = new.values[route.name]
         numbered = (f"{route.name[:40]}-{number}" for number in count(2))
@@ -312,7 +310,7 @@ class _Routes:
         later = [row for other in others if other.position >= position for row in other.rows]
         return _overlap(self.paths[name], later)
 
-    def gates(self, older: "_Routes") -> list[MatchRow]:
+    def gates(self, older: _Routes) -> list[MatchRow]:
         """Return the paths that have a route only for some clients, which makes that a guard."""
         return [
             row

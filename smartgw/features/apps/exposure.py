@@ -82,7 +82,7 @@ class _Reach(NamedTuple):
     text: str = ""
     is_final: bool = False
 
-    def then(self, later: "_Reach") -> "_Reach":
+    def then(self, later: _Reach) -> _Reach:
         """Return the result of running more plugins after these."""
         if self.is_final:
             return self

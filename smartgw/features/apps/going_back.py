@@ -213,7 +213,7 @@ def _keeps_guards(back: GoingBack, app_id: str, app: App | None, rules: bytes | 
 def _load(document: bytes | None) -> Json:
     try:
         return dict(json.loads(document or b"{}"))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {"unreadable": True}
 
 
@@ -260,7 +260,7 @@ def _combined_policy(back: GoingBack, key: str) -> Policy | None:
         return old
     combiner = _combiner(back, new.tenant)
     if old is None:
-        entries = map(Entry, new.plugins, readable_rules(new.content).plugins)
+        entries = map(Entry, new.plugins, readable_rules(new.content).plugins, strict=False)
         plugins = [entry.value for entry in combiner.runnable(entries)]
         is_same = not plugins or plugins == new.plugins
         return new if is_same else replace(new, content=dump({"plugins": plugins}))

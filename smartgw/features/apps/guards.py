@@ -24,7 +24,7 @@ class Guard:
     admits: Admits
     route: str
 
-    def is_as_strict_as(self, old: "Guard") -> bool:
+    def is_as_strict_as(self, old: Guard) -> bool:
         """Return whether this guard admits only callers that `old`, of the same kind, admits."""
         return self.text == old.text or self.admits.is_within(old.admits)
 

@@ -58,7 +58,7 @@ def read_paths(document: bytes | None) -> list[LabeledPath] | None:
             for route in rules["routes"]
             if "to" in route
         ]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     distinct = {each.path: each for each in paths}
     return paths if write_paths(distinct.values()) == document else None

@@ -71,7 +71,7 @@ class Overlap:
         criteria = (*match.headers, *match.cookies, *match.query)
         return bool(self.regexes) or any(criterion.regex for criterion in criteria)
 
-    def by_method(self) -> list["Overlap"]:
+    def by_method(self) -> list[Overlap]:
         """Split the requests by method, because different routes may take different methods."""
         row = self.row
         methods = sorted(row.match.methods, key=lambda method: (method != b"GET", method))

@@ -9,13 +9,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from threading import Lock
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from smartgw.proxy.app_rules import read
 from smartgw.routing.rules.document import Rules
 from smartgw_hosts.protocol.strict_json import parse_object
-
-T = TypeVar("T")
 
 _ENTRY_SIZE: Final = 256
 _REGEX_SIZE: Final = 20_000
@@ -26,7 +24,7 @@ _MIN_ENTRIES: Final = 2
 """The rules before and after a change must stay cached while it is checked, however large."""
 
 
-class DocumentCache(Generic[T]):
+class DocumentCache[T]:
     """A thread-safe LRU cache of values that depend only on the content of some documents."""
 
     def __init__(self, max_size: int) -> None:

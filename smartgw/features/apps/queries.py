@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from smartgw.base.hostnames import hostname_key, is_wildcard, wildcard_of, wildcards_above
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -50,8 +50,6 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.kinds import HasFile, Record, kind_at, kind_of
 from smartgw.state.lookups import BY_APP, BY_TENANT, Lookup
-
-T = TypeVar("T")
 
 
 class TenantConfig(NamedTuple):
@@ -116,7 +114,7 @@ def app_tenant(desired: ConfigState, app_id: str) -> str | None:
     return None if app is None else app.effective_tenant
 
 
-def of_tenant_apps(desired: ConfigState, model: type[T], tenant: str) -> Iterator[T]:
+def of_tenant_apps[T](desired: ConfigState, model: type[T], tenant: str) -> Iterator[T]:
     """Yield the records that are found `BY_APP` for any of a tenant's apps, such as its domains."""
     for app in desired.find(App, BY_TENANT, tenant):
         yield from desired.find(model, BY_APP, app.app_id)

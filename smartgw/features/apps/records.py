@@ -98,7 +98,7 @@ def _require(is_valid: Callable[[Any], object], message: str) -> AfterValidator:
 
 
 def _is_ascending(values: tuple[str, ...]) -> bool:
-    return all(map(lt, values, values[1:]))
+    return all(map(lt, values, values[1:], strict=False))
 
 
 class StickyCookie(Model):
@@ -359,7 +359,7 @@ class App:
         """Whether the app has an `owner`, is moving, or has ever started a move."""
         return self.owner is not None or self.owner_epoch > 0 or self.moving_to is not None
 
-    def with_placement_of(self, other: "App") -> "App":
+    def with_placement_of(self, other: App) -> App:
         """Return a copy with the owner, the ownership epoch and the move of `other`."""
         return replace(
             self,
@@ -405,7 +405,7 @@ class App:
         """Whether the app becomes internal when a catalog deploys it. Catalogs are exempt."""
         return self.access is None or not (self.access.public or self.access.catalog)
 
-    def as_internal(self) -> "App":
+    def as_internal(self) -> App:
         """Return a copy of the app with its exposure set to `internal`."""
         return replace(
             self, access=replace(self.access or OPEN_ACCESS, internal=True, public=False)
@@ -557,7 +557,7 @@ def salvage_deployments(value: bytes) -> frozenset[str]:
             for deployment in deployments
             if "app" in deployment
         )
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return frozenset()
 
 

@@ -234,7 +234,7 @@ class RecordBucket:
                     await self.write(key, entry.value, entry.revision)
             except Conflict:
                 pass  # another gateway has written the record
-            except (StateUnavailable, sqlite3.Error):
+            except StateUnavailable, sqlite3.Error:
                 self._write_back.add(key)
                 return
 

@@ -27,7 +27,7 @@ class Coverage(Validity):
     """
 
     issued_at: float = 0.0
-    trust: "Trust | None" = None
+    trust: Trust | None = None
     managed: bool = False
     order_name: str = ""
     error: str = ""

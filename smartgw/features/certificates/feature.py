@@ -62,7 +62,7 @@ class CertificatesFeature(Feature):
     data = "smartgw.features.certificates.data.extension"
     problems = (CERTIFICATE_NEEDED, CERTIFICATE_SYNC_FAILING)
 
-    service: "CertificateService | None" = None
+    service: CertificateService | None = None
     """None unless both an ACME directory and an HTTPS listener are configured."""
 
     def __init__(self, context: Context, dns: DnsFeature) -> None:
@@ -274,7 +274,7 @@ class CertificatesFeature(Feature):
             return False
         return not self._enabled and not settings.section(CertsConfig).files
 
-    def _make_service(self) -> "CertificateService":
+    def _make_service(self) -> CertificateService:
         # Imported lazily, because the `acme` package uses a lot of memory.
         from smartgw.features.certificates.service import CertificateService
 
@@ -327,6 +327,6 @@ class CertificatesFeature(Feature):
         while not is_delivered():  # noqa: ASYNC110 - no cross-process event to wait on
             await asyncio.sleep(_WORKER_POLL_SECONDS)
 
-    def _serve(self, records: Path, changes: "Mapping[str, PendingOrder | None]") -> None:
+    def _serve(self, records: Path, changes: Mapping[str, PendingOrder | None]) -> None:
         self.context.data_plane.publish(RECORDS_FILE, records)
         self.context.data_plane.publish(ORDERS, changes)

@@ -24,7 +24,7 @@ Fields = dict[str, Any]
 
 
 def describe_order(
-    served: ServedCertificates, view: "CertificateStatus", name: str, asked: str = ""
+    served: ServedCertificates, view: CertificateStatus, name: str, asked: str = ""
 ) -> Fields:
     """Describe a name's order, and the certificate that it or its hostname `asked` is served."""
     order = view.describe(name)

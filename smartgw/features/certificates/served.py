@@ -19,7 +19,7 @@ Source = Literal["ordered", "uploaded", "file"]
 class ServedCertificates:
     """The certificates on `listen.https`. `orders` returns None if no CA is configured."""
 
-    def __init__(self, context: Context, orders: "Callable[[], CertificateService | None]") -> None:
+    def __init__(self, context: Context, orders: Callable[[], CertificateService | None]) -> None:
         self._context = context
         self._orders = orders
 
@@ -78,7 +78,7 @@ def source_of(certificate: Certificate) -> Source:
     return "uploaded" if certificate.uploaded or is_supplied(certificate) else "ordered"
 
 
-def trust_in(certificate: Certificate) -> "Trust | None":
+def trust_in(certificate: Certificate) -> Trust | None:
     """Return who accepts an upload or a loaded file. An ordered chain needs no assessment."""
     if source_of(certificate) == "ordered" or not certificate.chain:
         return None

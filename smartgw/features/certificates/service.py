@@ -232,7 +232,7 @@ class CertificateService:
             return False
         try:
             await disk.run(lambda: RecordCache(folder / FILE).close())
-        except (OSError, sqlite3.Error):
+        except OSError, sqlite3.Error:
             return False
         return True
 

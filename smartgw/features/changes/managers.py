@@ -111,7 +111,7 @@ def read_inventory(record: object) -> dict[str, Assignment]:
         return {}
     try:
         text = zlib.decompressobj().decompress(record.keys, _MAX_INFLATED_BYTES).decode()
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return {}
     assignments: dict[str, Assignment] = {}
     for provenance, section in zip(Provenance, text.split(_SECTION_SEPARATOR), strict=False):
@@ -156,7 +156,7 @@ class Inventories:
         self._assignments: dict[str, Assignment] = {}
         self._keys: dict[Manager, dict[str, Provenance]] = {}
 
-    def at(self, desired: ConfigState) -> "Inventories":
+    def at(self, desired: ConfigState) -> Inventories:
         """Update the index to the given state and return `self`."""
         before = self._desired
         inventories = _changed_inventories(before, desired)

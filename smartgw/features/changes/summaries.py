@@ -275,7 +275,7 @@ def _small_rules(record: Record) -> dict[str, Any] | None:
         return None
     try:
         return dict(json.loads(record))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

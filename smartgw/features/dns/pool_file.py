@@ -31,7 +31,7 @@ class PoolFile(BackgroundService):
         """Return the saved pool, which is empty if the file is missing or damaged."""
         try:
             self._saved = () if self._path is None else _POOL.validate_json(self._path.read_bytes())
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             self._saved = ()
         return self._saved
 

@@ -118,7 +118,7 @@ class Nameserver:
         """Return why an address from another zone must not be contacted, or None if it may be."""
         return addresses.check_public_ip(address, networks=self._lookup_networks)
 
-    def new_client(self) -> "NameServerClient":
+    def new_client(self) -> NameServerClient:
         """Return a client for querying the name servers of any zone."""
         from smartgw_dns.authority import NameServerClient
 

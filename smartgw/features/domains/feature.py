@@ -79,7 +79,7 @@ class DomainsFeature(Feature):
             await self.running_watcher.stop()
 
     @cached_property
-    def _resolver(self) -> "NameServerClient":
+    def _resolver(self) -> NameServerClient:
         return self._dns.nameserver.new_client()
 
     async def _resolve_targets(self) -> list[str]:
@@ -103,7 +103,7 @@ class DomainsFeature(Feature):
         claim = get_claim(self.context.state, domain, app_id)
         return "" if claim is None else shared_token(self.context.state, claim)
 
-    def watcher(self) -> "DomainWatcher | None":
+    def watcher(self) -> DomainWatcher | None:
         """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
         if self.running_watcher is None and context.store is not None:

@@ -315,7 +315,7 @@ class HttpAnswer:
     refused: str = ""
 
 
-def proof_file(domain: str, token: str, app_id: str) -> "FileCheck":
+def proof_file(domain: str, token: str, app_id: str) -> FileCheck:
     """Create the check for a domain's proof file."""
     return FileCheck(domain, f"{PROOF_PATH_PREFIX}{token}", file_content(token, app_id))
 

@@ -169,7 +169,7 @@ class DomainClaim:
             self.state, self.mapped, self.since, next_check=None, token=self.token, proof=self.proof
         )
 
-    def checked_by_members(self, is_member: Callable[[str], bool]) -> "DomainClaim":
+    def checked_by_members(self, is_member: Callable[[str], bool]) -> DomainClaim:
         """Return the claim without the results of clusters that are not members."""
         checks = tuple((cluster, check) for cluster, check in self.checks if is_member(cluster))
         return self if len(checks) == len(self.checks) else replace(self, checks=checks)

@@ -408,7 +408,7 @@ class DomainWatcher:
         self._present_until = now + PRESENCE_SECONDS
         try:
             await self._store.write(DomainProber(self._cluster, self._gateway, now))
-        except (StateUnavailable, Conflict):
+        except StateUnavailable, Conflict:
             self._present_until = now + RETRY_SECONDS
 
     def _is_assigned(self, key: str, claim: DomainClaim) -> bool:

@@ -80,7 +80,7 @@ def check_record(machine: Machine) -> None:
         certificate = x509.load_pem_x509_certificate(keys.ca.encode())
         seal(keys.box, b"")
         PublicKey.parse(keys.signing)
-    except (ValueError, CryptoError):
+    except ValueError, CryptoError:
         raise ValueError("keys: ca, box or signing is invalid") from None
     if certificate.public_bytes(Encoding.PEM).decode() != keys.ca:
         raise ValueError("keys: ca must be a single PEM certificate")

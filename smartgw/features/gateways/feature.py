@@ -221,7 +221,7 @@ class GatewaysFeature(Feature):
         # The supervisor's copy exists before the gateway has reached NATS for the first time.
         try:
             saved = self._directory.load()
-        except (OSError, ValueError, CommandError):
+        except OSError, ValueError, CommandError:
             return False
         if saved is None:
             return False

@@ -360,7 +360,8 @@ class GatewaysApi(Endpoints, tag="gateways"):
         configs = self._configs()
         for registration in registered:
             presence = latest.get(registration["gateway"])
-            row = self._row(presence) | {"config": presence and configs.get(presence.report.name)}
+            row = self._row(presence)
+            row["config"] = presence and configs.get(presence.report.name)
             yield Gateway(**registration, **row, remote=True)
 
     def _row(self, presence: Presence | None) -> _Row:

@@ -31,7 +31,7 @@ class Invitation:
         return encode_token(PREFIX, self.token, self.pins, details)
 
     @classmethod
-    def find(cls, text: str) -> "Invitation":
+    def find(cls, text: str) -> Invitation:
         """Parse the token in a text, such as the whole output of `smartgw invite gateway`.
 
         Raises:

@@ -409,5 +409,5 @@ async def _greets(address: str, port: int, greeting: str) -> bool:
                 return await reader.readexactly(len(greeting)) == greeting.encode()
             finally:
                 writer.close()
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return False

@@ -86,7 +86,7 @@ class Membership:
         }
 
     @classmethod
-    def from_json(cls, document: Mapping[str, Any]) -> "Membership":
+    def from_json(cls, document: Mapping[str, Any]) -> Membership:
         """The inverse of `to_json`. Raises ValueError, LookupError or TypeError."""
         return cls(
             installation=INSTALLATION_CODEC.load(document["installation"]),

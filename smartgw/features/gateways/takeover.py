@@ -32,7 +32,7 @@ class TakeoverPlan:
     @classmethod
     def of(
         cls, membership: Membership, *, dead: Set[str], rejoining: Set[str], to: str | None
-    ) -> "TakeoverPlan":
+    ) -> TakeoverPlan:
         """Plan the removal of the machines with these IDs. Raises ChangeRefused."""
         alive = [machine for machine in membership.active if machine.id not in dead]
         before = {machine.cluster for machine in membership.active}

@@ -98,16 +98,16 @@ class EnrollmentToken:
         for host_id, key in () if self.suspended_for else self.hosts:
             yield Enrollment(host_id, key, self.cluster, self.apps, policy=self.policy)
 
-    def enroll(self, host_id: str, key: PublicKey) -> "EnrollmentToken":
+    def enroll(self, host_id: str, key: PublicKey) -> EnrollmentToken:
         """Return a copy of the token with the host enrolled."""
         return replace(self, hosts=(*self.hosts, (host_id, key)))
 
-    def without_hosts(self, host_ids: Container[str]) -> "EnrollmentToken":
+    def without_hosts(self, host_ids: Container[str]) -> EnrollmentToken:
         """Return a copy of the token without these hosts, which frees their uses."""
         remaining = tuple(entry for entry in self.hosts if entry[0] not in host_ids)
         return replace(self, hosts=remaining, ended=self.ended + len(self.hosts) - len(remaining))
 
-    def revoke(self, key: PublicKey) -> "EnrollmentToken":
+    def revoke(self, key: PublicKey) -> EnrollmentToken:
         """Return a copy of the token that no longer admits a key, under any host ID."""
         remaining = tuple(entry for entry in self.hosts if entry[1] != key)
         revoked = (key.key_id,) * (len(self.hosts) - len(remaining))
@@ -123,7 +123,7 @@ class EnrollmentToken:
         is_supervised = self.local_to is not None or self.token_id.startswith(AGENT_TOKEN_PREFIX)
         return is_supervised or (self.ephemeral and bool(self.used or self.ended))
 
-    def after_key_change(self) -> "EnrollmentToken | None":
+    def after_key_change(self) -> EnrollmentToken | None:
         """Return what remains of the token once its cluster's key is replaced, if anything.
 
         Only hosts check the key in a token, so a thief could substitute the new one. Tokens for

@@ -95,7 +95,7 @@ class UsageLedger(BackgroundService):
     """
 
     def __init__(
-        self, settings: "Settings", bus: NatsClient | None, uploader: "UsageUploader | None" = None
+        self, settings: Settings, bus: NatsClient | None, uploader: UsageUploader | None = None
     ) -> None:
         self.uploader = uploader
         self._book = UsageBook(is_remote=uploader is not None)
@@ -300,7 +300,7 @@ class UsageLedger(BackgroundService):
             return True
         try:
             return self._lost == (await self._kv.get(LOST_KEY) is not None)
-        except (NatsUnavailable, JetStreamError):
+        except NatsUnavailable, JetStreamError:
             return False
 
     async def _check_for_loss(self) -> None:

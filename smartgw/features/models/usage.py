@@ -123,7 +123,7 @@ def filter_document(document: bytes, include: Callable[[UsageKey], bool]) -> byt
     """
     try:
         rows = list(read_document(document))
-    except (OverflowError, TypeError):
+    except OverflowError, TypeError:
         raise ValueError("invalid row format") from None
     for key, sums in rows:
         if not all(0 <= number < _MAX_NUMBER for number in sums):
@@ -194,7 +194,7 @@ class UsageTable:
         cells = self.columns.get(name, 0)
         return cells if isinstance(cells, list) else [cells] * self.length
 
-    def where(self, name: str, is_wanted: Callable[[str], bool]) -> "UsageTable":
+    def where(self, name: str, is_wanted: Callable[[str], bool]) -> UsageTable:
         """Return the rows whose label in a column is wanted."""
         kept = [index for index, label in enumerate(self.labels(name)) if is_wanted(label)]
         columns = {

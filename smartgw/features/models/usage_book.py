@@ -196,7 +196,7 @@ class UsageBook:
         rows = self._days.get(day) or self._start_day(day)
         row = rows.rows.get(labels) or rows.row(UsageKey(*labels))
         denied = max(row.numbers[-1], numbers[-1])
-        row.numbers[:] = map(add, row.numbers, numbers)
+        row.numbers[:] = map(add, row.numbers, numbers, strict=True)
         row.numbers[-1] = denied
         if row.table is None:
             shard = shard_of(row.key.tenant)

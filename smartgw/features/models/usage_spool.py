@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw_hosts.files import make_directory, remove_file, write_atomic
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -22,7 +22,6 @@ _SUFFIX: Final = ".usage"
 _DISK_SECONDS: Final = 5.0
 """A stalled disk must hold up neither the storing of usage nor a shutdown."""
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -90,7 +89,7 @@ class UsageSpool:
         if await self._on_disk(lambda: self._remove(keys)):
             self._outdated.difference_update(keys)
 
-    async def _on_disk(self, work: Callable[[], T]) -> T | None:
+    async def _on_disk[T](self, work: Callable[[], T]) -> T | None:
         """Return the result of blocking work, or None if it has failed."""
         try:
             async with asyncio.timeout(_DISK_SECONDS):

@@ -43,7 +43,7 @@ class VerifiedBundle:
         head = self.head
         return HighestSeen() if head is None else HighestSeen(head.generation, head.version)
 
-    def apply(self, data: bytes, recipient: BundleRecipient, seen: HighestSeen) -> "VerifiedBundle":
+    def apply(self, data: bytes, recipient: BundleRecipient, seen: HighestSeen) -> VerifiedBundle:
         """Verify the next bundle or delta and return the new state. Raises SnapshotRefused."""
         is_full = self.head is None or not data.startswith(DELTA_FORMAT.magic)
         bundle = read_bundle(data, recipient.keys, BUNDLE if is_full else DELTA_FORMAT)

@@ -60,7 +60,7 @@ def kept_diff(desired: ConfigState, rollout_id: str) -> Diff:
     piece = desired.get(piece_key(rollout_id, EDIT_PIECE), RolloutPiece)
     try:
         return [] if piece is None else list(json.loads(decompress(piece.content)))
-    except (TypeError, ValueError, zlib.error):
+    except TypeError, ValueError, zlib.error:
         return []
 
 

@@ -389,12 +389,12 @@ def _ids(keys: PersistentMap[str, None], number: int) -> list[str]:
 def _head(piece: RolloutPiece) -> Rollout | None:
     try:
         rollout = Rollout.model_validate_json(decompress(piece.content))
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return None
     return rollout if rollout.id == piece.rollout_id else None
 
 
-_PINNED: "dict[str, tuple[tuple[RolloutPiece, ...], Pinned | None]]" = {}
+_PINNED: dict[str, tuple[tuple[RolloutPiece, ...], Pinned | None]] = {}
 """The decoded records of each active rollout. They can take megabytes, so no others are kept."""
 
 
@@ -410,7 +410,7 @@ def _decode_pinned(pieces: tuple[RolloutPiece, ...]) -> Pinned | None:
         lines = decompress(b"".join(piece.content for piece in pieces)).splitlines()
         values = {key.decode(): value for key, value in (line.split(b" ", 1) for line in lines)}
         return Pinned({key: decode(key, value) if value else None for key, value in values.items()})
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return None
 
 

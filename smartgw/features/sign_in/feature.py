@@ -146,7 +146,7 @@ class SignInFeature(Feature):
                 if stored is not None and stored.ends(ended.latest):
                     return True
                 committed = await store.commit(lambda state: _plan(state, ended))
-        except (StateUnavailable, ChangeRefused, Conflict, TimeoutError):
+        except StateUnavailable, ChangeRefused, Conflict, TimeoutError:
             return False
         await self.context.acks.wait(committed.generation, _REPLICATION_SECONDS, tenants=(None,))
         return True

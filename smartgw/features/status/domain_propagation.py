@@ -22,7 +22,7 @@ class Revisions(NamedTuple):
     state: int
     certificates: float
 
-    def includes(self, other: "Revisions") -> bool:
+    def includes(self, other: Revisions) -> bool:
         return self.state >= other.state and self.certificates >= other.certificates
 
 

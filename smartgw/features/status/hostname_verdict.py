@@ -271,7 +271,7 @@ def awaiting_probe(since: float) -> Status:
     )
 
 
-def _fails_in_browsers(trust: "Trust", routing: Routing) -> bool:
+def _fails_in_browsers(trust: Trust, routing: Routing) -> bool:
     if routing.proxied:
         return False  # visitors get the CDN's certificate, and the CDN has accepted ours
     return trust.is_rejected or (trust.needs_cdn and routing.reached)

@@ -73,7 +73,7 @@ class TenantAdmission(Admission):
         )
 
     @cached_property
-    def sessions(self) -> "TenantAdmission":
+    def sessions(self) -> TenantAdmission:
         """A separate quota tracker for requests from signed-in users of a tenant's apps.
 
         If these requests counted against the tenant, any signed-in user could use up its quotas.
@@ -81,12 +81,12 @@ class TenantAdmission(Admission):
         return TenantAdmission(self._durable, self._listener_requests)
 
     @cached_property
-    def remote_gateways(self) -> "TenantAdmission":
+    def remote_gateways(self) -> TenantAdmission:
         """A separate quota tracker for remote gateways, which always hold a long poll open."""
         return TenantAdmission(self._durable, self._listener_requests)
 
     @cached_property
-    def controllers(self) -> "TenantAdmission":
+    def controllers(self) -> TenantAdmission:
         """A separate quota tracker, so that a tenant's own requests cannot stall a controller."""
         return TenantAdmission(self._durable)
 

@@ -402,7 +402,7 @@ def _rules_cost(app_id: str, document: bytes) -> Account:
         limits = {json.dumps(entry): entry["rate_limit"] for entry in _limit_entries(rules)}
         windows = [_Window(int(settings["window"])) for settings in limits.values()]
         regexes = set(_regexes(rules))
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+    except AttributeError, KeyError, RecursionError, TypeError, ValueError:
         return cost  # gateways never load unreadable rules
     cost[Quota.CHECKED_URLS] = checked
     cost[Quota.LIMIT_ENTRIES] = len(limits)

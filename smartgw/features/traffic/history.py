@@ -85,7 +85,7 @@ class Track:
         return base64.b64encode(self.numbers).decode(), self._last_length
 
 
-def _records(numbers: "array[int]") -> Iterator[tuple[int, list[int]]]:
+def _records(numbers: array[int]) -> Iterator[tuple[int, list[int]]]:
     start = 0
     while start < len(numbers):
         end = start + 2 + numbers[start + 1]

@@ -7,7 +7,7 @@ gateway cannot ignore a filter.
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 from pydantic import ConfigDict, Field
 
@@ -64,7 +64,7 @@ class MinuteQuery(Model):
     keys: tuple[SeriesKey, ...] | None = None
     names: tuple[str, ...] | None = None
 
-    def restricted_to(self, rows: tuple[tuple[str, str], ...]) -> "MinuteQuery":
+    def restricted_to(self, rows: tuple[tuple[str, str], ...]) -> MinuteQuery:
         """Return the query for only these rows of its answer."""
         if TallyTable.TOTAL in self.tables:
             return self.model_copy(update={"keys": rows})
@@ -133,12 +133,8 @@ class Requests(TrafficAnswer):
     requests: list[RecentRequest]
 
 
-Q = TypeVar("Q", bound=Model)
-A = TypeVar("A", bound=TrafficAnswer)
-
-
 @dataclass(frozen=True)
-class QueryType(Generic[Q, A]):
+class QueryType[Q: Model, A: TrafficAnswer]:
     """A kind of query, with the models of its parameters and of its answer.
 
     Attributes:

@@ -4,18 +4,17 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from pydantic import ValidationError
 
+from smartgw.control.api.models import Model
 from smartgw.control.api.operations import Reply
 from smartgw.control.api.relay import ReadCall, Relay
 from smartgw.control.api.responses import ApiError
-from smartgw.features.traffic.messages import A, Q, QueryType, Tenants
+from smartgw.features.traffic.messages import QueryType, Tenants, TrafficAnswer
 from smartgw_hosts.tasks import cancel_and_wait
-
-T = TypeVar("T")
 
 MIN_CACHE_SECONDS: Final = 1.0
 MAX_CACHE_SECONDS: Final = 5.0
@@ -34,7 +33,7 @@ class SharedResults:
     def __init__(self) -> None:
         self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def get(
+    async def get[T](
         self, key: Hashable, compute: Callable[[], Coroutine[Any, Any, T]], *, always: bool = False
     ) -> T:
         """Return the result for a key, which callers must not modify.
@@ -55,7 +54,7 @@ class SharedResults:
         """Cancel the computations in progress."""
         await cancel_and_wait(*(task for task in self._tasks.values() if not task.done()))
 
-    async def _compute(self, key: Hashable, compute: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _compute[T](self, key: Hashable, compute: Callable[[], Coroutine[Any, Any, T]]) -> T:
         started = time.monotonic()
         try:
             return await compute()
@@ -75,7 +74,9 @@ class Peers:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
         self._tenant_slots = WeakValueDictionary[tuple[str, ...], asyncio.Semaphore]()
 
-    def serve(self, kind: QueryType[Q, A], handler: Callable[[Q], Awaitable[A]]) -> None:
+    def serve[Q: Model, A: TrafficAnswer](
+        self, kind: QueryType[Q, A], handler: Callable[[Q], Awaitable[A]]
+    ) -> None:
         """Set the handler with which this gateway answers a kind of query."""
 
         async def read(call: ReadCall) -> Reply:
@@ -84,7 +85,7 @@ class Peers:
         self._handlers[kind.name] = handler
         self._relay.register(kind.operation, read)
 
-    async def query_cached(
+    async def query_cached[Q: Model, A: TrafficAnswer](
         self, kind: QueryType[Q, A], query: Q, among: Collection[str], *, tenants: Tenants
     ) -> dict[str, A]:
         """Like `query_all`, but the answers may be a few seconds old unless the kind is live.
@@ -103,7 +104,7 @@ class Peers:
                 return await self.query_all(kind, query, among)
             return await self._results.get(key, lambda: self.query_all(kind, query, among))
 
-    async def query_all(
+    async def query_all[Q: Model, A: TrafficAnswer](
         self, kind: QueryType[Q, A], query: Q, among: Collection[str] | None = None
     ) -> dict[str, A]:
         """Return the valid answers that arrive in time, by gateway.
@@ -124,7 +125,9 @@ class Peers:
             await asyncio.sleep(0)
         return answers
 
-    async def query_one(self, name: str, kind: QueryType[Q, A], query: Q) -> A | None:
+    async def query_one[Q: Model, A: TrafficAnswer](
+        self, name: str, kind: QueryType[Q, A], query: Q
+    ) -> A | None:
         """Return one gateway's answer, or None if it gives no valid answer."""
         if name == self._relay.own_name:
             return cast("A", await self._handlers[kind.name](query))
@@ -132,5 +135,5 @@ class Peers:
             async with self._slots:
                 reply = await self._relay.forward(name, kind.operation, {}, query.model_dump())
             return kind.answer.model_validate(reply.body)
-        except (ApiError, ValidationError):
+        except ApiError, ValidationError:
             return None

@@ -31,7 +31,7 @@ class Tally:
         return cls(counts.requests, counts.statuses[5], dict(counts.times))
 
     @classmethod
-    def sum(cls, tallies: Iterable["Tally"]) -> Self:
+    def sum(cls, tallies: Iterable[Tally]) -> Self:
         """Return the sum of several tallies."""
         total = cls()
         for tally in tallies:
@@ -51,7 +51,7 @@ class Tally:
         counts = [self.times.get(bucket, 0) for bucket in buckets]
         return [self.requests, self.failed, buckets.start, *counts]
 
-    def add(self, other: "Tally", sign: int = 1) -> None:
+    def add(self, other: Tally, sign: int = 1) -> None:
         """Add another tally to this one, or subtract it with a `sign` of -1."""
         self.requests += sign * other.requests
         self.failed += sign * other.failed
@@ -62,7 +62,7 @@ class Tally:
             else:
                 times.pop(bucket, None)
 
-    def scaled(self, share: float) -> "Tally":
+    def scaled(self, share: float) -> Tally:
         """Return a share of this tally, in whole requests."""
         times = {bucket: round(share * count) for bucket, count in self.times.items()}
         times = {bucket: count for bucket, count in times.items() if count}

@@ -129,7 +129,9 @@ class Outbox:
         while self._schedule and self._schedule[0][0] <= now and len(keys) < limit:
             keys.append(heapq.heappop(self._schedule)[-1])
         errors = await asyncio.gather(*(self._send(self._entries[key].events[0]) for key in keys))
-        await asyncio.gather(*map(partial(self._record_attempt, now=now), keys, errors))
+        await asyncio.gather(
+            *map(partial(self._record_attempt, now=now), keys, errors, strict=True)
+        )
         if keys and not self._retry_delays:
             self._update_summary(failing_since=None, error=None)
         self._is_accepting = None in errors

@@ -62,10 +62,10 @@ class Entry(Model):
         """The last part of the entry's key."""
         return hashlib.sha256(f"{self.source} {self.subject}".encode()).hexdigest()[:32]
 
-    def without_oldest(self) -> "Entry":
+    def without_oldest(self) -> Entry:
         return self.model_copy(update={"events": self.events[1:]})
 
-    def trimmed(self) -> "Entry":
+    def trimmed(self) -> Entry:
         """Return the entry within its limits. The newest event always stays."""
         entry = self
         while len(entry.events) > MAX_EVENTS_PER_SUBJECT or (

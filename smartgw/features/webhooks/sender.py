@@ -122,7 +122,7 @@ class Sender:
             return "the endpoint's certificate is not trusted"
         except aiohttp.ClientConnectorError:
             return "cannot connect to the endpoint"
-        except (aiohttp.ClientError, OSError, ValueError):
+        except aiohttp.ClientError, OSError, ValueError:
             return "the endpoint sent no valid HTTP response"
         return None if 200 <= status < 300 else f"the endpoint responded with {status}"
 

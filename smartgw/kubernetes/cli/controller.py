@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _options(args: argparse.Namespace) -> "Options":
+def _options(args: argparse.Namespace) -> Options:
     from smartgw.kubernetes.controller import Options
     from smartgw.kubernetes.ingress_classes import read_classes
     from smartgw.kubernetes.model import TranslationSettings
@@ -117,7 +117,7 @@ def _options(args: argparse.Namespace) -> "Options":
     )
 
 
-async def _serve(args: argparse.Namespace, api: AdminClient, options: "Options") -> None:
+async def _serve(args: argparse.Namespace, api: AdminClient, options: Options) -> None:
     from smartgw.kubernetes import controller
     from smartgw_hosts.containers.kubernetes.client import Client
     from smartgw_hosts.containers.kubernetes.credentials import CredentialsError, load_credentials

@@ -58,7 +58,7 @@ def _documents(name: str) -> list[Any]:
     text = read_file(name, _MAX_EXPORT_BYTES)
     try:
         return [json.loads(text)]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _yaml_documents(name, text)
 
 

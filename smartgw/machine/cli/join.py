@@ -17,7 +17,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from socket import create_connection
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
 from smartgw.client.errors import CommandError
@@ -85,8 +85,6 @@ _PROPAGATION_SECONDS: Final = 2.0
 _REPLICA_SECONDS: Final = 60.0
 _TOKEN_RETRY_DELAYS: Final = (0.5, 1.0, 2.0, 4.0, 8.0, 16.0)
 """Seconds between attempts. A gateway blocks an address that sends ten unknown tokens."""
-
-T = TypeVar("T")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -237,7 +235,7 @@ def _resume(
     return machine
 
 
-def _after_rotation(attempt: Callable[[], T]) -> T:
+def _after_rotation[T](attempt: Callable[[], T]) -> T:
     """Repeat an attempt to join for as long as a key rotation prevents it."""
     with suppress(KeysSwitching):
         return attempt()

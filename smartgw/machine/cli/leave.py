@@ -132,7 +132,7 @@ def _leave(
                     _DRAIN_TIMEOUT_SECONDS,
                 )
             _request_departure(api, path, placement)
-        except (CommandError, KeyboardInterrupt):
+        except CommandError, KeyboardInterrupt:
             # If the request was stored after all, the gateway drains again by itself.
             with suppress(CommandError):
                 api.post("/api/v3/drain", {"undo": True})

@@ -74,7 +74,7 @@ def run(args: argparse.Namespace) -> int:
     return LEFT_EXIT_CODE
 
 
-async def _supervise_with_setup(supervisor: "Supervisor", pid: int) -> int:
+async def _supervise_with_setup(supervisor: Supervisor, pid: int) -> int:
     """Supervise while a child finishes `init` or `join`. If it fails, stop with its exit code."""
     from smartgw.machine.supervisor.processes import Process
 
@@ -92,7 +92,7 @@ async def _supervise_with_setup(supervisor: "Supervisor", pid: int) -> int:
     return code if code >= 0 else 1
 
 
-def _uninstall(args: argparse.Namespace, directory: "MachineDirectory") -> int:
+def _uninstall(args: argparse.Namespace, directory: MachineDirectory) -> int:
     from smartgw.machine.supervisor import systemd
 
     if not systemd.is_installed(directory):

@@ -44,7 +44,7 @@ class Survivor:
     machine: Machine
 
     @classmethod
-    def find(cls, args: argparse.Namespace, membership: Membership) -> "Survivor | None":
+    def find(cls, args: argparse.Namespace, membership: Membership) -> Survivor | None:
         """Return the local machine, if it stays in the installation and this user controls it."""
         directory = existing_directory_from(args)
         try:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.client import progress
 from smartgw.client.client import ApiClient
@@ -12,10 +12,8 @@ from smartgw.features.gateways.membership import Membership
 TIMEOUT_SECONDS: Final = 300.0
 _POLL_SECONDS: Final = 0.5
 
-T = TypeVar("T")
 
-
-def wait_until(what: str, poll: Callable[[], T | None], timeout: float = TIMEOUT_SECONDS) -> T:
+def wait_until[T](what: str, poll: Callable[[], T | None], timeout: float = TIMEOUT_SECONDS) -> T:
     """Return the first true result of `poll`.
 
     Errors are retried, because gateways and NATS servers restart during a change.

@@ -96,7 +96,7 @@ class TokenRequester:
         text = asyncio.run(self._store.read("gateway"))
         try:
             token = SealedBox(self._key).decrypt(base64.b64decode(text)).decode()
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             self._waited = 0 if REQUEST.fullmatch(text) else self._waited + 1
             if not text or self._waited > _POLLS_PER_ANSWER:
                 self._waited = 0

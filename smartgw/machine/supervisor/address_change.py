@@ -182,7 +182,7 @@ class AddressFollower:
         try:
             written = [_Binding.from_json(entry) for entry in json.loads(journal.read_bytes())]
             outdated = {entry: generate(entry) for entry in written if entry != wanted}
-        except (FileNotFoundError, ValueError, TypeError):  # missing or damaged
+        except FileNotFoundError, ValueError, TypeError:  # missing or damaged
             assumed = _Binding.of(self.in_use, lost=False)
             outdated = {} if assumed == wanted else {assumed: generate(assumed)}
         # After an interruption, the file may have the values for any of these addresses.

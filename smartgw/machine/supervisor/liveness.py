@@ -48,7 +48,7 @@ class Activity:
     cpu_seconds: float
 
     @classmethod
-    def of(cls, pid: int) -> "Activity":
+    def of(cls, pid: int) -> Activity:
         """Read it from /proc. Raises OSError."""
         states = set()
         for thread in Path(f"/proc/{pid}/task").iterdir():

@@ -67,7 +67,7 @@ class LocalHost:
         for path in directory.managed.glob("app-*.json"):
             try:
                 host = cls(**verified(json.loads(path.read_bytes())))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise CommandError(
                     f"{path} is damaged; delete it, and run `smartgw init --app` again"
                 ) from None

@@ -54,7 +54,7 @@ class PinnedGateway:
     pins: tuple[PublicKey, ...]
 
     @classmethod
-    def of(cls, membership: Membership, machine: Machine, own_cluster: str) -> "PinnedGateway":
+    def of(cls, membership: Membership, machine: Machine, own_cluster: str) -> PinnedGateway:
         """Return the gateway of a machine, as the machines of `own_cluster` reach it."""
         cluster = membership.cluster(machine.cluster)
         pins = tuple(map(PublicKey.parse, () if cluster is None else cluster.keys))

@@ -123,7 +123,7 @@ def _check_user_can_run() -> None:
             capture_output=True,
             check=True,
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise CommandError(f"the user {USER} cannot run `{sys.executable} -m smartgw`") from None
     except subprocess.SubprocessError:
         raise CommandError("this process is not permitted to change its user") from None

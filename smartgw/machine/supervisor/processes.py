@@ -45,9 +45,9 @@ class Process:
         ready: Whether the process has reported that it serves. Only a gateway does.
     """
 
-    _running: ClassVar[set["Process"]] = set()
+    _running: ClassVar[set[Process]] = set()
 
-    def __init__(self, pid: int, popen: "subprocess.Popen[bytes] | None" = None) -> None:
+    def __init__(self, pid: int, popen: subprocess.Popen[bytes] | None = None) -> None:
         self.pid = pid
         self.started_at = time.monotonic()
         self.exited = asyncio.Event()
@@ -66,7 +66,7 @@ class Process:
         *,
         env: Mapping[str, str] | None = None,
         prepare: Callable[[], object] = lambda: None,
-    ) -> "Process":
+    ) -> Process:
         """Start a process that the kernel kills if the supervisor dies. Raises OSError.
 
         Args:

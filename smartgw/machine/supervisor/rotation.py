@@ -59,7 +59,7 @@ class RotationStep(Step):
             ]
         except CommandError:  # the gateway is starting, or NATS is unavailable
             return dict(machine.record.progress).get(STEP)
-        return "\n".join(map(progress_line, rotations, obstacles))
+        return "\n".join(map(progress_line, rotations, obstacles, strict=True))
 
     def _host_obstacle(
         self, machine: LocalMachine, rotation: Rotation, in_use: KeysInUse | None

@@ -141,7 +141,7 @@ class TokenSharing:
         write_if_changed(directory.token_sharing, json.dumps(asdict(self)))
 
     @classmethod
-    def load(cls, directory: MachineDirectory) -> "TokenSharing | None":
+    def load(cls, directory: MachineDirectory) -> TokenSharing | None:
         try:
             return cls(**json.loads(directory.token_sharing.read_bytes()))
         except FileNotFoundError:

@@ -41,7 +41,7 @@ class UpgradeRequest:
         directory.deliver(directory.upgrade_request, json.dumps(asdict(self)))
 
     @classmethod
-    def receive(cls, directory: MachineDirectory) -> "UpgradeRequest | None":
+    def receive(cls, directory: MachineDirectory) -> UpgradeRequest | None:
         """Remove and return the pending request, if there is one."""
         try:
             content = directory.upgrade_request.read_bytes()

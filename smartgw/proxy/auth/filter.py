@@ -332,7 +332,7 @@ class Authenticator:
         handler: ExchangeHandler,
         configuration: Callable[[], object],
         recheck_for: Callable[[Exchange], Recheck],
-        source: "IssuerSource | None" = None,
+        source: IssuerSource | None = None,
         on_key_used: Callable[[str], None] | None = None,
     ) -> None:
         self._handler = handler
@@ -364,7 +364,7 @@ class Authenticator:
         target = exchange.request.target
         return _STALE if needs_current_state(stale, vhost, routed, target) else None
 
-    def configure(self, auth: "AuthConfig") -> None:
+    def configure(self, auth: AuthConfig) -> None:
         """Apply settings to new requests."""
         self._auth = auth
         self._issued = IssuedTokens([(issuer.issuer, issuer.audience) for issuer in auth.issuer])
@@ -712,7 +712,7 @@ def _check_method_fields(exchange: Exchange, access: AppAccessConfig) -> None:
         exchange.routed.is_indirect = True
 
 
-def _issuers(auth: "AuthConfig") -> "Sequence[IssuerConfig]":
+def _issuers(auth: AuthConfig) -> Sequence[IssuerConfig]:
     """Return the issuers whose tokens are accepted from app callers."""
     return [issuer for issuer in auth.issuer if {"caller", "session"} & {*issuer.roles}]
 

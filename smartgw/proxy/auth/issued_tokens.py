@@ -83,7 +83,7 @@ class IssuedTokens:
 def _names_issuer(issuers: Iterable[tuple[str, str]], payload: bytes) -> bool:
     try:
         claims = json.loads(base64.urlsafe_b64decode(payload + b"=="))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     if not isinstance(claims, dict):
         return False

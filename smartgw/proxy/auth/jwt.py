@@ -259,7 +259,7 @@ def _verify_signature(token: str, algorithm: str, key: IssuerKey) -> bytes | Non
     try:
         key.verify(algorithm, decode64(signature), signed.encode("ascii"))
         return decode64(signed.partition(".")[2])
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return None
 
 

@@ -85,7 +85,7 @@ class AppTokens:
         self._skew = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def configure(self, issuers: "Sequence[IssuerConfig]", skew: float) -> None:
+    def configure(self, issuers: Sequence[IssuerConfig], skew: float) -> None:
         """Apply settings. Unchanged issuers keep their keys."""
         previous = self._issuers
         self._issuers = {}

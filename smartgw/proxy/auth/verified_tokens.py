@@ -31,7 +31,7 @@ _NAME_BYTES: Final = 100
 """The memory of a role's or tenant's string object and of its slot in a set, without the text."""
 
 
-def trusted_issuer(config: "IssuerConfig", keys: KeySet) -> Issuer:
+def trusted_issuer(config: IssuerConfig, keys: KeySet) -> Issuer:
     """Return the issuer that the settings describe."""
     return Issuer(
         name=config.issuer,

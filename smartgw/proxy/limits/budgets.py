@@ -146,7 +146,7 @@ class Budget:
         self.floor = floor
         self.floor_day = floor_day
 
-    def with_units(self, units: int, floor: int = 0, floor_day: int = 0) -> "Budget":
+    def with_units(self, units: int, floor: int = 0, floor_day: int = 0) -> Budget:
         """Return a copy of this budget with a different cost and floor."""
         return Budget(
             self.key,

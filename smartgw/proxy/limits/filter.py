@@ -68,7 +68,7 @@ class Limits:
             the most recently used one last.
     """
 
-    def __init__(self, settings: "Settings", handler: ExchangeHandler) -> None:
+    def __init__(self, settings: Settings, handler: ExchangeHandler) -> None:
         """`handler` resumes requests that waited."""
         rates = settings.rate_limits
         self._handler = handler
@@ -87,7 +87,7 @@ class Limits:
         self._policies: dict[tuple[str, int], LimitPolicy] = {}
         self._unknown_limit = self._gateway_limit = self._app_limit = self._credential_limit = 0
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply new limits, keeping the existing counts unless the window changes."""
         rates = settings.rate_limits
         if Span.of(rates.window).length != self.selector.local.span.length:

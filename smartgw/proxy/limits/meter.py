@@ -57,7 +57,7 @@ class Meter:
 
     def charge_raw(
         self, budgets: Sequence[Budget], *, for_app: bool = False
-    ) -> "RawChargeResult | asyncio.Future[RawChargeResult]":
+    ) -> RawChargeResult | asyncio.Future[RawChargeResult]:
         """Like `charge`, but return the raw result, or a future if Redis must reply first."""
         store = self.app_store if for_app else self.store
         if store is None:
@@ -164,7 +164,7 @@ def _tenant_of(budgets: Sequence[Budget]) -> str:
 
 
 def resolve_future(
-    future: "asyncio.Future[RawChargeResult]", wait: int, results: Sequence[int]
+    future: asyncio.Future[RawChargeResult], wait: int, results: Sequence[int]
 ) -> None:
     """A `CheckCallback` that passes the result to a future."""
     if not future.done():

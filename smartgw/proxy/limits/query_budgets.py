@@ -20,7 +20,7 @@ _DAY: Final = 86_400
 class QueryBudgets:
     """The budgets under one version of the settings."""
 
-    def __init__(self, rates: "RateLimitsConfig") -> None:
+    def __init__(self, rates: RateLimitsConfig) -> None:
         self.rates = rates
         self._window = rates.window
         seconds = math.ceil(rates.window)

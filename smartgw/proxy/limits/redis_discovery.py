@@ -11,7 +11,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
@@ -24,8 +24,6 @@ from smartgw_hosts.text import read_text, trusting
 
 if TYPE_CHECKING:
     from smartgw.proxy.limits.redis_client import RedisClient
-
-_P = TypeVar("_P", bound=asyncio.Protocol)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +105,9 @@ class _Dialer:
         self._address = address
         self.ip = ""
 
-    async def dial(self, protocol: Callable[[], _P]) -> tuple[asyncio.Transport, _P]:
+    async def dial[P: asyncio.Protocol](
+        self, protocol: Callable[[], P]
+    ) -> tuple[asyncio.Transport, P]:
         transport, connection = await _dial(self._target, self._address, protocol)
         peer = transport.get_extra_info("peername")
         self.ip = peer[0] if isinstance(peer, tuple) else ""
@@ -160,7 +160,7 @@ async def _require_primary(connection: RedisConnection) -> None:
         )
 
 
-def _client(target: RedisTarget, dialer: _Dialer, *, authenticate: bool) -> "RedisClient":
+def _client(target: RedisTarget, dialer: _Dialer, *, authenticate: bool) -> RedisClient:
     # Imported lazily, so that workers with a standalone server never load the redis package.
     from smartgw.proxy.limits.redis_client import RedisClient
 
@@ -209,9 +209,9 @@ def _parse_address(reply: object, queried_address: RedisAddress) -> RedisAddress
     raise StoreError(StoreFault.BAD_REPLY, f"{queried_address}: replied with an invalid address")
 
 
-async def _dial(
-    target: RedisTarget, address: RedisAddress, protocol: Callable[[], _P]
-) -> tuple[asyncio.Transport, _P]:
+async def _dial[P: asyncio.Protocol](
+    target: RedisTarget, address: RedisAddress, protocol: Callable[[], P]
+) -> tuple[asyncio.Transport, P]:
     try:
         if address.path:
             return await asyncio.get_running_loop().create_unix_connection(protocol, address.path)

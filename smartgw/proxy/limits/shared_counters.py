@@ -179,7 +179,7 @@ class SharedCounters:
             keys = (f"{self.prefix}leases", f"{self.prefix}heavy ")
             self._connection.send(pack(("EVAL", _LEASE_SCRIPT, 2, *keys, *arguments)), on_reply)
 
-    def _enqueue(self, queued: "QueuedChecks") -> bool:
+    def _enqueue(self, queued: QueuedChecks) -> bool:
         tenant = queued[4]
         if not can_acquire_share(_MAX_QUEUED, len(self._queue), self._queued.tenant_usage(tenant)):
             return False
@@ -211,11 +211,11 @@ class SharedCounters:
             self._start_timer()
         connection.send(self._encode_batch(batch, include_script=False), self._on_reply)
 
-    def _batch_deadline(self, batch: "list[QueuedChecks]") -> float:
+    def _batch_deadline(self, batch: list[QueuedChecks]) -> float:
         """Return the earliest deadline in a batch and among the checks that wait behind it."""
         return min(map(_deadline_of, batch + self._queue))
 
-    def _encode_batch(self, batch: "list[QueuedChecks]", *, include_script: bool) -> bytes:
+    def _encode_batch(self, batch: list[QueuedChecks], *, include_script: bool) -> bytes:
         """Return the command for a batch in the wire protocol."""
         command = build_command(batch, include_script=include_script)
         if any(map(_tenant_of, batch)):
@@ -235,7 +235,7 @@ class SharedCounters:
         else:
             self._fail(classify_redis_error(str(reply)))
 
-    def _dispatch_results(self, batch: "list[QueuedChecks]", reply: list[Any]) -> None:
+    def _dispatch_results(self, batch: list[QueuedChecks], reply: list[Any]) -> None:
         """Pass the results in a valid reply to the checks of its batch."""
         self._counters.redis_round_trips += 1
         self.now = reply[0]
@@ -275,7 +275,7 @@ class SharedCounters:
         due = min(self._deadline, self._loop.time() + self._timeout)
         self._timer = self._loop.call_at(due, self._check_timeout)
 
-    def _check_timeout(self, overdue: "list[QueuedChecks] | None" = None) -> None:
+    def _check_timeout(self, overdue: list[QueuedChecks] | None = None) -> None:
         """Check the timeout of the call in progress. The batch `overdue` has had its `GRACE`."""
         self._timer = None
         if self._in_flight is None:
@@ -405,7 +405,7 @@ def is_valid_reply(batch: Sequence[QueuedChecks], reply: list[Any]) -> bool:
     return len(reply) == size and set(map(type, reply)) == {int}
 
 
-def build_command(batch: "Sequence[QueuedChecks]", *, include_script: bool = False) -> list[Any]:
+def build_command(batch: Sequence[QueuedChecks], *, include_script: bool = False) -> list[Any]:
     """Build the command for a batch: EVALSHA, or EVAL if `include_script` is set."""
     keys: list[str] = []
     numbers: list[int] = []

@@ -34,7 +34,7 @@ class Span:
     step: int
 
     @classmethod
-    def of(cls, seconds: float) -> "Span":
+    def of(cls, seconds: float) -> Span:
         """Return the span for a length in seconds, at least 0.001."""
         length = span_length(seconds)
         step = max(1, -(-length // (_CELLS * _STEPS_PER_CELL)))

@@ -55,7 +55,7 @@ class WindowTable:
     )
 
     def __init__(
-        self, span: Span, capacity: int, tenant: str = "", group: "TenantTables | None" = None
+        self, span: Span, capacity: int, tenant: str = "", group: TenantTables | None = None
     ) -> None:
         """`capacity`: maximum number of windows. In a `group`, its quotas apply instead."""
         self.span = span

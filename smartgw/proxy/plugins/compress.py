@@ -1,7 +1,6 @@
 """The plugin `compress` and its streaming encoders (RFC 9110 8.4)."""
 
 import re
-import sys
 import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -59,10 +58,8 @@ class ZstdEncoder:
     """Zstandard (RFC 8878)."""
 
     def __init__(self) -> None:
-        if sys.version_info >= (3, 14):
-            from compression import zstd
-        else:
-            from backports import zstd
+        from compression import zstd
+
         parameter = zstd.CompressionParameter
         self._zstd = zstd.ZstdCompressor(
             options={

@@ -56,7 +56,7 @@ class _AuthExchange(Exchange):
 
     def __init__(
         self,
-        services: "LoginServices",
+        services: LoginServices,
         parent: Exchange,
         auth_request: AuthRequest,
         callback: ResultCallback,
@@ -98,7 +98,7 @@ class _AuthExchange(Exchange):
 class _ServicePool(ExchangePool):
     """One tenant's connections to one service. It exists only while it is in use."""
 
-    def __init__(self, services: "LoginServices", pools: Pools, auth_request: AuthRequest) -> None:
+    def __init__(self, services: LoginServices, pools: Pools, auth_request: AuthRequest) -> None:
         super().__init__(pools)
         self._services = services
         # The pool outlives the request, so it must not keep the request's headers.

@@ -62,7 +62,7 @@ class PasswordChecks:
     Parallel guesses therefore exceed the limit by at most one for each process.
     """
 
-    def __init__(self, store: Callable[[], "SharedCounters | None"]) -> None:
+    def __init__(self, store: Callable[[], SharedCounters | None]) -> None:
         """`store` returns the Redis counters, or None if counting is local."""
         self._secret = secrets.token_bytes(32)
         self._failures = FailureCounts(store)

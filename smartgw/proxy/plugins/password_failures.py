@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
@@ -25,9 +25,6 @@ _MAX_WINDOWS: Final = 200_000
 _MAX_CACHED: Final = 4_096
 """Maximum entries per tenant in each cache."""
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 
 class TenantClient(NamedTuple):
     """A client, as one tenant sees it. `network` is a `client_ip_key`."""
@@ -36,7 +33,7 @@ class TenantClient(NamedTuple):
     network: str
 
 
-class TenantCache(Generic[K, V]):
+class TenantCache[K, V]:
     """A bounded cache. A tenant at its quota evicts only its own entries."""
 
     def __init__(self) -> None:
@@ -62,7 +59,7 @@ class TenantCache(Generic[K, V]):
 class FailureCounts:
     """A sliding window of failures for each address. Without Redis, only this process's count."""
 
-    def __init__(self, store: Callable[[], "SharedCounters | None"]) -> None:
+    def __init__(self, store: Callable[[], SharedCounters | None]) -> None:
         self._store = store
         self._tables = TenantTables(_MAX_WINDOWS)
         self._blocked_until: TenantCache[str, int] = TenantCache()

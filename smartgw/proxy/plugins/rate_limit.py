@@ -98,7 +98,7 @@ _CLEANUP_INTERVAL_SECONDS: Final = 1.0
 class PluginLimits:
     """The windows of all `rate_limit` plugins, keyed by app, entry and caller."""
 
-    def __init__(self, store: Callable[[], "SharedCounters | None"]) -> None:
+    def __init__(self, store: Callable[[], SharedCounters | None]) -> None:
         """`store` returns the Redis counters, or None if counting is local."""
         self._store = store
         self._tables = TenantTables(_MAX_WINDOWS)

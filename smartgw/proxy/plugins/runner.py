@@ -61,8 +61,8 @@ class PluginRunner:
     def __init__(
         self,
         handler: ExchangeHandler,
-        pools: "Pools",
-        store: Callable[[], "SharedCounters | None"],
+        pools: Pools,
+        store: Callable[[], SharedCounters | None],
     ) -> None:
         """`store`: see `PluginLimits`."""
         self.head_bounds = HeadLimits()
@@ -84,7 +84,7 @@ class PluginRunner:
             self._passwords = PasswordChecks(self._store)
         return self._passwords
 
-    def configure(self, settings: "PluginsConfig") -> None:
+    def configure(self, settings: PluginsConfig) -> None:
         """Apply the Python plugin settings, restarting plugin processes if they changed."""
         if settings != self._settings:
             self._settings = settings

@@ -35,11 +35,11 @@ _SHARED_REALM: Final = "~"
 class Visit(Protocol):
     """The sign-in state of one request, in `Routed.visit`."""
 
-    def authorize(self, rule: "SignInPlugin", exchange: Exchange, routed: Routed) -> Outcome:
+    def authorize(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         """Admit or reject the request, or ask the visitor to sign in."""
 
     def on_password_checked(
-        self, rule: "SignInPlugin", exchange: Exchange, routed: Routed, result: object
+        self, rule: SignInPlugin, exchange: Exchange, routed: Routed, result: object
     ) -> Outcome:
         """Continue `authorize` with the result of `CheckPassword`."""
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.topics import ChannelEvent, R, Rpc, T
+from smartgw.proxy.worker.topics import ChannelEvent, Rpc
 from smartgw.routing.access_config import (
     AppAccessConfig,
     BudgetGroup,
@@ -214,11 +214,11 @@ class Channel(asyncio.Protocol):
         if transport.get_write_buffer_size() - self._largest_unsent > MAX_UNSENT_BYTES:
             transport.abort()
 
-    def notify(self, event: ChannelEvent[T], value: T) -> None:
+    def notify[T](self, event: ChannelEvent[T], value: T) -> None:
         """Send an event."""
         self.send(Publication(event.name, value))
 
-    async def call(self, call: Rpc[T, R], argument: T) -> R:
+    async def call[T, R](self, call: Rpc[T, R], argument: T) -> R:
         """Send a request and wait for the response. Closing the channel does not end the wait."""
         number = next(self._numbers)
         response: asyncio.Future[R] = asyncio.get_running_loop().create_future()

@@ -111,7 +111,7 @@ class ClientListeners:
             return ProxyPreface(self.server, scheme, protocol, hosts)
         return protocol(self.server, scheme, None, False)
 
-    def serve_https(self, protocol: ProtocolFactory, certificates: "ServerCertificates") -> None:
+    def serve_https(self, protocol: ProtocolFactory, certificates: ServerCertificates) -> None:
         """Accept connections on the HTTPS sockets with a protocol. Call it before `accept`."""
         self.certificates = certificates
         self._protocols[HTTPS] = protocol

@@ -42,7 +42,7 @@ class UrlUpstreams:
         self._checks: UrlChecks | None = None
         self._variants: Mapping[str, Mapping[str, AppUpdate]] = {}
 
-    def pools(self) -> "UrlPools":
+    def pools(self) -> UrlPools:
         """Return the connection pools."""
         if self._pools is None:
             from smartgw.transport.upstream.url_pool import UrlPools

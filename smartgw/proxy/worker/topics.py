@@ -10,7 +10,7 @@ picklable.
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.explain import ExplainRequest
@@ -24,9 +24,6 @@ from smartgw.routing.clusters.siblings import SiblingTable
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.host_candidate import HostResult
 from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 PART_BYTES: Final = 16_384
 _REMOVAL_BYTES: Final = 60
@@ -49,21 +46,21 @@ class Stage(IntEnum):
 
 
 @dataclass(frozen=True, eq=False)
-class ChannelEvent(Generic[T]):
+class ChannelEvent[T]:
     """A one-way message with a value of type `T`. The name must be unique."""
 
     name: str
 
 
 @dataclass(frozen=True, eq=False)
-class Rpc(Generic[T, R]):
+class Rpc[T, R]:
     """A request with an argument of type `T` and a response of type `R`."""
 
     name: str
 
 
 @dataclass(frozen=True, eq=False)
-class Topic(ChannelEvent[T]):
+class Topic[T](ChannelEvent[T]):
     """A value that the control plane publishes. A worker that lags gets only the latest one.
 
     Attributes:
@@ -77,7 +74,7 @@ class Topic(ChannelEvent[T]):
     in_control_process: bool = False
 
 
-class DeferredTopic(Topic[T]):
+class DeferredTopic[T](Topic[T]):
     """A topic whose async subscriber runs only once all previously published apps are active.
 
     Other topics do not wait for it, because they may carry suspensions or key revocations.
@@ -85,7 +82,7 @@ class DeferredTopic(Topic[T]):
 
 
 @dataclass(frozen=True, eq=False)
-class KeyedTopic(Topic[Mapping[str, T | None]]):
+class KeyedTopic[T](Topic[Mapping[str, T | None]]):
     """A table that the control plane publishes. Subscribers get the changes; None removes a key.
 
     Attributes:
@@ -114,7 +111,7 @@ class KeyedTopic(Topic[Mapping[str, T | None]]):
             yield part
 
 
-def merge_into(table: dict[str, T], changes: Mapping[str, T | None]) -> None:
+def merge_into[T](table: dict[str, T], changes: Mapping[str, T | None]) -> None:
     """Apply a keyed topic's changes to a copy of its table."""
     for key, value in changes.items():
         if value is None:
@@ -123,7 +120,7 @@ def merge_into(table: dict[str, T], changes: Mapping[str, T | None]) -> None:
             table[key] = value
 
 
-def partition(changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:
+def partition[T](changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:
     """Return the changed values and the removed keys of a keyed topic's changes."""
     changed = [value for value in changes.values() if value is not None]
     return changed, [key for key, value in changes.items() if value is None]
@@ -132,10 +129,10 @@ def partition(changes: Mapping[str, T | None]) -> tuple[list[T], list[str]]:
 class ControlLink(Protocol):
     """A data plane's connection to the control plane, in this process or another."""
 
-    def notify(self, event: ChannelEvent[T], value: T) -> None:
+    def notify[T](self, event: ChannelEvent[T], value: T) -> None:
         """Send an event."""
 
-    async def call(self, call: Rpc[T, R], argument: T) -> R:
+    async def call[T, R](self, call: Rpc[T, R], argument: T) -> R:
         """Send a request and return the response."""
 
 
@@ -145,19 +142,19 @@ class Handlers:
     def __init__(self) -> None:
         self._by_name: dict[str, list[Callable[[Any], Any]]] = {}
 
-    def subscribe(self, event: ChannelEvent[T], subscriber: Callable[[T], object]) -> None:
+    def subscribe[T](self, event: ChannelEvent[T], subscriber: Callable[[T], object]) -> None:
         """Pass every later value of an event or a topic to a subscriber."""
         self._by_name.setdefault(event.name, []).append(subscriber)
 
-    def handle(self, call: Rpc[T, R], handler: Callable[[T], Awaitable[R]]) -> None:
+    def handle[T, R](self, call: Rpc[T, R], handler: Callable[[T], Awaitable[R]]) -> None:
         """Set the handler that responds to a call."""
         self._by_name[call.name] = [handler]
 
-    def notify(self, event: ChannelEvent[T], value: T) -> None:
+    def notify[T](self, event: ChannelEvent[T], value: T) -> None:
         """Pass a value to the subscribers, if there are any."""
         self.dispatch(event.name, value)
 
-    async def call(self, call: Rpc[T, R], argument: T) -> R:
+    async def call[T, R](self, call: Rpc[T, R], argument: T) -> R:
         """Return the response of a call's handler."""
         response: R = await self.dispatch_async(call.name, argument)
         return response

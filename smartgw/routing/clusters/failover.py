@@ -315,7 +315,7 @@ class Failover:
             breaker = self._breakers[cluster] = Breaker()
         return breaker
 
-    def isolated_copy(self) -> "Failover":
+    def isolated_copy(self) -> Failover:
         """Return a copy for `explain`. Changes to it do not affect requests."""
         other = Failover()
         other._breakers = copy.deepcopy(self._breakers)

@@ -235,7 +235,7 @@ class Keyring:
         cluster: str,
         identities: Sequence[Identity],
         peers: Mapping[str, Sequence[PublicKey]],
-        before: "Keyring | None" = None,
+        before: Keyring | None = None,
     ) -> None:
         """Build the keyring.
 
@@ -559,7 +559,7 @@ def _template(raw: bytes) -> ForwardToken | None:
         app_id, separator, name = app.decode().partition("\0")
         check_app_id(app_id)
         policy = check_id("policy", name) if separator else None
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
     return ForwardToken(
         sender="",

@@ -35,7 +35,7 @@ class MissedChanges:
         """Return whether the changes may refuse requests that an app used to admit."""
         return self.all_apps or (bool(self.apps) and app_digest(app_id) in self.apps)
 
-    def merged_with(self, other: "MissedChanges") -> "MissedChanges":
+    def merged_with(self, other: MissedChanges) -> MissedChanges:
         """Return what the two say together."""
         generation = max(self.generation, other.generation)
         apps = self.apps | other.apps
@@ -73,7 +73,7 @@ class RecentChanges:
     restrictions: tuple[tuple[int, bytes], ...] = ()
     horizon: int = 0
 
-    def with_change(self, generation: int, restricted: Collection[str] | None) -> "RecentChanges":
+    def with_change(self, generation: int, restricted: Collection[str] | None) -> RecentChanges:
         """Return a copy with a newer change, which restricts these apps. None means any app."""
         if restricted is None:
             return RecentChanges(latest=generation, horizon=generation)

@@ -43,7 +43,7 @@ class MissedMoves:
         """Return the ownership epoch that an app is known to have reached, or 0."""
         return self.epochs.get(app_digest(app_id), 0) if self.epochs else 0
 
-    def merged_with(self, other: "MissedMoves") -> "MissedMoves":
+    def merged_with(self, other: MissedMoves) -> MissedMoves:
         """Return what the two say together."""
         epochs = dict(self.epochs)
         for digest, epoch in other.epochs.items():
@@ -91,16 +91,16 @@ class RecentMoves:
     horizon: int = 0
 
     @classmethod
-    def reported_in(cls, answer: MissedMoves) -> "RecentMoves":
+    def reported_in(cls, answer: MissedMoves) -> RecentMoves:
         """Return the steps in another gateway's answer, which all get the answer's generation."""
         steps = (MoveStep(answer.generation, *entry) for entry in answer.epochs.items())
         return cls(horizon=answer.generation if answer.is_incomplete else 0).with_steps(steps)
 
-    def merged_with(self, other: "RecentMoves") -> "RecentMoves":
+    def merged_with(self, other: RecentMoves) -> RecentMoves:
         """Return what the two say together."""
         return RecentMoves(self.steps, max(self.horizon, other.horizon)).with_steps(other.steps)
 
-    def with_steps(self, steps: Iterable[MoveStep]) -> "RecentMoves":
+    def with_steps(self, steps: Iterable[MoveStep]) -> RecentMoves:
         """Return a copy that includes these steps, which replace earlier ones of the same apps."""
         by_app = {step.digest: step for step in sorted((*self.steps, *steps))}
         newest = heapq.nlargest(MAX_RECENT_MOVES + 1, by_app.values())

@@ -119,7 +119,7 @@ class HostSubset:
 
     version: Glob | None = None
     region: Glob | None = None
-    without: "tuple[HostSubset, ...]" = ()
+    without: tuple[HostSubset, ...] = ()
     group: str = ""
 
     def selects(self, version: bytes, region: bytes) -> bool:

@@ -114,7 +114,7 @@ class FieldReader:
                 self.add_error(pointer, f"{format_value(text)} is not a string")
         return found
 
-    def form(self, name: str) -> "FieldReader":
+    def form(self, name: str) -> FieldReader:
         """Return a reader for a nested object. A missing object is empty."""
         self._known.append(name)
         return FieldReader(self._fields.get(name, {}), self.pointer_of(name), self.errors)

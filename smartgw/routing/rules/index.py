@@ -372,7 +372,7 @@ class _Branch:
         self.exact: dict[bytes, list[MatchRow]] = _NO_ROWS
         self.prefixes: dict[bytes, list[MatchRow]] = _NO_ROWS
 
-    def child(self, segment: bytes) -> "_Branch":
+    def child(self, segment: bytes) -> _Branch:
         """Return the child branch for a pattern segment, creating it if necessary."""
         before, variable, after = segment.partition(VARIABLE)
         if not variable:
@@ -386,7 +386,7 @@ class _Branch:
         group = self.variables.setdefault(sizes, _AffixGroup(*sizes))
         return group.branches.setdefault(before + after, _Branch())
 
-    def _literal_child(self, segment: bytes) -> "_Branch":
+    def _literal_child(self, segment: bytes) -> _Branch:
         first = self.first
         if first is None:
             first = _Branch()

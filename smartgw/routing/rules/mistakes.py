@@ -55,7 +55,7 @@ def stored_mistakes(stored: bytes | None) -> list[Mistake]:
     """Return the mistakes in a stored document, or nothing if this version cannot read it."""
     try:
         return list(find_mistakes(json.loads(stored or b"{}")))
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+    except AttributeError, KeyError, RecursionError, TypeError, ValueError:
         return []
 
 

@@ -45,7 +45,7 @@ class Admits:
     passwords: frozenset[tuple[str, str]] = frozenset()
     may_respond: bool = False
 
-    def is_within(self, other: "Admits") -> bool:
+    def is_within(self, other: Admits) -> bool:
         """Return whether `other`, which describes the same plugin, admits all of these callers."""
         if self.allowed is None or other.allowed is None:
             return False

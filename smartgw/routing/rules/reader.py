@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.routing.rules.document import (
@@ -55,7 +55,6 @@ _BASE_PATH = re.compile(r"((?:/[^/?#\\]+)*)/?")
 _CERTIFICATES = re.compile(
     r"\s*(?:-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----\s*)+", re.ASCII
 )
-_T = TypeVar("_T")
 
 
 def read_upstream(form: FieldReader, label: Callable[[str], str]) -> Upstream | None:
@@ -119,9 +118,9 @@ def _urls(form: FieldReader, label: Callable[[str], str]) -> UrlUpstream:
     )
 
 
-def _option(
-    form: FieldReader, name: str, parse: Callable[[str], _T], max_length: int = _MAX_TEXT
-) -> _T | None:
+def _option[T](
+    form: FieldReader, name: str, parse: Callable[[str], T], max_length: int = _MAX_TEXT
+) -> T | None:
     """Parse an optional field, recording errors in `form`."""
     text = form.text(name, max_length, "")
     if name not in form:

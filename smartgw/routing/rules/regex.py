@@ -47,7 +47,7 @@ class Regex:
         self._caseless = None if folded == self.text else Regex(folded)
 
     @property
-    def caseless(self) -> "Regex":
+    def caseless(self) -> Regex:
         """The equivalent for case-folded values."""
         return self._caseless or self
 

@@ -43,7 +43,7 @@ class Relocation(NamedTuple):
             return _starts_with(path, self.segments[:-1])
         return _starts_with(path, self.segments) and bool(self.tail or not any(path[count:]))
 
-    def is_opened_by(self, other: "Relocation", *, has_guards: bool) -> bool:
+    def is_opened_by(self, other: Relocation, *, has_guards: bool) -> bool:
         """Return whether another route is meant to serve some of these paths on its own terms."""
         if self.tail == "path" and other.template == self.template:
             return True  # each page has one URL, so the precedence of the routes has decided

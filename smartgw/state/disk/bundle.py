@@ -185,7 +185,7 @@ class _Collection:
             digest.update(b"".join(self.chunks[start : start + _CHUNKS_PER_STEP]))
         return digest.hexdigest()
 
-    def with_changes(self, lines: Mapping[bytes, bytes]) -> "_Collection":
+    def with_changes(self, lines: Mapping[bytes, bytes]) -> _Collection:
         """Return a copy with the given lines replaced by key. An empty line deletes the key."""
         chunks, count = [*self.chunks] or [b""], self.count
         by_chunk: dict[int, dict[bytes, bytes]] = {}
@@ -217,7 +217,7 @@ class Checksums:
     def __init__(self) -> None:
         self._collections: dict[str, _Collection] = {}
 
-    def with_changes(self, values: RecordValues) -> "Checksums":
+    def with_changes(self, values: RecordValues) -> Checksums:
         """Return the checksums after a change, in time proportional to the size of the change."""
         if not values:
             return self
@@ -275,7 +275,7 @@ class Checksums:
         for chunk in self._collections.get(collection, _Collection([], 0)).chunks:
             yield from (_key(line).decode() for line in chunk.splitlines())
 
-    def differing_keys(self, other: "Checksums") -> list[str]:
+    def differing_keys(self, other: Checksums) -> list[str]:
         """Return the sorted keys that are missing from either side or have different values."""
         own_chunks, other_chunks = self._chunks(), other._chunks()
         lines = {line for chunk in own_chunks - other_chunks for line in chunk.splitlines()}

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
 from smartgw.base.os import disk
@@ -127,11 +127,8 @@ def retired_keys(seed_file: Path | None) -> tuple[PublicKey, ...]:
         return ()
     try:
         return (PublicKey.parse(retired_key_file(seed_file).read_text().strip()),)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
-
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +166,7 @@ class StateFolder:
         self._identity: Identity | None = None
         self._lock: int | None = None
 
-    def _load(self, decode: Callable[[], T]) -> T | None:
+    def _load[T](self, decode: Callable[[], T]) -> T | None:
         """Return the result of `decode`. An invalid file is quarantined and logged."""
         self.identity()
         self._remove_partial_files()
@@ -305,7 +302,7 @@ class BundleFolder(StateFolder):
         )
         self._changes = ""
 
-    def load(self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
+    def load[T](self, decode: Callable[[bytes, bytes, HighestSeen], T]) -> T | None:
         """Decode the bundle and its journal, or return None if they are missing or rejected."""
 
         # Read the generation file first, because a concurrent writer updates it last.
@@ -392,7 +389,7 @@ WRITE_PAUSE_FACTOR: Final = 20.0
 """After a write, the writer pauses for this multiple of the time that the write took."""
 
 
-class SnapshotWriter(ABC, Generic[T]):
+class SnapshotWriter[T](ABC):
     """Writes a file in the background.
 
     The file is written after a change, at most once every `interval` seconds. It is also rewritten
@@ -527,7 +524,7 @@ class SnapshotWriter(ABC, Generic[T]):
         self._log(logging.ERROR, str(reason), f"state: {self.fault}; traffic is not affected")
 
 
-class BundleWriter(SnapshotWriter[T]):
+class BundleWriter[T](SnapshotWriter[T]):
     """Persists a state in a `BundleFolder`, in the background or immediately on request."""
 
     _INTERVAL: Final = 3.0

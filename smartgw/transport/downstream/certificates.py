@@ -260,7 +260,7 @@ def silence_invalid_names() -> None:
     The client still receives a TLS alert.
     """
 
-    def hook(unraisable: "sys.UnraisableHookArgs") -> None:
+    def hook(unraisable: sys.UnraisableHookArgs) -> None:
         if not isinstance(unraisable.exc_value, UnicodeDecodeError):
             sys.__unraisablehook__(unraisable)
 

@@ -22,7 +22,7 @@ _CHECK_SECONDS: Final = 1.0
 class _ClosedSocket:
     """A socket that is released once its data has been sent, or reset if its client stalls."""
 
-    def __init__(self, owner: "ClosedSockets", sock: socket.socket, network: str) -> None:
+    def __init__(self, owner: ClosedSockets, sock: socket.socket, network: str) -> None:
         self.socket = sock
         self.network = network
         self._owner = owner

@@ -139,7 +139,7 @@ class Listener(BaseListener):
 
     def __init__(
         self,
-        settings: "Settings",
+        settings: Settings,
         handler: ExchangeHandler,
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
@@ -176,7 +176,7 @@ class Listener(BaseListener):
         self.overload = OverloadManager(settings, self, self)
         self.configure(settings)
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings. Requests in progress keep their deadlines."""
         self.timeouts = Timeouts(settings.timeouts)
         self.forwarded.trust(settings.proxy.trusted_proxies, expand_cdns(settings.proxy.cdns))

@@ -58,7 +58,7 @@ class OverloadManager:
             connections because they held the most memory, for `smartgw status`.
     """
 
-    def __init__(self, settings: "Settings", timing: Timing, clients: Clients) -> None:
+    def __init__(self, settings: Settings, timing: Timing, clients: Clients) -> None:
         self._loop = timing.loop
         self._unread = timing.unread
         self._clients = clients
@@ -81,7 +81,7 @@ class OverloadManager:
         self._unread.on_evicted = self._record_memory_holder
         self.configure(settings)
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply the memory limit."""
         self.limit = memory_limit(settings)
         self.pressure = MemoryPressure(self.limit.per_process)

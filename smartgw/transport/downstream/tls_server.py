@@ -58,7 +58,7 @@ def grace_seconds(unfinished: int) -> float:
     return _QUEUE_SECONDS * MAX_HANDSHAKES / max(unfinished, 2 * MAX_HANDSHAKES)
 
 
-def _leave(groups: dict[str, _Group], connection: "TlsTransport") -> None:
+def _leave(groups: dict[str, _Group], connection: TlsTransport) -> None:
     group = groups.get(connection.client_key)
     if group is not None:
         group.pop(connection, None)
@@ -97,7 +97,7 @@ class HandshakeQueue(ABC):
         self._congested_since = NEVER
         """Since when connections have been waiting for a slot or in the backlog."""
 
-    def begin(self, connection: "TlsTransport", address: str) -> None:
+    def begin(self, connection: TlsTransport, address: str) -> None:
         """Add a new connection from an IP address, or close it if there is no room."""
         if not self._make_room(connection, address):
             connection.transport.abort()
@@ -119,7 +119,7 @@ class HandshakeQueue(ABC):
         return self._listener.is_memory_scarce()
 
     @abstractmethod
-    def _make_room(self, connection: "TlsTransport", address: str) -> bool:
+    def _make_room(self, connection: TlsTransport, address: str) -> bool:
         """Return whether a new connection fits, possibly after evicting another."""
 
     def _is_full(self) -> bool:
@@ -143,7 +143,7 @@ class HandshakeQueue(ABC):
             self.fail(oldest, HandshakeFault.OVERLOADED)
         return stalled
 
-    def defer_charge(self, connection: "TlsTransport") -> None:
+    def defer_charge(self, connection: TlsTransport) -> None:
         """Count a handshake's first step as unproductive only if the handshake is abandoned.
 
         A burst has many first steps before its first result, which must not put it into the slow
@@ -151,12 +151,12 @@ class HandshakeQueue(ABC):
         """
         self._listener.scheduler.charge(connection.client_key, -1)
 
-    def wait_for_client(self, connection: "TlsTransport") -> None:
+    def wait_for_client(self, connection: TlsTransport) -> None:
         """Record that it is the client's turn to send."""
         connection.waiting_since = self.loop.time()
         connection.deadline = connection.waiting_since + self._listener.timeouts.head
 
-    def queue(self, connection: "TlsTransport", answered: bool) -> None:
+    def queue(self, connection: TlsTransport, answered: bool) -> None:
         """Schedule the next step of a connection's handshake."""
         client_key = connection.client_key
         if answered:
@@ -220,25 +220,25 @@ class HandshakeQueue(ABC):
                 if connection.is_stalled(cutoff):
                     self.fail(connection, HandshakeFault.OVERLOADED)
 
-    def fail(self, connection: "TlsTransport", reason: HandshakeFault) -> None:
+    def fail(self, connection: TlsTransport, reason: HandshakeFault) -> None:
         """Close a connection after a failed handshake."""
         self.record_failure(connection, reason)
         connection.transport.abort()
 
-    def record_failure(self, connection: "TlsTransport", reason: HandshakeFault) -> None:
+    def record_failure(self, connection: TlsTransport, reason: HandshakeFault) -> None:
         """Remove and count a connection whose handshake failed. Further calls do nothing."""
         if connection in self._unfinished:
             self._counters.tls_handshake_failures[reason] += 1
             self.remove(connection)
 
-    def finish(self, connection: "TlsTransport") -> None:
+    def finish(self, connection: TlsTransport) -> None:
         """Remove a connection after its handshake, so that HTTP can begin."""
         self._counters.tls_handshakes += 1
         self.remove(connection)
         self._listener.scheduler.credit(connection.client_key)
         self._listener.scheduler.credit(connection.client_key + _ANSWERED)
 
-    def remove(self, connection: "TlsTransport") -> None:
+    def remove(self, connection: TlsTransport) -> None:
         """Remove a connection. Unknown connections are ignored."""
         if connection not in self._unfinished:
             return
@@ -279,7 +279,7 @@ class Handshakes(HandshakeQueue):
     def _is_full(self) -> bool:
         return len(self._unfinished) - len(self._borrowers) >= MAX_UNFINISHED - _ACCEPT_HEADROOM
 
-    def _make_room(self, connection: "TlsTransport", address: str) -> bool:
+    def _make_room(self, connection: TlsTransport, address: str) -> bool:
         listener = self._clients
         is_refused = listener.overload.is_refused(address)
         if is_refused or not listener.has_capacity():
@@ -298,7 +298,7 @@ class Handshakes(HandshakeQueue):
         self._counters.tls_handshake_failures[HandshakeFault.OVERLOADED] += 1
         return False
 
-    def _take_place(self, connection: "TlsTransport", held: int) -> bool:
+    def _take_place(self, connection: TlsTransport, held: int) -> bool:
         """Return whether a connection gets a place, given how many its address holds."""
         is_free = len(self._unfinished) < MAX_UNFINISHED
         if can_acquire_share(MAX_UNFINISHED, len(self._unfinished) - len(self._borrowers), held):
@@ -324,7 +324,7 @@ class PeerHandshakes(HandshakeQueue):
         super().__init__(listener, listener.peer_prefaces)
         self._limit = descriptors.auxiliary_file_limit()
 
-    def _make_room(self, connection: "TlsTransport", address: str) -> bool:
+    def _make_room(self, connection: TlsTransport, address: str) -> bool:
         if len(self._unfinished) < self._limit:
             return True
         largest = max(self._by_client.values(), key=len)

@@ -28,7 +28,7 @@ class ContainerStream(ClientStream):
 
     __slots__ = ("_pool", "holder")
 
-    def __init__(self, tunnel: TunnelHttp2Client, pool: "TunneledContainerPool") -> None:
+    def __init__(self, tunnel: TunnelHttp2Client, pool: TunneledContainerPool) -> None:
         super().__init__(tunnel, tunnel.h2)
         self.speaks_grpc = pool.http2
         self.holder = pool.holder

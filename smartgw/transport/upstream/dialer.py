@@ -135,7 +135,7 @@ class Dialer:
 
     def __init__(
         self,
-        settings: "Settings",
+        settings: Settings,
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
         bounds: HeadLimits,
@@ -168,7 +168,7 @@ class Dialer:
         self._identity = load_remote_identity(settings) or load_cluster_identity(settings)
         self.configure(settings)
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings to new connections."""
         self._connect_timeout = settings.upstream.connect_timeout
         self._challenge_timeout = settings.upstream.challenge_timeout
@@ -222,7 +222,7 @@ class Dialer:
                 _, connection = await self._loop.create_unix_connection(
                     lambda: self._connection(self._api_names, handshake=None, proven=proven), path
                 )
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             raise ConnectFailed(Verdict(Proof.UNREACHABLE, "the API is not responding")) from None
         return connection
 

@@ -5,7 +5,7 @@ These prevent a slow app or tenant from holding all connections to a host or gat
 
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from smartgw.base.fair_share import FairShare
 
@@ -28,11 +28,7 @@ class QueuedRequest(Protocol):
         """The id of the request's app."""
 
 
-C = TypeVar("C")
-W = TypeVar("W", bound=QueuedRequest)
-
-
-class Shares(Generic[C]):
+class Shares[C]:
     """Counts each app's connections, but only those taken while the pool is over half full.
 
     `apps` maps connections to their tenant and app.
@@ -68,7 +64,7 @@ class Shares(Generic[C]):
         return self._held.usage(tenant, app_id) < _FREE_MULTIPLIER * free
 
 
-class FairQueue(Generic[W]):
+class FairQueue[W: QueuedRequest]:
     """Waiting requests, served round-robin by tenant, then by app, and then by client address.
 
     Attributes:
@@ -122,7 +118,7 @@ class FairQueue(Generic[W]):
                 if not apps:
                     del self._by_tenant[request.tenant]
 
-    def first(self, shares: Shares[C], free: int) -> W | None:
+    def first[C](self, shares: Shares[C], free: int) -> W | None:
         """Return the next request that may have a free connection, or None.
 
         The search is short, because every tenant or app that it skips holds connections.

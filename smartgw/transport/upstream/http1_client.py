@@ -87,23 +87,23 @@ class ConnectionOwner(ABC):
     __slots__ = ()
 
     @abstractmethod
-    def release(self, connection: "UpstreamConnection") -> None:
+    def release(self, connection: UpstreamConnection) -> None:
         """Take back a connection after its exchange."""
 
     @abstractmethod
-    def unanswered(self, connection: "UpstreamConnection", now: float) -> float:
+    def unanswered(self, connection: UpstreamConnection, now: float) -> float:
         """Health-check a host that is slow to respond. Return the time of the next check."""
 
     @abstractmethod
-    def lost(self, connection: "UpstreamConnection") -> None:
+    def lost(self, connection: UpstreamConnection) -> None:
         """Remove a closed connection."""
 
     @abstractmethod
-    def failed_first_exchange(self, connection: "UpstreamConnection") -> None:
+    def failed_first_exchange(self, connection: UpstreamConnection) -> None:
         """Handle a connection that closed during its first exchange."""
 
     @abstractmethod
-    def became_long_lived(self, connection: "UpstreamConnection") -> None:
+    def became_long_lived(self, connection: UpstreamConnection) -> None:
         """Handle a connection that now carries a WebSocket, or a response that stays open."""
 
     @abstractmethod
@@ -210,7 +210,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         bounds: HeadLimits,
         names: HeaderClassifier,
         handshake: KeyHandshake | None,
-        on_proof: Callable[["UpstreamConnection", Verdict], None],
+        on_proof: Callable[[UpstreamConnection, Verdict], None],
         on_lost: Callable[[], None],
         signer: ForwardSigner | None = None,
     ) -> None:

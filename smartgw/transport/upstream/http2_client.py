@@ -111,13 +111,13 @@ class ClientOwner(Protocol):
     def stream_available(self) -> None:
         """Handle a stream that has become available, including on a new connection."""
 
-    def overdue(self, client: "Http2Client", exchange: Exchange, now: float) -> float:
+    def overdue(self, client: Http2Client, exchange: Exchange, now: float) -> float:
         """Health-check a host that is slow to respond. Return the time of the next check."""
 
     def count_relay(self, change: int) -> None:
         """Add `change` to the number of open relays: 1 when a relay starts, -1 when it ends."""
 
-    def remove_client(self, client: "Http2Client") -> None:
+    def remove_client(self, client: Http2Client) -> None:
         """Remove a closed connection."""
 
 
@@ -225,7 +225,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
 
     # ---- called by the pool ----
 
-    def open_stream(self) -> "ClientStream | None":
+    def open_stream(self) -> ClientStream | None:
         """Return a stream for the next request, or None if all are in use."""
         return self.new_stream() if self.can_open_stream() else None
 
@@ -247,7 +247,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
             return False
         return True
 
-    def new_stream(self) -> "ClientStream":
+    def new_stream(self) -> ClientStream:
         """Return a stream for a request, regardless of the stream limit."""
         return ClientStream(self, self._h2)
 
@@ -421,7 +421,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
     def count_flood(self) -> None:
         self.handler.counters.http2_floods += 1
 
-    def begin(self, stream: "ClientStream", fields: OutgoingFields, done: bool) -> int:
+    def begin(self, stream: ClientStream, fields: OutgoingFields, done: bool) -> int:
         """Send a request head, and return its stream id."""
         if self._queued_head_bytes > _MAX_QUEUED_HEAD_BYTES and not self.transport.is_closing():
             # Find out whether the socket is full, before a burst of requests piles up behind it.
@@ -437,7 +437,7 @@ class Http2Client(Http2ClientSession["ClientStream"]):
         self.deadline = min(self.deadline, stream.sent_at + self.checker.probe_after)
         return number
 
-    def became_long_lived(self, stream: "ClientStream") -> None:
+    def became_long_lived(self, stream: ClientStream) -> None:
         """Record that a stream carries a WebSocket, or a response that stays open."""
         stream.mark_long_lived()
         if self.is_stream_open(stream) and stream.number not in self.long_lived:

@@ -253,7 +253,7 @@ class GatewayEndpoint(PoolEndpoint):
 
     __slots__ = ("failing", "gateway", "probed", "probing", "window")
 
-    def __init__(self, pool: "PeerPool", gateway: GatewayAddress) -> None:
+    def __init__(self, pool: PeerPool, gateway: GatewayAddress) -> None:
         super().__init__(pool)
         self.gateway = gateway
         self.failing = ""
@@ -282,7 +282,7 @@ class PeerPool(ExchangePool):
 
     def __init__(
         self,
-        peer_pools: "PeerPools",
+        peer_pools: PeerPools,
         cluster: DirectoryCluster,
         keyring: Keyring,
         excluded: frozenset[str],
@@ -304,7 +304,7 @@ class PeerPool(ExchangePool):
 
     # ---- gateways without hosts for an app ----
 
-    def for_app(self, app_id: str, request: RequestHead) -> "PeerPool":
+    def for_app(self, app_id: str, request: RequestHead) -> PeerPool:
         """Return the pool for a request, which avoids gateways that have no host for its app."""
         if not self._hostless:
             return self
@@ -319,7 +319,7 @@ class PeerPool(ExchangePool):
         subset = None if 0 <= request.length <= PENDING_LIMIT else self._subset(recent)
         return subset or self._subset(_reported_since(reported, now - _AVOID_SECONDS)) or self
 
-    def had_no_host(self, exchange: Exchange) -> "PeerPool | None":
+    def had_no_host(self, exchange: Exchange) -> PeerPool | None:
         """Record that the gateway that responded has no host for the exchange's app.
 
         Returns:
@@ -343,14 +343,14 @@ class PeerPool(ExchangePool):
         self._hostless[target.app_id] = reported
         return self._subset(used.excluded | _reported_since(reported, now - _AVOID_SECONDS))
 
-    def only(self, urls: frozenset[str]) -> "PeerPool | None":
+    def only(self, urls: frozenset[str]) -> PeerPool | None:
         """Return the pool of just these gateways, or None if none of them is working."""
         excluded = frozenset([gate.gateway.url for gate in self._gateways]) - urls
         if excluded:
             return self._subset(excluded)
         return None if self.all_suspect() else self
 
-    def _subset(self, excluded: frozenset[str]) -> "PeerPool | None":
+    def _subset(self, excluded: frozenset[str]) -> PeerPool | None:
         """Return the pool without these gateways, or None if no working gateway would be left."""
         if not excluded or all(
             candidate.failing or candidate.gateway.url in excluded for candidate in self._gateways

@@ -64,7 +64,7 @@ REASON_FOR_PROOF = {
 }
 
 
-def probe_after(settings: "Settings") -> float:
+def probe_after(settings: Settings) -> float:
     """Return the seconds without a response after which a host is health-checked.
 
     A short response timeout lowers this value, so that time remains to try another host.
@@ -113,7 +113,7 @@ class PoolEndpoint(ConnectionOwner):
         "shares",
     )
 
-    def __init__(self, pool: "ExchangePool") -> None:
+    def __init__(self, pool: ExchangePool) -> None:
         self.pool = pool
         self.connections: set[UpstreamConnection] = set()
         self.idle: list[UpstreamConnection] = []
@@ -330,7 +330,7 @@ class ExchangePool(ConnectionPool):
 
     __slots__ = ("_client_shares", "endpoints", "paused", "pools", "waiting")
 
-    def __init__(self, pools: "SharedPoolState", host_id: str = "", cluster_id: str = "") -> None:
+    def __init__(self, pools: SharedPoolState, host_id: str = "", cluster_id: str = "") -> None:
         super().__init__(host_id, cluster_id)
         self.pools = pools
         self.endpoints: list[PoolEndpoint] = []
@@ -640,7 +640,7 @@ class SharedPoolState(ABC):
 
     def __init__(
         self,
-        settings: "Settings",
+        settings: Settings,
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
         bounds: HeadLimits,
@@ -696,7 +696,7 @@ class SharedPoolState(ABC):
     def handler(self, handler: ExchangeHandler) -> None:
         self._handler = self.dialer.handler = handler
 
-    def configure(self, settings: "Settings") -> None:
+    def configure(self, settings: Settings) -> None:
         """Apply settings to new connections."""
         self.idle = settings.upstream.idle_timeout
         self.limit = settings.upstream.max_connections_per_host

@@ -45,13 +45,13 @@ class Pools(SharedPoolState):
 
     def __init__(
         self,
-        settings: "Settings",
+        settings: Settings,
         loop: asyncio.AbstractEventLoop,
         checker: DeadlineChecker,
         bounds: HeadLimits,
         on_suspect: Callable[[str], None],
         *,
-        make_pool: Callable[["Pools", HostEntry], HostPool] = HostPool,
+        make_pool: Callable[[Pools, HostEntry], HostPool] = HostPool,
         url_pool: Callable[[HostEntry], HostPool] | None = None,
         challenge: ChallengeFields | None = None,
     ) -> None:

@@ -65,13 +65,13 @@ _REPLICAS_PATH: Final = b"/.well-known/smartgw/replicas"
 class TunnelEvents(ClientOwner, Protocol):
     """Receives the events of a tunnel. Implemented by the pool of its host."""
 
-    def joined(self, tunnel: "TunnelHttp2Client") -> None:
+    def joined(self, tunnel: TunnelHttp2Client) -> None:
         """Start using a tunnel that has become ready for requests."""
 
     def check_tunnels(self) -> None:
         """Handle a tunnel that no longer accepts requests."""
 
-    def on_unresponsive(self, tunnel: "TunnelHttp2Client") -> None:
+    def on_unresponsive(self, tunnel: TunnelHttp2Client) -> None:
         """Handle a host that does not answer a PING while requests are waiting."""
 
 
@@ -233,7 +233,7 @@ class TunnelHttp2Client(Http2Client):
         is_downloading = self.loop.time() < self._backlog_until
         return len(self.streams) > self.own_streams and (self._write_paused or is_downloading)
 
-    def is_less_loaded_than(self, other: "TunnelHttp2Client") -> bool:
+    def is_less_loaded_than(self, other: TunnelHttp2Client) -> bool:
         """Compare by whether a stream is free, then by backlog, and then by open streams."""
         if (self.free_streams > 0) != (other.free_streams > 0):
             return self.free_streams > 0
@@ -275,11 +275,11 @@ class TunnelHttp2Client(Http2Client):
             self.leave()
             self._report_poll(None)
 
-    def is_polling(self, stream: "InventoryStream") -> bool:
+    def is_polling(self, stream: InventoryStream) -> bool:
         """Return whether a poll has neither ended nor been replaced."""
         return stream is self._inventory
 
-    def poll_ended(self, stream: "InventoryStream", body: bytes | None) -> None:
+    def poll_ended(self, stream: InventoryStream, body: bytes | None) -> None:
         """Report the result of a poll, unless another poll has replaced it."""
         if self.is_polling(stream):
             self._cancel_poll()

@@ -113,7 +113,7 @@ class _Gateway:
                 connection.sock = self._tls.wrap_socket(plain, server_hostname=hostname)
                 connection.request("GET", "/")
                 return connection.getresponse().status == 204
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def cpu_seconds(self) -> float:

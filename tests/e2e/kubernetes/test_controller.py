@@ -96,7 +96,7 @@ def status_at(port: int | None, name: str = "any") -> int:
         with Downstream(("127.0.0.1", port)) as client:
             client.send(f"GET / HTTP/1.1\r\nHost: {name}.example.test\r\n\r\n".encode())
             response = client.read_response()
-    except (OSError, InvalidResponse):
+    except OSError, InvalidResponse:
         return 0
     assert response.status != 200 or json.loads(response.body)["pod"].startswith("web-")
     return response.status

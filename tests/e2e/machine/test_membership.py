@@ -133,7 +133,7 @@ class Load:
         with self._writing, self._sending:
             self.targets = targets
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Load:
         for thread in self._threads:
             thread.start()
         return self

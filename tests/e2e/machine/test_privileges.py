@@ -44,7 +44,7 @@ def assert_unprivileged(machine: InstalledMachine) -> None:
     for pid in (supervisor, *children):
         try:
             lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue  # the child that finishes `init` or `join` has exited
         status = {name: values for name, *values in map(str.split, lines)}
         assert {*status["Uid:"], *status["Gid:"], *status["Groups:"]} == {str(SERVICE_ID)}

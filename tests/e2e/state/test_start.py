@@ -183,7 +183,7 @@ def test_traffic_continues_when_the_disk_fails(cluster: Cluster, tmp_path: Path)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
+def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Future[None]]:
     """Kill a gateway five times in the background, because this is slow and mostly idle."""
     folder = tmp_path_factory.mktemp("kills") / "state"
 
@@ -198,6 +198,6 @@ def kills(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Future[None]"]:
         yield thread.submit(kill)
 
 
-def test_kill_during_snapshot_write(kills: "Future[None]") -> None:
+def test_kill_during_snapshot_write(kills: Future[None]) -> None:
     """After kill -9 during a snapshot write, the gateway restarts with its hosts."""
     kills.result()

@@ -122,7 +122,7 @@ def test_aborted_request_body_aborts_the_upstream(
     def script(connection: Connection, request: Request) -> None:
         try:
             connection.read_body(request)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             ends.append(True)
             raise
 

@@ -518,12 +518,9 @@ async def test_tls(tmp_path: Path) -> None:
             assert not nats_client.connected
 
 
-async def test_a_lost_tls_connection_is_no_error_on_early_python_3_11(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_a_lost_tls_connection_is_no_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Python 3.11.2 cannot abort a TLS transport that was closed after the connection ended."""
-    transport = "asyncio.sslproto._SSLProtocolTransport"
-    monkeypatch.setattr(f"{transport}.abort", lambda self: self._ssl_protocol._transport.abort())
     certificate(tmp_path)
     config = f'tls {{ cert_file: "{tmp_path}/cert.pem", key_file: "{tmp_path}/key.pem" }}'
     trusted = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))

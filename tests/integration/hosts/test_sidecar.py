@@ -166,7 +166,7 @@ def test_malformed_chunk_aborts_the_app() -> None:
         started.set()
         try:
             connection.read_body(request)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             ends.append(True)
 
     with app_with_sidecar(script) as (_, running), running.connect() as client:

@@ -67,7 +67,7 @@ async def until_used(meter: Meter, units: int) -> None:
 class Node:
     """A machine that runs only the Valkey step. `gateway` dials what a gateway would dial."""
 
-    def __init__(self, site: "Site", machine_id: str) -> None:
+    def __init__(self, site: Site, machine_id: str) -> None:
         self.id = machine_id
         self.directory = MachineDirectory(site.root / machine_id)
         self.processes = Processes(self.directory.root)

@@ -32,7 +32,7 @@ LAZY_IMPORTS = {
     "smartgw.routing.rules.regex": {"re2"},
     "smartgw.cli.completion": {"shtab"},
     "smartgw_dns.public_suffixes": {"publicsuffixlist"},
-    "smartgw.proxy.plugins.compress": {"backports", "brotli", "compression"},
+    "smartgw.proxy.plugins.compress": {"brotli", "compression"},
     "smartgw.proxy.plugins.scrypt": {"bcrypt"},
 }
 IO_MODULES = {
@@ -332,12 +332,3 @@ def test_only_tests_that_run_alone_assert_a_time_limit() -> None:
             if "pytest.mark.alone" not in source and (lines := time_limit_lines(source)):
                 violations[str(path.relative_to(REPO))] = lines
     assert violations == {}, "count instead, or use the marker `alone` for a guaranteed limit"
-
-
-def test_possessive_groups_are_atomic() -> None:
-    """Before Python 3.11.5, `(?:...)*+` keeps part of a failed repetition (CPython issue 106052).
-
-    `(?>...)*+` means the same, and works in every version.
-    """
-    group = re.compile(r"\(\?:(?:[^()]|\([^()]*\))*\)(?:[*+?]|\{[0-9,]+\})\+")
-    assert [module for _, module, path in MODULES if group.search(path.read_text())] == []

@@ -133,10 +133,9 @@ def test_releases_are_built_by_the_tools_that_are_tested() -> None:
         assert release[tool] == tested[tool]
 
 
-def test_the_requirements_are_for_every_python() -> None:
-    """The requirements have hashes and backports for older Pythons, but no dev tools."""
+def test_the_requirements_have_hashes_but_no_development_tools() -> None:
     hashed = set(re.findall(r"(?m)^(\S+)==.+\n +--hash", "".join(artifacts.requirements(REPO))))
-    assert {"async-timeout", "backports-zstd", "shtab", "valkey", "hatchling"} <= hashed
+    assert {"shtab", "valkey", "hatchling"} <= hashed
     assert not {"ruff", "pytest"} & hashed
 
 

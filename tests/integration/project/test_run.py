@@ -56,7 +56,7 @@ def test_the_locks_hold_what_the_project_needs() -> None:
         requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
         for extra in extras:
             requirements += lists[extra]
-        # Lock files use normalized names (PEP 503), such as backports-zstd for backports.zstd.
+        # Lock files use normalized names (PEP 503), such as mypy-extensions for mypy_extensions.
         normalized = (
             re.split(r"[<>=\[]", item)[0].lower().replace(".", "-") for item in requirements
         )

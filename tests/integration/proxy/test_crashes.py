@@ -131,7 +131,7 @@ class Rig:
         ports = [sock.getsockname()[1] for sock in self._sockets]
         ids = ("c1", "c2")
         urls = [f"http://127.0.0.1:{port}" for port in ports]
-        clusters = parse(list_text(*map(entry, ids, urls)))
+        clusters = parse(list_text(*map(entry, ids, urls, strict=True)))
         owned = {clusters.owner(f"app-{n}"): f"app-{n}" for n in range(20)}
         self.local_app = owned["c1"]
         self.remote_app = owned["c2"]

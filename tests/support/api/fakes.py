@@ -51,7 +51,7 @@ from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, counter
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.runtime import Runtime
-from tests.support.gateways.features import F, find_feature
+from tests.support.gateways.features import find_feature
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +224,7 @@ class FakeGateway:
     def lost_quorum(self) -> None:
         return None
 
-    def feature(self, cls: type[F]) -> F:
+    def feature[F](self, cls: type[F]) -> F:
         return find_feature(self.features, cls)
 
     def make_api(self, credentials: Credentials, audit: Audit) -> Api:

@@ -47,5 +47,5 @@ def reason(response: RawResponse) -> str | None:
     """Return the reason of a gateway error, or None for any other response."""
     try:
         return str(json.loads(response.body)["error"]["reason"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None

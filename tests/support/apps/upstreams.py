@@ -320,7 +320,7 @@ class Upstream:
         connection.socket.settimeout(WAIT_TIMEOUT)
         try:
             self.script(connection)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             pass
         except BadRequest as error:
             with self.lock:

@@ -28,6 +28,6 @@ def first_case_has(file: Path, field: str) -> bool:
     try:
         cases = lines(file) if file.suffix == ".jsonl" else json.loads(file.read_bytes())
         first = next(iter(cases), None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
     return isinstance(first, dict) and field in first

@@ -34,7 +34,7 @@ class Issued:
     def pem(self) -> str:
         return self.certificate.public_bytes(Encoding.PEM).decode()
 
-    def body(self, *chain: "Issued") -> dict[str, Any]:
+    def body(self, *chain: Issued) -> dict[str, Any]:
         """Return the body of an upload, with these certificates after the leaf."""
         pem = "".join(each.pem for each in (self, *chain))
         return {"certificate": pem, "key": key_to_pem(self.key).decode()}

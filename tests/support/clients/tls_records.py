@@ -8,11 +8,10 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-T = TypeVar("T")
 _HANDSHAKE = b"\x16"
 _CIPHER = "ECDHE-ECDSA-AES256-GCM-SHA384"
 
@@ -35,7 +34,7 @@ class TlsRecords:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.plain, name)
 
-    def _retry_with_io(self, step: Callable[[], T]) -> T:
+    def _retry_with_io[T](self, step: Callable[[], T]) -> T:
         while True:
             with suppress(ssl.SSLWantReadError):
                 return step()

@@ -17,10 +17,10 @@ class Span:
     began: float
     ended: float
 
-    def overlaps(self, other: "Span") -> bool:
+    def overlaps(self, other: Span) -> bool:
         return self.began < other.ended and other.began < self.ended
 
-    def contains(self, other: "Span") -> bool:
+    def contains(self, other: Span) -> bool:
         return self.began <= other.began and other.ended <= self.ended
 
 

@@ -70,7 +70,7 @@ class Record(NamedTuple):
     exists: bool = True
 
     @classmethod
-    def of(cls, app: App, home: str, directory: str) -> "Record":
+    def of(cls, app: App, home: str, directory: str) -> Record:
         return cls(home, directory, app.owner, app.owner_epoch, app.moving_to, app.unpinning)
 
     @property

@@ -83,17 +83,6 @@ def explain_request(gateway: Gateway, hostname: str, path: str = "/") -> dict[st
     return route_name
 
 
-class _ClosingSocket(ssl.SSLSocket):
-    """Closes itself on a reset. Python 3.11's `wrap_socket` leaks it if the reset came first."""
-
-    def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
-        try:
-            return super().recv(buflen, flags)
-        except ConnectionResetError:
-            self.close()
-            raise
-
-
 class TlsServer:
     """A TLS server on `localhost` with a certificate for `name`."""
 
@@ -103,7 +92,6 @@ class TlsServer:
         file.write_bytes(key + chain)
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.load_cert_chain(file)
-        self.context.sslsocket_class = _ClosingSocket
         self.upstream = Upstream(self._over_tls(serve))
         self.url = f"https://{URL_HOSTNAME}:{self.upstream.port}"
         self.key = public_key_pin(chain)

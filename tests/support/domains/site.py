@@ -37,7 +37,7 @@ class Site:
         try:
             with TlsDownstream(("127.0.0.1", self.https_port), hostname, context=context):
                 return True
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return False
 
     def run_command(self, line: str) -> None:

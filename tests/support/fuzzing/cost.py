@@ -168,7 +168,7 @@ class RequestMeter(Meter):
         try:
             client.send(data)
             response = client.read_response(data.partition(b" ")[0].decode("latin-1"))
-        except (InvalidResponse, OSError):
+        except InvalidResponse, OSError:
             client.close()
             return
         if response.status == 101 or response.header("connection") == "close":

@@ -1,9 +1,6 @@
 """Finds a gateway's features."""
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-F = TypeVar("F")
 
 CORE_FEATURES = frozenset(
     (
@@ -25,6 +22,6 @@ CORE_FEATURES = frozenset(
 """The features without which no gateway runs. All others are tested as optional."""
 
 
-def find_feature(features: Iterable[object], cls: type[F]) -> F:
+def find_feature[F](features: Iterable[object], cls: type[F]) -> F:
     """Return the instance of a feature."""
     return next(feature for feature in features if isinstance(feature, cls))

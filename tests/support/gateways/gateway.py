@@ -378,8 +378,8 @@ class Gateway(Server):
                 continue
             first = by_id.setdefault(problem["id"], problem)
             if first is not problem:
-                for field in ("message", "effect", "next_step"):
-                    first[field] += f"\n{problem[field]}"
+                for name in ("message", "effect", "next_step"):
+                    first[name] += f"\n{problem[name]}"
         return by_id
 
     def host_record(self, host_id: str) -> dict[str, Any]:

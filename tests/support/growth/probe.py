@@ -38,7 +38,7 @@ class Usage(NamedTuple):
     cached_bytes: int = 0
     counted_bytes: int = 0
 
-    def since(self, earlier: "Usage") -> "Usage":
+    def since(self, earlier: Usage) -> Usage:
         """Return the growth since an earlier reading."""
         return Usage(*(now - then for now, then in zip(self, earlier, strict=True)))
 

@@ -92,7 +92,7 @@ class ScriptedPool(ConnectionPool):
     weight = 1
     last_response = float("inf")
 
-    def __init__(self, script: "Script", host_id: str = "", cluster_id: str = "") -> None:
+    def __init__(self, script: Script, host_id: str = "", cluster_id: str = "") -> None:
         super().__init__(host_id, cluster_id)
         self.is_sibling = cluster_id == "c1"
         self.tunneled = bool(host_id) and script.scenario.tunneled
@@ -131,10 +131,10 @@ class ScriptedPool(ConnectionPool):
     def is_reconnecting(self) -> bool:
         return self.reconnecting
 
-    def for_app(self, app_id: str, request: object) -> "ScriptedPool":
+    def for_app(self, app_id: str, request: object) -> ScriptedPool:
         return self
 
-    def had_no_host(self, exchange: Exchange) -> "ScriptedPool | None":
+    def had_no_host(self, exchange: Exchange) -> ScriptedPool | None:
         return self._siblings.pop() if self._siblings else None
 
 

@@ -165,7 +165,7 @@ class WiredGateway:
         app = register(app_id="shop")
         await self.write(replace(app, owner=owner, owner_epoch=epoch, moving_to=moving_to))
 
-    def list_clusters(self, *gateways: "WiredGateway", **switches: bool) -> None:
+    def list_clusters(self, *gateways: WiredGateway, **switches: bool) -> None:
         """Activate a directory with the clusters of these gateways."""
         entries = (entry(gateway.cluster, gateway.url) for gateway in gateways)
         directory = Directory(self.cluster, grace=60)

@@ -7,7 +7,7 @@ promised: which apps are protected, and which credentials are revoked.
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -16,8 +16,6 @@ from smartgw.client.client import ApiResponse
 from smartgw_hosts.joining.token import JoinToken
 from tests.support.gateways.gateway import wait_until
 from tests.support.lifecycle.site import Host, Page, Site, server
-
-T = TypeVar("T")
 
 _NAMES = ("acme", "zeta")
 TENANTS = st.sampled_from(_NAMES)
@@ -50,7 +48,7 @@ class Credential:
     path: str
     works: Callable[[], bool]
     secret: str = ""
-    parent: "Credential | None" = None
+    parent: Credential | None = None
     is_used: bool = False
     is_revoked: bool = False
 
@@ -66,7 +64,7 @@ class Change:
     removed: set[str] = field(default_factory=set)
 
 
-def _pick(candidates: Sequence[T], age: int) -> T | None:
+def _pick[T](candidates: Sequence[T], age: int) -> T | None:
     return candidates[-1 - age % len(candidates)] if candidates else None
 
 

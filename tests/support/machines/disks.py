@@ -109,7 +109,7 @@ def can_create_disks() -> bool:
         try:
             with Disk(Path(folder, "probe"), size=16 << 20) as disk:
                 disk.cut_power()
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return False
     return True
 

@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count, permutations, product
 from pathlib import Path
-from typing import TypeVar
 
 import dns.query
 import dns.rcode
@@ -35,7 +34,6 @@ from tests.support.processes.servers import find_binary
 COMMAND_TIMEOUT = 120.0
 INSTALL_TIMEOUT = 600.0
 """The timeout of a command that builds the package and installs its dependencies."""
-_M = TypeVar("_M", bound="LinuxMachine")
 _SERVICES_ADDRESS = "10.18.0.1"
 _SLOW_ROUTER_ADDRESS = "10.18.0.254"
 _CA_HOSTNAME = "ca.example.net"
@@ -382,7 +380,7 @@ class Internet:
         machine.power_on()
         return machine
 
-    def _connect(self, kind: type[_M], name: str, *, behind_nat: bool) -> _M:
+    def _connect[M: "LinuxMachine"](self, kind: type[M], name: str, *, behind_nat: bool) -> M:
         address = public_address = f"10.18.0.{11 + len(self.machines)}"
         network = self._network.machine(address)
         with network.inside():

@@ -160,7 +160,7 @@ class Selector:
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         is_partial = any(config.getoption(name, None) for name in _PARTIAL_COLLECTION_OPTIONS)
         if self._collected_every_file and not is_partial:
             for tier in selected_tiers(config):

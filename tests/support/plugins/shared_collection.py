@@ -31,7 +31,7 @@ def pytest_make_collect_report(
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems() -> Generator[None, None, None]:
+def pytest_collection_modifyitems() -> Generator[None]:
     # Hypothesis parses every imported module here, and caches the constants that it finds.
     with _turn(Path(__file__)):
         return (yield)

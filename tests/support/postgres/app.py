@@ -27,7 +27,7 @@ class Connection:
         """Run a statement once. As a pool would, first replace the connection if it is closed."""
         try:
             await self._exchange(b"Q", b"\0")
-        except (OSError, EOFError):
+        except OSError, EOFError:
             if self._streams is not None:
                 self._streams[1].close()
             self._streams = await asyncio.open_unix_connection(_SOCKET)

@@ -115,7 +115,7 @@ class Child:
         self._guard.forget(self.pid)
         return True
 
-    def respawn(self) -> "Child":
+    def respawn(self) -> Child:
         """Start a new process with the same command and log file."""
         return Child(self.name, self._command, self.log, self._guard, self._env)
 

@@ -39,8 +39,10 @@ async def read_day(
     rows: dict[UsageKey, UsageSums] = {}
 
     def put(table: UsageTable) -> None:
-        keys = map(UsageKey, *map(table.labels, UsageKey._fields))
-        for key, sums in zip(keys, map(UsageSums, *map(table.numbers, NUMBERS)), strict=True):
+        keys = map(UsageKey, *map(table.labels, UsageKey._fields), strict=True)
+        for key, sums in zip(
+            keys, map(UsageSums, *map(table.numbers, NUMBERS), strict=True), strict=True
+        ):
             rows[key] = UsageSums(*map(sum, zip(sums, rows.get(key, UsageSums()), strict=True)))
 
     await ledger.read(day, put, tenants=tenants, name=name)

@@ -554,7 +554,7 @@ class GatewayMachine(RuleBasedStateMachine):
             self._check_stored()
             for app in filter(self.config.app, APPS):
                 self._check_access(app)
-        except (AssertionError, TimeoutError):
+        except AssertionError, TimeoutError:
             # Hypothesis drops the error if timing keeps it from repeating the failure.
             states = (json.dumps(self._documents(it)) for it in (self.last_checked, self.config))
             _log.exception("records at the last check: %s\nexpected now: %s", *states)

@@ -310,7 +310,7 @@ class Config:
 
     records: Mapping[str, Record] = field(default_factory=dict)
 
-    def with_change(self, change: Change) -> "Config":
+    def with_change(self, change: Change) -> Config:
         merged = {**self.records, **change}
         return Config({key: record for key, record in merged.items() if record is not None})
 

@@ -89,7 +89,7 @@ class ScriptedValidator:
                 writer.write(piece)
                 await writer.drain()
                 await asyncio.sleep(self.pause)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()

@@ -93,7 +93,7 @@ class NatsMachine:
     """A machine that, like a real one, learns the membership only while NATS lets it in."""
 
     def __init__(
-        self, site: "NatsInstallation", directory: MachineDirectory, record: Machine
+        self, site: NatsInstallation, directory: MachineDirectory, record: Machine
     ) -> None:
         self.id = record.id
         self.directory = directory
@@ -196,7 +196,7 @@ class NatsMachine:
             elif not site.acknowledged:
                 await self.bucket().create(1)
             await self.bucket().put(key, key.encode())
-        except (NatsUnavailable, JetStreamError):
+        except NatsUnavailable, JetStreamError:
             return False
         site.acknowledged.append(key)
         return True

@@ -63,7 +63,7 @@ def write_records(
         try:
             _write(nats_port, bucket, records, replicas=replicas, timeout=5.0)
             return
-        except (TimeoutError, jetstream.JetStreamError):
+        except TimeoutError, jetstream.JetStreamError:
             time.sleep(0.1)
     _write(nats_port, bucket, records, replicas=replicas, timeout=WAIT_TIMEOUT)
 

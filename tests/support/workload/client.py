@@ -57,7 +57,7 @@ class Totals:
     uploaded: int = 0
     downloaded: int = 0
 
-    def add(self, exchange: "Exchange") -> None:
+    def add(self, exchange: Exchange) -> None:
         self.lost += exchange.is_lost
         self.requests += not exchange.is_lost
         self.uploaded += exchange.uploaded
@@ -193,7 +193,7 @@ class _IdleConnection(NamedTuple):
 
 
 class _Http2Exchange(Exchange):
-    def __init__(self, connection: "_Http2Connection", stream_id: int) -> None:
+    def __init__(self, connection: _Http2Connection, stream_id: int) -> None:
         super().__init__()
         self.events: asyncio.Queue[h2.events.Event | OSError] = asyncio.Queue()
         self._connection = connection

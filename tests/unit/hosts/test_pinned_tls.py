@@ -103,7 +103,7 @@ def test_the_readers_agree_on_mutated_certificates(kind: str) -> None:
             assert found != pin, certificate.hex()
         try:
             expected = key_info(x509.load_der_x509_certificate(certificate).public_key())
-        except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+        except ValueError, x509.InvalidVersion, UnsupportedAlgorithm:
             assert certificate_keys.peer_public_key(tls) is None, certificate.hex()
             continue
         compared += 1

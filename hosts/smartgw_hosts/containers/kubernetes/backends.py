@@ -89,7 +89,7 @@ def parse_rejected(item: Mapping[str, Any]) -> list[LabelProblem]:
     try:
         pairs = json.loads(item["data"]["rejected"])
         return [LabelProblem(str(source), str(message)) for source, message in pairs]
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return []
 
 

@@ -182,6 +182,6 @@ class Client:
 async def _error_message(response: aiohttp.ClientResponse) -> str:
     try:
         message = json.loads(await response.read())["message"]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         message = response.reason
     return f"HTTP {response.status}: {message}"

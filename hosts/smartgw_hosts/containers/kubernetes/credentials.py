@@ -72,7 +72,7 @@ def load_credentials(kubeconfig: Path | None = None) -> Credentials:
             f"cannot read {error.filename or f'a file that {path} names'}: {error.strerror}; "
             "run in a pod, or name one kubeconfig file with --kubeconfig"
         ) from None
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         raise CredentialsError(f"{path} is not a valid kubeconfig file") from None
 
 
@@ -149,6 +149,6 @@ def _from_kubeconfig(config: Any, folder: Path) -> Credentials:
 
 def _tls_context(ca: str) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=ca or None)
-    # The CAs of many clusters lack extensions that Python 3.13 began to require.
+    # The CAs of many clusters lack extensions that Python requires by default.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

@@ -6,7 +6,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client, Object, Resource
@@ -14,7 +14,6 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Key = tuple[str, str]
 """An object's namespace, which is empty if it has none, and its name."""
 
@@ -22,7 +21,7 @@ _MIN_DELAY: Final = 0.5
 _MAX_DELAY: Final = 8.0
 
 
-class Mirror(Generic[T]):
+class Mirror[T]:
     """Lists and watches a resource, and lists it again after any failure.
 
     Each list replaces the whole set, because a watch does not report what was deleted while it was

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pydantic import Field
 
@@ -65,7 +65,6 @@ from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.strict_json import parse_object
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class AppRules(ExternalModel):
@@ -410,7 +409,7 @@ class RulesApi(Endpoints, tag="apps"):
         return reply
 
 
-def read_body(
+def read_body[T](
     call: ApiRequest, read: Callable[[object], T], max_memory: int = _MAX_DECODING_BYTES
 ) -> tuple[object, T]:
     """Return the decoded request body and the result of `read` for it. Raises ApiError."""

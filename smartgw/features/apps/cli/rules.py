@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
     return print_result(args, value, _route_lines(_table(args.app, value)))
 
 
-def _table(app: str, source: "_RulesFile | Mapping[str, Any]") -> "RouteTable":
+def _table(app: str, source: _RulesFile | Mapping[str, Any]) -> RouteTable:
     """Build the route table for a file or stored document. Raises CommandError if invalid."""
     from smartgw.proxy.app_rules import read
     from smartgw.routing.rules.document import RulesRefused
@@ -144,7 +144,7 @@ class _RulesFile:
 # ---- route order ----
 
 
-def _route_lines(table: "RouteTable") -> Iterator[str]:
+def _route_lines(table: RouteTable) -> Iterator[str]:
     from smartgw.routing.rules.describe import match_text, target_text
 
     rows = [
@@ -165,7 +165,7 @@ def _route_lines(table: "RouteTable") -> Iterator[str]:
 # ---- dry run ----
 
 
-def _dry_run(args: argparse.Namespace, table: "RouteTable") -> int:
+def _dry_run(args: argparse.Namespace, table: RouteTable) -> int:
     """Print how the proposed rules would change routing."""
     from smartgw.features.apps.route_analysis import route_warnings
 
@@ -193,7 +193,7 @@ def _dry_run(args: argparse.Namespace, table: "RouteTable") -> int:
 
 
 def _replay(
-    args: argparse.Namespace, table: "RouteTable"
+    args: argparse.Namespace, table: RouteTable
 ) -> tuple[Counter[tuple[str, str, str]], int, int]:
     """Replay an access log against a route table.
 
@@ -229,7 +229,7 @@ def _replay(
                     uncertain += 1
     except OSError as error:
         raise CommandError(f"{args.log}: cannot be read ({error.strerror})") from None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise CommandError(
             f"{args.log}: line {line_number} is not an access log entry; "
             "pass the file configured in log.access"

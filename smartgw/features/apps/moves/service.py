@@ -140,7 +140,7 @@ class DrainReporter:
         """Return a predecessor's `DRAINED_APPS`, or None if its file is missing or incomplete."""
         try:
             apps = json.loads(self._file_of(predecessor.pid, predecessor.namespace).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return {app_id: DrainedApp(*fields) for app_id, fields in apps.items()}
 

@@ -7,21 +7,19 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.admission import LEASE_RENEW_SECONDS, LEASE_TTL_SECONDS
 
-T = TypeVar("T")
-
 WRITE_RETRY_SECONDS: Final = LEASE_TTL_SECONDS / 2
 """Seconds to retry a write. The lease lasts 60 s and was last renewed up to 20 s ago."""
 _RETRY_DELAY: Final = 0.5
 
 
-def in_thread(work: Callable[[], T]) -> "asyncio.Future[T]":
+def in_thread[T](work: Callable[[], T]) -> asyncio.Future[T]:
     """Run `work` in a daemon thread, so that it does not block process exit."""
     future = Future[T]()
     future.set_running_or_notify_cancel()  # a thread cannot be canceled

@@ -209,7 +209,7 @@ class PropagationTracker:
                 cutoff = time.time() - _REPORT_RETENTION_SECONDS
                 for key in [key for key, (at, _) in self._others.items() if at < cutoff]:
                     await self._bucket.write(key, None, self._bucket.revision(key))
-            except (Conflict, StateUnavailable):
+            except Conflict, StateUnavailable:
                 # Our last write has not been delivered back to us yet, or NATS is unavailable.
                 await asyncio.sleep(10 * _POLL_SECONDS)
                 self._wake.set()

@@ -57,7 +57,7 @@ class CertificateAccess:
 
     def __init__(
         self,
-        service: "Callable[[], CertificateService | None]",
+        service: Callable[[], CertificateService | None],
         served: ServedCertificates,
         context: Context,
     ) -> None:
@@ -66,7 +66,7 @@ class CertificateAccess:
         self._context = context
         self.records = Records(context, SUPPLIED_CERTIFICATES.prefix, "certificate", _supplied_json)
 
-    def orders(self, call: ApiRequest) -> "CertificateService":
+    def orders(self, call: ApiRequest) -> CertificateService:
         orders = self.service()
         if orders is None:
             message = "no CA is configured; set acme.directories, or upload with --no-renew"
@@ -76,7 +76,7 @@ class CertificateAccess:
         return orders
 
     def order_json(
-        self, call: ApiRequest, view: "CertificateStatus", name: str, asked: str = ""
+        self, call: ApiRequest, view: CertificateStatus, name: str, asked: str = ""
     ) -> dict[str, Any]:
         fields = listing.describe_order(self._served, view, name, asked)
         return certificate_resource(**(fields if call.can_access(None) else for_tenant(fields)))

@@ -141,7 +141,7 @@ class CertificateReads(Endpoints, tag="certificates"):
             )
             yield _Entry(name, app_id, (), partial(describe, name)) if is_listed else None
 
-    def _is_left_over(self, view: "CertificateStatus", name: str) -> bool:
+    def _is_left_over(self, view: CertificateStatus, name: str) -> bool:
         """Return whether an ordered certificate is only kept in case its hostname comes back."""
         return not (
             view.is_needed(name) or view.is_uploaded(name) or self._served.is_in_use([name])

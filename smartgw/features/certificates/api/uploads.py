@@ -306,7 +306,7 @@ class CertificateUploads(Endpoints, tag="certificates"):
         return Reply(None, 204)
 
 
-def _audit_summary(record: "CertificateRecord | None") -> dict[str, object] | None:
+def _audit_summary(record: CertificateRecord | None) -> dict[str, object] | None:
     """Return what identifies a certificate in the audit log. The private key is left out."""
     if record is None or not record.chain:
         return None

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 RECORDS_FILE: Final = Topic[Path]("certificate file", Stage.FIRST, in_control_process=True)
 """The file with the certificates that the gateways have ordered."""
-ORDERS: Final["KeyedTopic[PendingOrder]"] = KeyedTopic(
+ORDERS: Final[KeyedTopic[PendingOrder]] = KeyedTopic(
     "certificate orders", Stage.FIRST, acknowledged=True, in_control_process=True
 )
 """The orders whose ACME challenges must be answered, by record key."""

@@ -284,7 +284,7 @@ class CertificateRecord:
         return encode(_CODEC.dump(self))
 
     @classmethod
-    def decode(cls, key: str, value: bytes) -> "CertificateRecord":
+    def decode(cls, key: str, value: bytes) -> CertificateRecord:
         """Parse the record stored under `key`. Raises ValueError if it is invalid."""
         record = _CODEC.load(decode(value))
         if key != certificate_key(record.names[0]):

@@ -28,7 +28,7 @@ _PROXY_HEADERS: Final = ("Server", "Via", "X-Cache", "X-Served-By", "CF-Ray")
 class _BufferSocket(io.BytesIO):
     """Presents received bytes as a socket that `http.client` can read."""
 
-    def makefile(self, mode: str) -> "_BufferSocket":
+    def makefile(self, mode: str) -> _BufferSocket:
         return self
 
 
@@ -92,7 +92,7 @@ def _parse_response(observation: ProbeObservation, data: bytes, nonce: str) -> P
     response = http.client.HTTPResponse(cast("socket.socket", _BufferSocket(data)))
     try:
         response.begin()
-    except (http.client.HTTPException, ValueError):
+    except http.client.HTTPException, ValueError:
         return replace(observation, fault="the response is not valid HTTP")
     headers = response.headers
     proxy_headers = tuple(

@@ -185,7 +185,7 @@ def _load(path: Path) -> dict[str, Routing]:
     """Read saved results. If the file is missing or damaged, the hostnames are probed again."""
     try:
         return {name: Routing(**saved) for name, saved in json.loads(path.read_bytes()).items()}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}
 
 

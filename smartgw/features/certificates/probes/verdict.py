@@ -53,7 +53,7 @@ class Routing:
         """What gateways compare to find out whether one of them has an outdated result."""
         return self.failure or ("cdn_certificate_only" if self.cdn_certificate else "")
 
-    def following(self, previous: "Routing | None", now: float) -> "Routing":
+    def following(self, previous: Routing | None, now: float) -> Routing:
         """Return this result with the history of the previous one."""
         previous = previous or Routing()
         return replace(

@@ -41,7 +41,7 @@ _CHECK_SECONDS: Final = 1.0
 class RemoteCertificatesApi(Endpoints, tag="gateways"):
     """Certificates for remote gateways. `source` returns None if no CA is configured."""
 
-    def __init__(self, context: Context, source: "Callable[[], CertificateSource | None]") -> None:
+    def __init__(self, context: Context, source: Callable[[], CertificateSource | None]) -> None:
         self._context = context
         self._current_source = source
 
@@ -89,7 +89,7 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
 
     async def _wait(
         self, call: ApiRequest, body: CertificateRequest
-    ) -> "tuple[ApiToken, PublicKey, CertificateIndex]":
+    ) -> tuple[ApiToken, PublicKey, CertificateIndex]:
         """Wait until there is something to send, or until the poll ends."""
         loop = asyncio.get_running_loop()
         end = loop.time() + POLL_SECONDS
@@ -112,7 +112,7 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
         self,
         gateway: ApiToken,
         recipient: PublicKey,
-        index: "CertificateIndex",
+        index: CertificateIndex,
         body: CertificateRequest,
     ) -> web.Response:
         certificates = []
@@ -137,7 +137,7 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
         )
         return web.Response(body=response.signed(signer(self._context)), content_type=MEDIA_TYPE)
 
-    def _source(self) -> "CertificateSource":
+    def _source(self) -> CertificateSource:
         """Return the source. An outdated one would hand out keys or withdraw them by mistake."""
         source = self._current_source()
         if source is None:

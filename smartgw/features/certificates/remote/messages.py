@@ -96,7 +96,7 @@ class CertificateResponse(_Message):
     @classmethod
     def verified(
         cls, data: bytes, keys: Sequence[PublicKey], *, gateway: str, nonce: str
-    ) -> "CertificateResponse":
+    ) -> CertificateResponse:
         """Parse the response to one request. Raises ValueError if it is not authentic."""
         response = cls.model_validate_json(FORMAT.body(data, *keys))
         if (response.gateway, response.nonce) != (gateway, nonce):

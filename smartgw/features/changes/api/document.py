@@ -312,7 +312,7 @@ class ChangeDocument:
         zones = (head_key(origin) for origin, zone in self.zones.items() if zone.text is not None)
         return {*zones, *(key for key, content in self.contents.items() if content is not None)}
 
-    def without(self, keys: Iterable[str]) -> "ChangeDocument":
+    def without(self, keys: Iterable[str]) -> ChangeDocument:
         """Return a copy that also deletes the given records."""
         copy = replace(self, contents=dict(self.contents), zones=dict(self.zones))
         for key in keys:

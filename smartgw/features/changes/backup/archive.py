@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
 from smartgw.base.encryption import Encryptor, sealed_by
@@ -42,7 +42,6 @@ _LINES_PER_WRITE: Final = 64
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _KINDS: Final = {kind.label: kind for kind in DURABLE_BUCKETS}
 
-R = TypeVar("R")
 Records = Mapping[str, KeyValueEntry]
 
 
@@ -54,7 +53,6 @@ class BackupError(CommandError):
 class BucketSnapshot:
     """The records of one bucket as of `revision`. `replicas` is 0 if it is unknown."""
 
-    # Python 3.11's `asyncio.run` builds the repr of its result, which would copy all records.
     records: Records = field(repr=False)
     revision: int = 0
     replicas: int = 0
@@ -72,7 +70,7 @@ class Backup:
         """The records of the shared state."""
         return self.buckets.get(BucketKind.STATE, BucketSnapshot({})).records
 
-    def records_of(self, kind: records.Kind[R]) -> Iterator[R]:
+    def records_of[R](self, kind: records.Kind[R]) -> Iterator[R]:
         """Yield the readable records of one kind from the shared state."""
         for key, entry in self.state.items():
             if records.kind_of(key) == kind.prefix:
@@ -216,7 +214,7 @@ def _unpack(name: str, content: bytes, expected: Mapping[BucketKind, BucketSnaps
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as lines:
             return _parse(name, lines, expected)
-    except (EOFError, OSError, zlib.error, ValueError, TypeError, KeyError, AttributeError):
+    except EOFError, OSError, zlib.error, ValueError, TypeError, KeyError, AttributeError:
         raise BackupError(f"{name} is not a valid backup. Use another backup file") from None
 
 

@@ -16,7 +16,7 @@ from collections.abc import (
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.settings.gateway import Settings
@@ -39,8 +39,6 @@ _MAX_BATCH_BYTES: Final = 512 << 10
 """With their headers, the writes of a batch also fit into that buffer."""
 _POLL_INTERVAL: Final = 0.02
 
-T = TypeVar("T")
-R = TypeVar("R")
 Write = tuple[str, bytes, Mapping[str, str]]
 """A key, its value and the write's headers."""
 
@@ -326,7 +324,7 @@ def batches(writes: Iterable[Write]) -> Iterator[list[Write]]:
         yield batch
 
 
-async def for_each(request: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
+async def for_each[T, R](request: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
     """Send one request per item, in order and a few at a time, and return the results."""
     results: list[R] = []
     remaining = iter(items)

@@ -81,7 +81,7 @@ def decrypt(file: BinaryIO, key: ReadKey) -> bytes:
         if key.encryptor.key_id == sealed_by(header.for_gateways):
             return _decrypt_for_gateways(file, header, key.encryptor)
         return _decrypt_for_backup_key(file, header, key)
-    except (CryptoError, DecryptionError, ValueError, TypeError, KeyError, RecursionError):
+    except CryptoError, DecryptionError, ValueError, TypeError, KeyError, RecursionError:
         raise EnvelopeError(
             "it is truncated or altered, or was not written by `smartgw backup create`. Use "
             "another backup file"

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.deleted import (
@@ -51,8 +51,6 @@ from smartgw.state.kinds import (
     kind_of,
 )
 from smartgw.state.review import Review
-
-R = TypeVar("R")
 
 _FROM_GATEWAY: Final = b'{"from_gateway":true}'
 _ATTEMPTS: Final = 5
@@ -296,7 +294,7 @@ def without_ended_invitations(backup: BucketSnapshot, current: Records) -> Bucke
     return replace(backup, records=records)
 
 
-def _readable(records: Records, prefix: str, model: type[R]) -> dict[str, R]:
+def _readable[R](records: Records, prefix: str, model: type[R]) -> dict[str, R]:
     found: dict[str, R] = {}
     for key, entry in records.items():
         if kind_of(key) == prefix:

@@ -62,7 +62,7 @@ def orders_certificates(settings: Settings) -> bool:
     try:
         entry = from_gateway(BucketKind.STATE, settings).records.get(SETTINGS_KEY)
         record = entry and decode(SETTINGS_KEY, entry.value or b"")
-    except (BackupError, UnreadableRecord):
+    except BackupError, UnreadableRecord:
         return settings.state.dir is not None and (settings.state.dir / FILE).exists()
     return isinstance(record, SharedSettings) and bool(record.values.get("acme.directories"))
 

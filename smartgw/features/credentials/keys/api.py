@@ -309,7 +309,7 @@ class KeysApi(Endpoints, tag="keys"):
         for key, stored in batch:
             try:
                 await store.delete(key, stored.revision)
-            except (Conflict, StateUnavailable):
+            except Conflict, StateUnavailable:
                 return
         if total > len(batch):
             self._next_scan = 0.0  # the next write deletes more

@@ -51,9 +51,9 @@ def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: fl
         claims = jwt.decode(proof, key, [_algorithm(key)], options={"verify_iat": False})
         fresh = now - SKEW_SECONDS <= claims["iat"] <= now + SKEW_SECONDS
         return bool(fresh and claims["sub"] == token_digest)
-    except (jwt.PyJWTError, x509.InvalidVersion, UnsupportedAlgorithm):
+    except jwt.PyJWTError, x509.InvalidVersion, UnsupportedAlgorithm:
         return False
-    except (LookupError, RecursionError, TypeError, ValueError):
+    except LookupError, RecursionError, TypeError, ValueError:
         return False  # malformed proof
 
 

@@ -146,7 +146,7 @@ class ApiToken:
         )
         return is_old or hmac.compare_digest(digest, self.digest)
 
-    def rotated(self, digest: str, now: float) -> "ApiToken":
+    def rotated(self, digest: str, now: float) -> ApiToken:
         """Return a copy with a new secret, which replaces the unused one of a pending rotation."""
         if now < self.previous_expires:
             return replace(self, digest=digest)
@@ -157,7 +157,7 @@ class ApiToken:
             previous_expires=int(now) + ROTATION_SECONDS,
         )
 
-    def used(self, digest: str, public_key: PublicKey | None) -> "ApiToken":
+    def used(self, digest: str, public_key: PublicKey | None) -> ApiToken:
         """Return a remote gateway's record after it has presented a token and a key.
 
         The first use of a new token revokes the previous token and replaces the pinned key.

@@ -8,7 +8,7 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import accumulate, islice
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from pydantic import Field
 
@@ -297,8 +297,6 @@ class ZoneWriteResults(Model):
     zones: list[ZoneWriteResult]
 
 
-T = TypeVar("T")
-
 MAX_ADVICE: Final = 100
 MAX_PAGE_BYTES: Final = 256 << 10
 """Maximum size of a page in bytes of rdata."""
@@ -330,7 +328,7 @@ def parse_nameservers(names: Iterable[str]) -> list[bytes]:
     return servers
 
 
-def _read(read: Callable[[str], T], text: str, pointer: str) -> T:
+def _read[T](read: Callable[[str], T], text: str, pointer: str) -> T:
     try:
         return read(text)
     except RecordRefused as error:
@@ -537,7 +535,7 @@ def decode_cursor(text: str) -> RRsetPosition | None:
         if not (rdtype.isdigit() and key.endswith(ROOT) and within(key, ROOT)):
             raise ValueError("invalid zone cursor")
         return order(key), int(rdtype)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise bad_parameter(
             "cursor", "cursor is invalid; use the next_cursor from the previous page"
         ) from None

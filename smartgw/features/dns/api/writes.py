@@ -15,7 +15,7 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import dataclass, field
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from smartgw.control.api.audit import Audit
@@ -43,9 +43,6 @@ from smartgw_dns.zones.declarations import implied_changes, with_addresses
 from smartgw_dns.zones.edits import Change, EditRefused, apply, difference, edit
 from smartgw_dns.zones.lint import Finding
 from smartgw_dns.zones.zone import Zone, text_of
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 LARGE_ZONE_RECORDS: Final = 2_000
 """Zones with more records are processed in a thread."""
@@ -278,7 +275,9 @@ class ZoneWrites:
             ) from None
         return dns.zones.version(origin)
 
-    async def _work(self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs) -> T:
+    async def _work[**P, T](
+        self, large: bool, work: Callable[P, T], *args: P.args, **kw: P.kwargs
+    ) -> T:
         """Run `work`, in a thread if it is `large`, and convert zone errors to ApiError."""
         with _as_api_errors():
             return await self._dns().executor.run(work, *args, **kw) if large else work(*args, **kw)

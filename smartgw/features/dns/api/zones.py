@@ -2,7 +2,7 @@
 
 import heapq
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial
 from io import BytesIO
 from typing import Any
@@ -15,7 +15,6 @@ from smartgw.control.api.models import page_of
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
-    F,
     Reply,
     ResponseSpec,
     endpoint,
@@ -92,7 +91,7 @@ changed answer, and comparing 100 answers takes 50 ms.
 """
 
 
-def _zone_write(
+def _zone_write[F: Callable[..., Awaitable[object]]](
     method: str, path: str, *responses: ResponseSpec, **properties: Any
 ) -> Callable[[F], F]:
     """Declare an endpoint that changes one zone."""

@@ -80,7 +80,7 @@ class Domains(Endpoints, tag="domains"):
     def __init__(
         self,
         gateway: Context,
-        watcher: "Callable[[], DomainWatcher | None]",
+        watcher: Callable[[], DomainWatcher | None],
         addresses: GatewayAddresses,
         find_zone: Callable[[str], Awaitable[str]],
     ) -> None:
@@ -300,7 +300,7 @@ class Domains(Endpoints, tag="domains"):
         return True
 
     async def _check_contested(
-        self, watcher: "DomainWatcher", claim: DomainClaim | None, *, mapped: bool
+        self, watcher: DomainWatcher, claim: DomainClaim | None, *, mapped: bool
     ) -> None:
         """Raise ApiError if ownership is proven but another app still holds the domain."""
         if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
@@ -396,7 +396,7 @@ class Domains(Endpoints, tag="domains"):
 
     # ---- steps ----
 
-    def _require_state(self) -> "tuple[DomainWatcher, StateStore]":
+    def _require_state(self) -> tuple[DomainWatcher, StateStore]:
         if (watcher := self._watcher()) is None:
             raise no_state()
         return watcher, loaded_store(self._gateway)

@@ -168,7 +168,7 @@ _log = logging.getLogger(__name__)
 def _load_saved(file: Path | None) -> ClusterList | None:
     try:
         return None if file is None else parse(file.read_bytes())
-    except (OSError, ListRefused):
+    except OSError, ListRefused:
         return None
 
 

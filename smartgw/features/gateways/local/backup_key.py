@@ -68,7 +68,7 @@ class BackupKey:
         """Return a secret that was encrypted to `public`, or None. Anyone may have written it."""
         try:
             return SealedBox(self._key).decrypt(base64.b64decode(sealed))
-        except (CryptoError, ValueError):
+        except CryptoError, ValueError:
             return None
 
     def secrets_of(self, machine: Machine) -> SharedSecrets | None:
@@ -76,7 +76,7 @@ class BackupKey:
         sealed = dict(machine.progress).get(STEP, "").rpartition(" ")[2]
         try:
             return SharedSecrets(**json.loads(self.unseal(sealed) or b""))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
 
 

@@ -52,7 +52,7 @@ class NatsHealth:
         seen: Observation,
         replicas: ReplicaSets = (),
         was_down: Collection[str] = (),
-    ) -> "NatsHealth":
+    ) -> NatsHealth:
         """Summarize an observation.
 
         Args:
@@ -106,14 +106,14 @@ class NatsHealth:
         return directory.run / "nats.json"
 
     @classmethod
-    def load(cls, directory: MachineDirectory) -> "NatsHealth":
+    def load(cls, directory: MachineDirectory) -> NatsHealth:
         """Return what the supervisor last saw, or the defaults if it has not looked yet."""
         try:
             document = json.loads(cls.path(directory).read_bytes())
             document["down"] = tuple(document["down"])
             document["replicas"] = tuple(map(tuple, document["replicas"]))
             return cls(**document)
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return cls()
 
     def to_json(self) -> str:

@@ -75,7 +75,7 @@ async def send(address: tuple[str, int], query: PeerQuery) -> PeerAnswer:
         async with asyncio.timeout(QUERY_SECONDS):
             body = await _post(address, query.model_dump_json().encode())
         return PeerAnswer.model_validate_json(body)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return PeerAnswer()
 
 

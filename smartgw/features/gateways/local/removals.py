@@ -38,7 +38,7 @@ def load_notices(directory: MachineDirectory) -> dict[str, str]:
     """Return the notices that this machine has signed, oldest first. Raises OSError."""
     try:
         return _NOTICES.validate_json(directory.removal_notices.read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
 
 
@@ -71,7 +71,7 @@ def find_witness(
         name = notice_id(membership.installation, machine)
         try:
             signature = decode64(responses[signer.id][name])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return False
         keys = (PublicKey.parse(entry.signing) for entry in signer.trusted_keys)
         return any(key.verify(_CONTEXT, name.encode(), signature) for key in keys)

@@ -108,7 +108,7 @@ class _AcceptedConnection:
     """Adapts the connection of an accepted handshake for use by its tunnel."""
 
     def __init__(
-        self, tunnels: "Tunnels", downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
+        self, tunnels: Tunnels, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
         self.bounds = tunnels.bounds
         self.checker = tunnels.pools.checker

@@ -234,7 +234,7 @@ class LabelsFeature(Feature):
             if all(held.hostname in report.unused_hostnames for report in siblings.reports()):
                 try:
                     released = await store.commit(partial(release, key=held.key, policy=policy))
-                except (ChangeRefused, Conflict, NameTaken, StateUnavailable):
+                except ChangeRefused, Conflict, NameTaken, StateUnavailable:
                     return  # retried in the next round
                 if released.change:
                     _log.info("no label of app %a requests %s now", held.app_id, held.hostname)

@@ -155,7 +155,7 @@ class HealthCheckSchedule:
             self._by_ticket.pop(check.ticket, None)
             check.ticket = None
 
-    def take_over(self, host_id: str, other: "HealthCheckSchedule") -> None:
+    def take_over(self, host_id: str, other: HealthCheckSchedule) -> None:
         """Cancel a host's checks, and continue those that `other` has started or planned.
 
         Call this when a host's new address becomes its current one. `other` is the schedule for new

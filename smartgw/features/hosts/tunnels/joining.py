@@ -479,5 +479,5 @@ class HostVerifier:
             if not isinstance(tenant, str) or not isinstance(apps, list):
                 raise ValueError
             return check_id("tenant", tenant), check_patterns(tuple(map(check_app_id, apps)))
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             raise _VerifierUnavailable('returned an invalid "apps" or "tenant"') from None

@@ -1,10 +1,9 @@
 """Decompresses request bodies in steps that take a bounded amount of time and memory."""
 
-import sys
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from smartgw.features.models.data.body_reader import BadCall
 
@@ -20,8 +19,6 @@ _ZSTD_WINDOW_BITS: Final = 23
 _BROTLI_WINDOW_BITS: Final = 22
 """The default of Brotli libraries. The decoder may fill its whole window in a single step."""
 _INVALID: Final = "the body is truncated or does not match its Content-Encoding"
-
-_Decoder = TypeVar("_Decoder")
 
 
 class Coding(NamedTuple):
@@ -41,7 +38,7 @@ def max_content_bytes(compressed_bytes: int) -> int:
     return max(_ANY_RATIO_BYTES, MAX_RATIO * compressed_bytes)
 
 
-def _frames(new_decoder: Callable[[], _Decoder]) -> Iterator[_Decoder]:
+def _frames[Decoder](new_decoder: Callable[[], Decoder]) -> Iterator[Decoder]:
     """Yield a decoder for each frame of a body. Raises BadCall."""
     for _ in range(_MAX_FRAMES):
         yield new_decoder()
@@ -92,10 +89,7 @@ def _decode_brotli(parts: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _decode_zstd(parts: Sequence[bytes]) -> Iterator[bytes]:
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
+    from compression import zstd
 
     options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _ZSTD_WINDOW_BITS}
     frames = _frames(partial(zstd.ZstdDecompressor, options=options))

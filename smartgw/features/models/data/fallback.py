@@ -221,6 +221,6 @@ def cooldown_seconds(retry_after: bytes | None, now: float) -> float:
         else:
             date = parsedate_to_datetime(text)
             seconds = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return DEFAULT_SECONDS
     return min(max(seconds, MIN_SECONDS), MAX_SECONDS)

@@ -199,7 +199,7 @@ class HeldBody:
             raise BadCall(f"{name} is longer than {_MAX_VALUE} bytes", f"/{name}")
         try:
             return _DECODER.decode(b"".join(self._slice(*span)).decode())
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise BadCall(
                 f"{name} contains a number that is out of range, or is nested too deeply",
                 f"/{name}",

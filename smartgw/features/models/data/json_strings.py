@@ -99,7 +99,7 @@ def measure_by_loop(data: bytes, start: int) -> tuple[int, int]:
     return offset, offset - start - saved
 
 
-def _code_unit(data: bytes, offset: "i64") -> "i64":
+def _code_unit(data: bytes, offset: i64) -> i64:
     """Return the UTF-16 code unit of the escape at `offset`, or _INVALID."""
     if offset + 6 > len(data) or data[offset] != _BACKSLASH or data[offset + 1] != _LETTER_U:
         return _INVALID

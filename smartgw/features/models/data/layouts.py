@@ -137,9 +137,9 @@ class BodyLayout:
 
     def __init__(
         self,
-        fields: Mapping[str, "BodyLayout"] | None = None,
+        fields: Mapping[str, BodyLayout] | None = None,
         *,
-        item: "BodyLayout | None" = None,
+        item: BodyLayout | None = None,
         carriers: Mapping[str, str] | None = None,
         is_data: bool = False,
         is_item: bool = False,
@@ -155,7 +155,7 @@ class BodyLayout:
         self._cached_fields: dict[bytes, BodyField] = {}
         self._cache: Cache[bytes, BodyField] = Cache(256 * KIB, self._cached_fields)
 
-    def field(self, name: bytes) -> "BodyField":
+    def field(self, name: bytes) -> BodyField:
         """Return what a name means in an object at this position. Conversations repeat a few."""
         field = self._cached_fields.get(name)
         if field is None:

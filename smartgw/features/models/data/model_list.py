@@ -38,7 +38,7 @@ class ModelListFilter:
         """Return the filtered response. An invalid or oversized response counts as empty."""
         try:
             document = json.loads(self._body) if len(self._body) <= MAX_BYTES else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             document = None
         selected = self._select(document if isinstance(document, dict) else {})
         return json.dumps(selected).encode() + b"\n"

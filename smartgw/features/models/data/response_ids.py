@@ -85,7 +85,7 @@ def parse_id(text: str) -> ResponseId | None:
         names = payload[_HEADER.size :]
         model = names[:size].decode()
         upstream_id = names[size:].decode()
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         return None
     if version != _VERSION or not upstream_id:
         return None

@@ -283,7 +283,7 @@ def _parse_value(text: bytes | None) -> object:
         return None
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

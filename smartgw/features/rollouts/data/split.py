@@ -34,7 +34,7 @@ class CanaryTable:
         self,
         canary: Canary,
         table: RoutingTable,
-        before: "CanaryTable | None",
+        before: CanaryTable | None,
         encryptor: Encryptor | None,
     ) -> None:
         self._encryptor = encryptor

@@ -25,7 +25,7 @@ def install(plane: LocalDataPlane) -> None:
     plane.handlers.subscribe(SIGN_OUT_RECORDS, partial(merge_into, sign_outs))
 
     @cache
-    def gate() -> "Plugin":
+    def gate() -> Plugin:
         from smartgw.features.sign_in.data.gate import Gate
         from smartgw.features.sign_in.data.sessions import Sessions
 

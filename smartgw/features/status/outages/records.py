@@ -49,7 +49,7 @@ class Outage(NamedTuple):
     failed: int = 0
 
     @property
-    def key(self) -> "OutageKey":
+    def key(self) -> OutageKey:
         return self.app_id, self.name, self.tenant, self.start
 
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.base import slices
 from smartgw.base.errors import Reason
@@ -50,8 +50,6 @@ from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import repeat
-
-T = TypeVar("T")
 
 _TICK_SECONDS: Final = 1.0
 _ALIVE_SECONDS: Final = 5.0
@@ -452,7 +450,7 @@ class OutageRecording:
         )
         await self._write()
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from smartgw.control.health.events import MAX_EVENTS
 from smartgw.features.status.outages.downtime import Ending
@@ -21,8 +21,6 @@ from smartgw.features.status.outages.records import (
     OutageKey,
     Selection,
 )
-
-K = TypeVar("K")
 
 FILE_NAME: Final = "outages.db"
 MAX_PER_SUBJECT: Final = 500
@@ -66,7 +64,7 @@ class Batch:
     problems: bytes | None = None
     ending: Ending | None = None
 
-    def followed_by(self, later: "Batch") -> "Batch":
+    def followed_by(self, later: Batch) -> Batch:
         """Combine a batch that could not be written with the changes since."""
         return Batch(
             outages=self.outages | later.outages,
@@ -266,7 +264,7 @@ def is_temporary(error: Exception) -> bool:
     return isinstance(error, OSError) or name.startswith(("BUSY", "CANTOPEN", "FULL", "IOERR"))
 
 
-def fair_cuts(sizes: Mapping[K, int], capacity: int) -> Iterator[tuple[K, int]]:
+def fair_cuts[K](sizes: Mapping[K, int], capacity: int) -> Iterator[tuple[K, int]]:
     """Share a capacity equally, and yield the entries that exceed their share, with that share."""
     for position, (name, size) in enumerate(sorted(sizes.items(), key=lambda item: item[1])):
         share = min(size, capacity // (len(sizes) - position))

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from smartgw.base import slices
 from smartgw.base.errors import Reason
 from smartgw.base.pasted import Search, request_id_in, request_text, unwrapped
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
-from smartgw.control.api.models import TableQuery
+from smartgw.control.api.models import Model, TableQuery
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status
@@ -26,7 +26,7 @@ from smartgw.features.traffic import messages, models
 from smartgw.features.traffic.collector import Collector
 from smartgw.features.traffic.history import ENTERED, HANDLED, TIERS, SeriesKey
 from smartgw.features.traffic.inventory import AppEntry, HostCount, HostIndex, HostKey, state_rank
-from smartgw.features.traffic.messages import A, Q, QueryType
+from smartgw.features.traffic.messages import QueryType, TrafficAnswer
 from smartgw.features.traffic.peers import MAX_CACHE_SECONDS, Peers
 from smartgw.features.traffic.recorder import (
     MINUTE_SECONDS,
@@ -49,7 +49,6 @@ from smartgw.telemetry.recent_requests import (
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 Json = dict[str, Any]
-T = TypeVar("T")
 Key = tuple[str, str]
 """A tenant and an app, or a cluster and a host."""
 
@@ -463,7 +462,8 @@ class View:
     def _host_row(self, key: HostKey, traffic: Tally, app_id: str | None = None) -> Json:
         """Describe a host. In the list for one of its apps, only that app's avoidance counts."""
         host = self._shown_host(key)
-        row = host.as_json(self._context.extensions.statuses) | {"stats": self._stats(traffic)}
+        row = host.as_json(self._context.extensions.statuses)
+        row["stats"] = self._stats(traffic)
         if app_id in host.apps:
             row["avoided"] = [item for item in row["avoided"] if item["app_id"] == app_id]
             row["condition"] = host.condition(is_avoided=bool(row["avoided"]))
@@ -545,7 +545,7 @@ class View:
 
     # ---- shared ----
 
-    async def _page(
+    async def _page[T](
         self,
         rows: Sequence[T],
         query: models.AppTrafficQuery | models.HostQuery,
@@ -575,7 +575,9 @@ class View:
         cursor = str(end) if end < found else None
         return {"coverage": self._coverage(), "found": found, "total": total, "next_cursor": cursor}
 
-    async def _query(self, kind: QueryType[Q, A], query: Q) -> Mapping[str, A]:
+    async def _query[Q: Model, A: TrafficAnswer](
+        self, kind: QueryType[Q, A], query: Q
+    ) -> Mapping[str, A]:
         """Query the gateways that have answered all earlier queries of this call."""
         if self._answered is None:
             self._answered = set(

@@ -180,7 +180,7 @@ class Links:
         machines = filter(None, map(self._machines.get, machine_ids))
         return {keys.tls_pin for machine in machines for keys in machine.trusted_keys}
 
-    def _context(self, protocol: "ssl._SSLMethod", roots: str) -> ssl.SSLContext:
+    def _context(self, protocol: ssl._SSLMethod, roots: str) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # machines are identified by their pinned keys
@@ -198,7 +198,7 @@ def _pin_of(transport: asyncio.BaseTransport) -> str:
     return hashlib.sha256(encoded).hexdigest()
 
 
-def _start_relay(client: _Stream, dial: Callable[[], Awaitable[_Stream]]) -> "asyncio.Task[None]":
+def _start_relay(client: _Stream, dial: Callable[[], Awaitable[_Stream]]) -> asyncio.Task[None]:
     """Copy data in both directions until either side closes or the task is canceled."""
 
     async def relay() -> None:

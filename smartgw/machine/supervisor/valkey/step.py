@@ -163,7 +163,7 @@ class PrimaryFollower:
         try:
             async with asyncio.timeout(_PROBE_TIMEOUT):
                 fields = await self._probe_clients[machine_id].info("server")
-        except (TimeoutError, StoreError):
+        except TimeoutError, StoreError:
             return None
         # Both fields come from one reading of the clock, so all machines get the same result.
         return int(fields["server_time_usec"]) // 1_000_000 - int(fields["uptime_in_seconds"])

@@ -53,7 +53,7 @@ class PythonProcess(asyncio.SubprocessProtocol):
         self,
         timeout: float,
         on_result: Callable[[PluginCall, object], None],
-        on_end: "Callable[[PythonProcess], None]",
+        on_end: Callable[[PythonProcess], None],
     ) -> None:
         """`timeout` is the per-call timeout in seconds.
 
@@ -224,7 +224,7 @@ _INTERPRETER: Final = Path(python_package.__file__).with_name("interpreter.py")
 _log = RateLimitedLogger(_LOG_SECONDS, logging.getLogger(__name__))
 
 
-def command(file: Path, settings: "PluginsConfig") -> list[str]:
+def command(file: Path, settings: PluginsConfig) -> list[str]:
     """Return the command that runs a plugin file."""
     limits = str(settings.timeout), str(settings.max_memory_bytes)
     return [sys.executable, "-IBu", str(_INTERPRETER), str(file.absolute()), *limits]
@@ -269,7 +269,7 @@ class _File:
 class PythonFiles:
     """Calls hooks in plugin files. A failure affects only the request that caused it."""
 
-    def __init__(self, settings: "PluginsConfig") -> None:
+    def __init__(self, settings: PluginsConfig) -> None:
         self._settings = settings
         self._files: dict[str, _File] = {}
         self._loop = asyncio.get_running_loop()

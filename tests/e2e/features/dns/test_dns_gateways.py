@@ -36,7 +36,7 @@ def resolver() -> Iterator[Resolver]:
 @pytest.fixture(scope="module")
 def gateways(
     resolver: Resolver, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[list["Nameserver"]]:
+) -> Iterator[list[Nameserver]]:
     """Two gateways in one cluster (one with workers) and a third in another cluster."""
     nats = Nats(jetstream=True).start()
     clusters = [Cluster(name, nats) for name in ("one", "two")]

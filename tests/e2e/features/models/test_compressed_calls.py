@@ -3,9 +3,9 @@
 import gzip
 import json
 import random
-import sys
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from functools import partial
 from pathlib import Path
 
@@ -15,11 +15,6 @@ import pytest
 from smartgw.features.models.data.decompression import CODINGS
 from tests.support.gateways.budget_gateway import CHAT, BudgetGateway
 from tests.support.gateways.gateway import Host
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MIB = 1 << 20
 COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {

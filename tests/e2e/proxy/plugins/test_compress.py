@@ -6,11 +6,11 @@ import gzip
 import random
 import subprocess
 from collections.abc import Callable, Iterator
+from compression import zstd
 from typing import Any
 
 import brotli
 import pytest
-from backports import zstd
 
 from smartgw.proxy.plugins.compress import MAX_ENCODERS, coding_for, new_encoder
 from tests.support.apps.upstreams import Connection, Request, per_request

@@ -75,7 +75,7 @@ def descriptor() -> Iterator[int]:
 
 
 @contextmanager
-def other_process(script: str, descriptor: int) -> Iterator["subprocess.Popen[bytes]"]:
+def other_process(script: str, descriptor: int) -> Iterator[subprocess.Popen[bytes]]:
     """Run a script until it has printed a line, and kill it on exit."""
     with subprocess.Popen(
         [sys.executable, "-c", script, str(descriptor)],

@@ -95,7 +95,7 @@ class Rig:
                 self.started_count += 1
                 await self.released.wait()
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         await close(writer)
 

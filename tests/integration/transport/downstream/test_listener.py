@@ -28,7 +28,12 @@ HTTP1 = b"GET / HTTP/1.1\r\nHost: a.apps.example\r\n\r\n"
 HTTP2 = (
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     + frame(SETTINGS, 0, 0)
-    + frame(HEADERS, END_STREAM | END_HEADERS, 1, b"".join(map(literal, _FIELDS, _FIELDS.values())))
+    + frame(
+        HEADERS,
+        END_STREAM | END_HEADERS,
+        1,
+        b"".join(map(literal, _FIELDS, _FIELDS.values(), strict=True)),
+    )
 )
 
 

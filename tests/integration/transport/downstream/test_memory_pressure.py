@@ -44,7 +44,7 @@ def http2_uploads(clients: list[str]) -> bytes:
             b":authority": b"a.apps.example",
             b"x-forwarded-for": client.encode(),
         }
-        block = b"".join(map(literal, fields, fields.values()))
+        block = b"".join(map(literal, fields, fields.values(), strict=True))
         data += frame(HEADERS, END_HEADERS, 2 * index + 1, block)
     return data
 

@@ -55,7 +55,7 @@ class Story:
         served: int = 0,
         path: bytes = b"/",
         reason: str = APP_ERROR,
-    ) -> "Story":
+    ) -> Story:
         paths = {path_digest(path)}
         failures = {reason: RequestGroup(failed, paths)} if failed else {}
         outcomes = Outcomes(RequestGroup(served, paths), failures)

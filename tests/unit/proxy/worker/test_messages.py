@@ -1,7 +1,7 @@
 """Tests the messages between the control process and its workers."""
 
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 import pytest
 from hypothesis import given
@@ -22,10 +22,8 @@ from tests.support.services.directory_server import cluster_key, entry, list_tex
 
 KEY = identity_of("host").public_key
 
-T = TypeVar("T")
 
-
-def round_trip(value: T) -> T:
+def round_trip[T](value: T) -> T:
     """Return a published value as the other process receives it."""
     (publication,) = FrameDecoder().feed(encode(Publication("topic", value)))
     assert isinstance(publication, Publication)

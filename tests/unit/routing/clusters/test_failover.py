@@ -84,7 +84,7 @@ class Run:
     times: list[float] = field(default_factory=list)
     next_action: NextAction | None = None
 
-    def play(self) -> "Run":
+    def play(self) -> Run:
         now, until = self.started_at, self.started_at + TOTAL_TIMEOUT
         outcomes = iter(self.outcomes)
         plan = RetryPlan(self.failover, self.view, self.app, read=self.read)

@@ -42,7 +42,7 @@ class Stream:
         estimator = estimator_for(call.style, body, LlmConfig(), lambda: self.now)
         self.usage = UsageReader(call, streamed=True, estimator=estimator)
 
-    def send(self, *events: object) -> "Stream":
+    def send(self, *events: object) -> Stream:
         for event in events:
             data = b"data: %b\n\n" % json.dumps(event, ensure_ascii=False).encode()
             for offset in range(0, len(data), 7):
