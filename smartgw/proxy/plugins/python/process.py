@@ -39,8 +39,10 @@ class PluginCall:
         self.app_id = _app_of(exchange)
 
 
-class PythonProcess(asyncio.SubprocessProtocol):
+class PythonProcess(asyncio.BaseProtocol):
     """A plugin subprocess. Calls are batched per loop iteration and answered in order.
+
+    It has the methods of `asyncio.SubprocessProtocol`, from which mypyc cannot derive a class.
 
     Attributes:
         calls: calls sent and awaiting a result. The process is running the first one.
@@ -193,6 +195,9 @@ class PythonProcess(asyncio.SubprocessProtocol):
             self.end()
         elif self.queue:
             self._send_soon()
+
+    def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
+        pass
 
     def process_exited(self) -> None:
         # Results may still be in the pipe, and ending now would blame the crash on a call that
@@ -357,7 +362,7 @@ class PythonFiles:
         env = {key: value for key, value in os.environ.items() if not key.startswith(hidden)}
         try:
             await self._loop.subprocess_exec(
-                lambda: process,
+                lambda: cast("asyncio.SubprocessProtocol", process),
                 *command(self._settings.dir / name, self._settings),
                 stderr=None,
                 env=env,
