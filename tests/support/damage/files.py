@@ -25,6 +25,9 @@ KINDS = {
         "data/gateway/certificates.db*",
         "data/gateway/snapshot",
         "data/gateway/generation",
+        "data/gateway/certificates.plan",
+        "data/gateway/clusters.last",
+        "data/gateway/usage/*",
     ),
     "gateway_notes": (
         "data/gateway/changes.*",
