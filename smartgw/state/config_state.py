@@ -412,6 +412,7 @@ class Draft:
             self._put(key, old, None)
         elif full_sync is not None and isinstance(old, Stored) and _can_renumber(entry, old):
             self._renumber(key, old, revision, digest_part_of(key, revision, entry.value))
+            return True
         else:
             self._put(key, old, _decode_entry(key, entry.value, revision, entry.time))
         replacing = full_sync is not None and full_sync.replace

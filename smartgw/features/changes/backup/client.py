@@ -34,7 +34,8 @@ TIMEOUT: Final = 15.0
 """Seconds to wait for a connection, a response, or the next record of a bucket."""
 _MAX_IN_FLIGHT: Final = 12
 """Concurrent requests. Twelve of the largest records fit into the connection's 1 MiB buffer."""
-_MAX_BATCH_WRITES: Final = 500
+_MAX_BATCH_WRITES: Final = 100
+"""Gateways apply a batch without yielding to their visitors."""
 _MAX_BATCH_BYTES: Final = 512 << 10
 """With their headers, the writes of a batch also fit into that buffer."""
 _POLL_INTERVAL: Final = 0.02
