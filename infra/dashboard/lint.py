@@ -35,7 +35,7 @@ def main() -> int:
     parser.add_argument("--install", action="store_true", help="only install the tools")
     args = parser.parse_args()
     if shutil.which("npm") is None:
-        print("lint-js: JavaScript was not checked; install nodejs and npm", file=sys.stderr)
+        print("lint-js: JavaScript was not checked; install Node.js 26", file=sys.stderr)
         return 0 if args.if_available else 1
     try:
         install()
