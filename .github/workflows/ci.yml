@@ -21,44 +21,34 @@ jobs:
   # The default tier with the compiled data path. The extended tier needs osv-scanner, which
   # conda-forge does not build for arm64.
   arm64:
-    name: Python ${{ matrix.python }} (arm64)
+    name: Default tier (arm64)
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: ./run smartgw compile
       - run: ./run test
 
   test:
-    name: Python ${{ matrix.python }} ${{ matrix.options }}
+    name: Tests ${{ matrix.options }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
         # The searches are split so that each job stays within GitHub's limit of six hours.
         options: >-
           ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name) && '[""]'
           || '["--all", "--search --shard 1 2", "--search --shard 2 2", "--coverage"]') }}
-        # Before Python 3.14, measuring branches slows the gateways down too much for their timeouts.
-        exclude:
-          - { python: "3.11", options: --coverage }
-          - { python: "3.12", options: --coverage }
-          - { python: "3.13", options: --coverage }
     # Debian, because Ubuntu ships Chromium only as a snap and the runner's AppArmor would keep
     # BIND out of the tests' temporary directories. The image provides the python3 that ./run uses.
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       # The tests create mount and network namespaces, kill process trees and listen on ::1.
       options: --privileged --init --shm-size 1g --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
@@ -70,7 +60,7 @@ jobs:
       - name: Let Git use the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory '*'
 
-      - name: Install micromamba, which provides osv-scanner and Kubernetes
+      - name: Install micromamba, which provides Node.js, osv-scanner and Kubernetes
         uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
@@ -98,7 +88,7 @@ jobs:
 
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
 
       - name: Install, verify and uninstall as a user would
         run: |

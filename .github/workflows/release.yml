@@ -26,10 +26,7 @@ jobs:
 
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
-          python-version: |
-            3.11
-            3.12
-            3.13
+          python-version-file: .python-version
 
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
@@ -39,8 +36,7 @@ jobs:
       - name: Build and scan
         run: |
           PATH=$PATH:$MAMBA_ROOT_PREFIX/envs/release/bin
-          ./run release build --python python3.11 python3.12 python3.13 \
-            --image docker.io/library/debian:trixie-slim
+          ./run release build --image docker.io/library/debian:trixie-slim
           # This folder exists only if the scan passed and the tag matches the version.
           mv "dist/${GITHUB_REF_NAME#v}" release
 

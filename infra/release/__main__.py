@@ -28,7 +28,7 @@ SIGNATURE = f"{SUMS}.sigstore.json"
 EXAMPLES = """\
 examples:
   ./run release build
-  ./run release build --python python3.11 python3.12 python3.13
+  ./run release build --python python3.15
   ./run release build --image debian:trixie-slim
   ./run release gate dist/0.1.0-unchecked-1 --database ~/osv
 
