@@ -1,8 +1,6 @@
 """Helpers for the commands that install systemd units."""
 
-import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
@@ -16,10 +14,12 @@ from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.system import sync_path
 
-_HIDDEN: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))
-"""The directories that ProtectHome= and PrivateTmp= replace with empty ones."""
+# The installer rewrites units too, and cannot import this module.
+is_hidden: Final = installer.is_hidden
+quote: Final = installer.quote
+read_only_mounts: Final = installer.read_only_mounts
+
 _ENABLED_UNITS: Final = Path("/etc/systemd/system/multi-user.target.wants")
-_SAFE_WORD: Final = re.compile(r"[\w@%$+=,./-]+", re.ASCII)
 _UNIT: Final = """\
 # {comment}
 [Unit]
@@ -109,16 +109,6 @@ def code_directories() -> set[Path]:
     return paths | {path.resolve() for path in paths}
 
 
-def read_only_mounts(paths: Iterable[Path]) -> list[str]:
-    """Return the settings that make paths under a home or temporary directory visible.
-
-    Inside the sandbox, the permissions of their parents do not apply.
-    """
-    hidden = sorted({path for path in paths if is_hidden(path)})
-    outermost = [path for path in hidden if not any(parent in hidden for parent in path.parents)]
-    return [f"BindReadOnlyPaths={quote(str(path))}" for path in outermost]
-
-
 def check_code_readable(user: str) -> None:
     """Raise CommandError unless a service's user can run this program."""
     for path in code_directories():
@@ -150,16 +140,6 @@ def run(*command: str) -> str:
     return result.stdout
 
 
-def is_hidden(path: Path) -> bool:
-    """Return whether a service sees a path only if it is mounted."""
-    return any(path.is_relative_to(hidden) for hidden in _HIDDEN)
-
-
 def command_line(words: Iterable[str]) -> str:
     """Join arguments as in systemd.service(5), "Command lines"."""
     return " ".join(quote(word.replace("$", "$$")) for word in words)
-
-
-def quote(word: str) -> str:
-    escaped = word.replace("%", "%%")
-    return escaped if _SAFE_WORD.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)

@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from smartgw.base.build import native
-from smartgw.base.build.extras import build_tools_command, install_command
+from smartgw.base.build.extras import build_tools_command, install_command, is_system_python
 from smartgw.base.os.resources import has_memory_to_compile
 
 _MYPYC_SCRIPT = """
@@ -109,6 +109,8 @@ def missing_prerequisite() -> str | None:
         return f"no C compiler found; run as root: {build_tools_command()}"
     header = Path(sysconfig.get_path("include")) / "Python.h"
     if not header.exists():
+        if not is_system_python():
+            return f"{header} is missing; install this Python again, with its headers"
         return f"{header} is missing; run as root: {build_tools_command()}"
     return None
 

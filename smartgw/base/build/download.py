@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import platform
 import subprocess
 import sys
 import types
@@ -117,14 +116,13 @@ def main(manifest: str) -> None:
     sys.modules[installer.__name__] = installer
     exec(compile(source, "installer.py", "exec"), vars(installer))
     digest, _, builds = checksum.partition("_")
-    is_too_old = not installer.is_supported_python(platform.python_version())
-    if is_too_old and (python := installer.newer_python()):
+    if python := installer.better_python():
         # Python does not keep the text of `-c`, so this script has to be downloaded again.
         try:
             script = downloader.fetch_digest("the script", digest)
         except OSError as error:
             sys.exit(f"install: {error}")
         os.execv(python, [python, "-Ic", script.decode(), *sys.argv[1:]])
-    if builds and not is_too_old:
+    if builds and installer.is_supported_python():
         downloader.add_build(builds, installer.wheel_for_this_machine)
     sys.exit(installer.main(arguments, downloader.fetch))

@@ -25,14 +25,21 @@ def installed_role() -> str | None:
 
 
 def build_tools_command() -> str:
-    """Return the command that installs a C compiler and the headers of this Python.
+    """Return the command that installs a C compiler, and the headers of a system's own Python.
 
     The unversioned packages have the headers of the system's default Python, which may be older.
     """
-    python = f"python3.{sys.version_info.minor}"
     if shutil.which("dnf") and not shutil.which("apt-get"):
-        return f"dnf install -y gcc {python}-devel"
-    return f"apt-get update && apt-get install -y gcc {python}-dev"
+        command, suffix = "dnf install -y gcc", "devel"
+    else:
+        command, suffix = "apt-get update && apt-get install -y gcc libc6-dev", "dev"
+    headers = f" python3.{sys.version_info.minor}-{suffix}" if is_system_python() else ""
+    return command + headers
+
+
+def is_system_python() -> bool:
+    """Return whether this Python is a system package. Others, such as conda's, include headers."""
+    return sys.base_prefix == "/usr"
 
 
 def install_command(extras: str) -> str:

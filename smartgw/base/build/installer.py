@@ -42,6 +42,9 @@ PRESTART = "bin/prestart"
 
 _SYSTEM_DIRECTORY = Path("/opt/smartgw")
 _USER_DIRECTORY = ".local/share/smartgw-install"
+_HIDDEN = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))
+"""The directories that a unit's ProtectHome= and PrivateTmp= replace with empty ones."""
+_SAFE_WORD = re.compile(r"[\w@%$+=,./-]+", re.ASCII)
 _TOKEN = re.compile(rb"(?:sgw_|smartgw-(?:join|gateway):|\beyJ)[^\0]{20,}")
 _COMPLETE = "installed"
 """The last file written to an environment. It has the pid of the latest installer to use it."""
@@ -78,13 +81,14 @@ from smartgw.__main__ import main
 raise SystemExit(main())
 """
 _PYTHON_REMOVED = "smartgw: the Python that it was installed with has been removed. To repair it: "
+_OLDEST_PYTHON = (3, 15)
 PYTHON_ADVICE = """\
-Install one next to it as root, and run this again.
-On Ubuntu 22.04, whose own python3.11 is a release candidate:
-  apt-get update && apt-get install -y software-properties-common
-  add-apt-repository -y ppa:deadsnakes/ppa && apt-get install -y python3.12-venv
-On RHEL 9:
-  dnf install -y python3.12"""
+Install Python 3.15 for all users, next to the system's Python, and run this again.
+On Ubuntu, as root:
+  add-apt-repository -y ppa:deadsnakes/ppa && apt-get install -y python3.15-venv
+On Debian and other systems without such a package, as root with micromamba (mamba.readthedocs.io):
+  micromamba create -y -p /opt/python3.15 -c conda-forge python=3.15
+  ln -s /opt/python3.15/bin/python3.15 /usr/local/bin/"""
 _EXAMPLES = f"""\
 examples:
   sudo ./install init --domain apps.example.com   install, and create the first gateway
@@ -118,7 +122,7 @@ def choose_wheel(names: Iterable[str], *, abi: str, machine: str, glibc: int) ->
 
     Args:
         names: The files of a bundle.
-        abi: The interpreter's ABI tag, such as "cp311".
+        abi: The interpreter's ABI tag, such as "cp315".
         machine: The processor architecture, such as "x86_64".
         glibc: The minor version of glibc 2, or 0 on a system without it.
     """
@@ -157,27 +161,76 @@ def _numbers(text: str) -> list[int]:
     return [int(digits) for digits in re.findall(r"\d+", text)]
 
 
-def is_supported_python(version: str) -> bool:
-    """Return whether a version of Python can run Smart Gateway.
+def is_supported_python() -> bool:
+    """Return whether this Python can run Smart Gateway."""
+    return sys.version_info >= _OLDEST_PYTHON
 
-    The pre-releases of 3.11 cannot: they lack the limit on the digits of an integer, and their pip
-    silently skips every dependency that is restricted to some versions of Python.
+
+def better_python() -> str | None:
+    """Return the Python that the installer should run in, unless that is this one or there is none.
+
+    Root avoids one in a home directory, which other users and running services cannot see.
     """
-    return not is_older(version, "3.11.0")
 
+    def is_private(prefix: str) -> bool:
+        return sys.platform == "linux" and os.geteuid() == 0 and bool(_python_mounts(Path(prefix)))
 
-def newer_python() -> str | None:
-    """Return the oldest supported `python3.N` on the path that works, if there is one."""
-    for minor in range(11, 30):
-        python = shutil.which(f"python3.{minor}")
-        if python is None:
-            continue
-        script = "import platform; print(platform.python_version())"
-        result = subprocess.run([python, "-Ic", script], capture_output=True, text=True)
-        # A version manager's shim is on the path even if its version is not selected.
-        if result.returncode == 0 and is_supported_python(result.stdout.strip()):
+    if is_supported_python() and not is_private(sys.base_prefix):
+        return None
+    private = None
+    for python, prefix in _supported_pythons():
+        if not is_private(prefix):
             return python
+        private = private or python
+    return None if is_supported_python() else private
+
+
+def _supported_pythons() -> Iterator[tuple[str, str]]:
+    """Yield each supported `python3.N` that works, and its prefix, starting with the oldest."""
+    # The installed version's Python may have been on the path only in a clone, as with pyenv.
+    folders = [*_Installation().python_folders(), *os.get_exec_path()]
+    script = f"import sys; print(sys.base_prefix); sys.exit(sys.version_info < {_OLDEST_PYTHON})"
+    for minor in range(_OLDEST_PYTHON[1], 30):
+        for folder in folders:
+            if python := shutil.which(f"python3.{minor}", path=folder):
+                result = subprocess.run([python, "-Ic", script], capture_output=True)
+                # A version manager's shim is on the path even if its version is not selected.
+                if result.returncode == 0:
+                    yield python, os.fsdecode(result.stdout).strip()
+
+
+def _python_folder(environment: Path) -> Path | None:
+    """Return the directory of the interpreter that created an environment, even if it is gone."""
+    with suppress(OSError):
+        if home := re.search(r"(?m)^home = (.+)", (environment / "pyvenv.cfg").read_text("utf-8")):
+            return Path(home[1])
     return None
+
+
+def _python_mounts(prefix: Path) -> list[str]:
+    """Return the settings that a sandboxed service needs to see a Python."""
+    return read_only_mounts((prefix, prefix.resolve()))
+
+
+def read_only_mounts(paths: Iterable[Path]) -> list[str]:
+    """Return the settings that make paths under a home or temporary directory visible to a service.
+
+    Inside the sandbox, the permissions of their parents do not apply.
+    """
+    hidden = sorted({path for path in paths if is_hidden(path)})
+    outermost = [path for path in hidden if not any(parent in hidden for parent in path.parents)]
+    return [f"BindReadOnlyPaths={quote(str(path))}" for path in outermost]
+
+
+def is_hidden(path: Path) -> bool:
+    """Return whether a service sees a path only if it is mounted."""
+    return any(folder in _HIDDEN for folder in (path, *path.parents))
+
+
+def quote(word: str) -> str:
+    """Quote a word for a unit file."""
+    escaped = word.replace("%", "%%")
+    return escaped if _SAFE_WORD.fullmatch(escaped) else json.dumps(escaped, ensure_ascii=False)
 
 
 def _interpreter() -> str:
@@ -270,7 +323,7 @@ def _create_environment(environment: Path, *locks: Path) -> None:
         _run(_interpreter(), "-Im", "venv", *options, environment)
     except InstallError as error:
         _check_disk_full(error, environment)
-        if "ensurepip is not" not in str(error):  # Debian's message
+        if "ensurepip is not" not in str(error):  # only Debian's packaging leaves it out
             raise
         # A minimal Debian has no sudo.
         is_root = sys.platform == "linux" and os.geteuid() == 0
@@ -467,6 +520,13 @@ class _Installation:
         names = self._history.read_text("utf-8").split() if self._history.exists() else []
         paths = [self.versions / name for name in names]
         return [path for path in paths if (path / _COMPLETE).exists()]
+
+    def python_folders(self) -> list[str]:
+        """Return the directories of the Pythons in `history`, if this user can trust them."""
+        with suppress(InstallError, OSError):  # `lock` reports it
+            self._check_directory()
+            return [str(folder) for folder in map(_python_folder, self.history()) if folder]
+        return []
 
     def activate(self, environment: Path) -> None:
         """Make an environment the current one, unless it would take commands away."""
@@ -738,7 +798,7 @@ def _upgrade_host(unit: Path, old: Path, new: Path) -> None:
 def _moved_unit(unit: Path, text: str, old: Path, new: Path) -> str:
     """Return a host's unit for another environment. It can be reloaded if that version can."""
     text = re.sub(rf"(?m)^ExecReload=.* {re.escape(_RELOAD_MODULE)} .*\n", "", text)
-    text = text.replace(str(old), str(new))
+    text = _with_environment(text, old, new)
     # Units that `smartgw host --install` has not written keep their settings.
     python = re.search(r"(?m)^ExecStart=(.* -P -m) \w+ host .*--join-file=", text)
     module = f"lib/python*/site-packages/{_RELOAD_MODULE.replace('.', '/')}.py"
@@ -746,6 +806,36 @@ def _moved_unit(unit: Path, text: str, old: Path, new: Path) -> str:
         return text
     settings = f"ExecReload={python[1]} {_RELOAD_MODULE} {unit}\nNotifyAccess=all"
     return re.sub(r"(?m)^NotifyAccess=.*", lambda _: settings, text)
+
+
+def _with_environment(text: str, old: Path, new: Path) -> str:
+    """Return a unit that runs in another environment, and whose sandbox shows its Python."""
+
+    def mounts(environment: Path) -> list[str]:
+        folder = _python_folder(environment)
+        return [f"{line}\n" for line in _python_mounts(folder.parent)] if folder else []
+
+    sandbox = "\nProtectHome=tmpfs\n"
+    if sandbox in text and mounts(old) != mounts(new):
+        # systemd refuses to start a unit with a mount whose source has been removed.
+        lines = (line for line in text.splitlines(keepends=True) if line not in mounts(old))
+        text = "".join(lines).replace(sandbox, sandbox + "".join(mounts(new)))
+    return text.replace(str(old), str(new))
+
+
+def _require_visible_python(installation: _Installation) -> None:
+    """Raise InstallError if the gateway's service cannot see this Python.
+
+    Its supervisor starts the new version, and so passes on the sandbox that it was started in.
+    """
+    unit = UNITS / "smartgw.service"
+    if _environment_of(_unit_command(unit)).parent != installation.versions:
+        return
+    if set(_python_mounts(Path(sys.base_prefix))) - set(unit.read_text("utf-8").splitlines()):
+        raise InstallError(
+            f"the sandbox of {unit.name} hides the Python in {sys.base_prefix}, so nothing was "
+            f"changed.\n{PYTHON_ADVICE}"
+        )
 
 
 def _default_role(command: Sequence[str], history: Sequence[Path]) -> str:
@@ -797,7 +887,7 @@ def _repair(installation: _Installation, unit: Path) -> None:
             raise InstallError("\n".join(str(error).splitlines()[-2:])) from None
         if installation.history()[:1] == [old]:
             installation.activate(new)
-        _write(unit, unit.read_text("utf-8").replace(str(old), str(new)), mode=0o644)
+        _write(unit, _with_environment(unit.read_text("utf-8"), old, new), mode=0o644)
         _run("systemctl", "daemon-reload")
         _say(f"Repaired {unit.name}, which now uses Python {platform.python_version()}.")
 
@@ -840,6 +930,8 @@ def _install(
                     f"this machine has version {newer}, and this release is older. To replace the "
                     "newer version, run this installer with --rollback and without a command"
                 )
+            if upgrades and role == "gateway":
+                _require_visible_python(installation)
             environment = _prepare(installation, role, _Bundle(fetch) if fetch else None)
             if upgrades:
                 _upgrade(installation, environment, role)
@@ -1098,10 +1190,9 @@ def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> in
         fetch: Returns a file of the bundle by name, or raises OSError or InstallError. It must
             authenticate the manifest. The default is the release or clone that has this script.
     """
-    if not is_supported_python(platform.python_version()):
-        if fetch is None and (python := newer_python()):
-            os.execv(python, [python, "-I", __file__, *argv])
-        _say(f"install: needs Python 3.11 or newer, but this is {platform.python_version()}")
+    if not is_supported_python():
+        found = platform.python_version()
+        _say(f"install: needs Python 3.15 or newer on the PATH, but this is {found}")
         _say(PYTHON_ADVICE)
         return 1
     _hide_tokens()
@@ -1127,4 +1218,6 @@ def main(argv: Sequence[str], fetch: Callable[[str], bytes] | None = None) -> in
 
 
 if __name__ == "__main__":
+    if better := better_python():
+        os.execv(better, [better, "-I", __file__, *sys.argv[1:]])
     sys.exit(main(sys.argv[1:]))

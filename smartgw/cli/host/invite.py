@@ -40,7 +40,7 @@ EXAMPLES = """\
 Creates a join token, and prints the command to run on the new machine. The token is shown only
 once. Use `smartgw tokens` to list and revoke tokens.
 
-The new machine needs curl, and Python 3.11 or newer with venv. Append the app's port or URL to a
+The new machine needs curl, and Python 3.15 or newer with venv. Append the app's port or URL to a
 host's command. You can also save the command in a file, and pass that with --join-file (hosts) or
 --token-file (gateways).
 

@@ -5,7 +5,7 @@ tests/e2e/guides/test_upgrade_and_backup.py runs it with the real package under 
 
 import os
 import platform
-import runpy
+import re
 import shlex
 import signal
 import subprocess
@@ -28,6 +28,7 @@ from tests.support.gateways.gateway import wait_until
 from tests.support.paths import REPO
 from tests.support.project.lock_files import pins
 
+PYTHON = f"python3.{sys.version_info.minor}"
 PROGRAM = """
 import os, sys
 
@@ -127,15 +128,15 @@ def test_the_locks_have_the_tested_versions(role: str, extras: str) -> None:
 @pytest.mark.parametrize(
     ("abi", "machine", "glibc", "compiled"),
     [
-        ("cp313", "x86_64", 34, True),
-        ("cp313", "x86_64", 31, False),
-        ("cp313", "x86_64", 0, False),
-        ("cp313", "aarch64", 36, False),
-        ("cp313t", "x86_64", 36, False),
+        ("cp315", "x86_64", 34, True),
+        ("cp315", "x86_64", 31, False),
+        ("cp315", "x86_64", 0, False),
+        ("cp315", "aarch64", 36, False),
+        ("cp315t", "x86_64", 36, False),
     ],
 )
 def test_a_compiled_wheel_must_fit(abi: str, machine: str, glibc: int, compiled: bool) -> None:
-    names = ["a-1-py3-none-any.whl", "a-1-cp313-cp313-manylinux_2_34_x86_64.whl"]
+    names = ["a-1-py3-none-any.whl", "a-1-cp315-cp315-manylinux_2_34_x86_64.whl"]
     assert installer.choose_wheel(names, abi=abi, machine=machine, glibc=glibc) == names[compiled]
 
 
@@ -219,28 +220,95 @@ def test_nothing_is_switched_to_an_environment_that_cannot_run(
 
 
 @pytest.mark.parametrize(
-    ("version", "is_supported"),
+    ("manager", "prefix", "packages"),
     [
-        *((version, False) for version in ("3.9.21", "3.10.12", "3.11.0b5", "3.11.0rc1")),
-        *((version, True) for version in ("3.11.0", "3.11.2+", "3.12.3", "3.15.0rc1")),
+        ("apt-get", "/usr", f"gcc libc6-dev {PYTHON}-dev"),
+        ("apt-get", "/opt/python", "gcc libc6-dev"),
+        ("dnf", "/usr", f"gcc {PYTHON}-devel"),
+        ("dnf", "/usr/local", "gcc"),
     ],
 )
-def test_python_must_be_3_11_0_or_newer(version: str, is_supported: bool) -> None:
-    assert installer.is_supported_python(version) == is_supported
-    assert runpy.run_path(str(REPO / "run"))["is_supported_python"](version) == is_supported
-
-
-@pytest.mark.parametrize(
-    ("manager", "suffix"),
-    [("apt-get", "dev"), ("dnf", "devel")],
-)
-def test_the_headers_to_install_are_those_of_this_python(
-    manager: str, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_only_a_system_python_needs_a_package_for_its_headers(
+    manager: str, prefix: str, packages: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / manager).symlink_to("/bin/true")
     monkeypatch.setenv("PATH", str(tmp_path))
-    expected = f"{manager} install -y gcc python3.{sys.version_info.minor}-{suffix}"
-    assert build_tools_command().endswith(expected)
+    monkeypatch.setattr(sys, "base_prefix", prefix)
+    assert build_tools_command().endswith(f"{manager} install -y {packages}")
+
+
+def fake_python(folder: Path, prefix: str) -> str:
+    """Create a program that answers the installer's question like the Python in `prefix`."""
+    folder.mkdir()
+    (folder / PYTHON).write_text(f"#!/bin/sh\necho {prefix}\n")
+    (folder / PYTHON).chmod(0o755)
+    return str(folder / PYTHON)
+
+
+def test_root_avoids_a_python_in_a_home_directory(
+    root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    private = fake_python(tmp_path / "shims", "/root/.pyenv/versions/3")
+    public = fake_python(tmp_path / "bin", "/opt/python")
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(sys, "base_prefix", "/root/.pyenv/versions/3")
+    monkeypatch.setenv("PATH", f"{tmp_path}/shims")
+    assert installer.better_python() is None
+    with monkeypatch.context() as old:
+        old.setattr(installer, "is_supported_python", lambda: False)
+        assert installer.better_python() == private
+    monkeypatch.setenv("PATH", f"{tmp_path}/shims:{tmp_path}/bin")
+    assert installer.better_python() == public
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    assert installer.better_python() is None
+
+
+def fake_environment(folder: Path, prefix: Path | str) -> Path:
+    folder.mkdir(parents=True)
+    (folder / "pyvenv.cfg").write_text(f"home = {prefix}/bin\n")
+    return folder
+
+
+def test_the_installed_python_need_not_stay_on_the_path(
+    root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With pyenv, it is there only in a clone, because of .python-version."""
+    python = fake_python(tmp_path / "bin", "/opt/python")
+    (fake_environment(root / "versions/1", tmp_path) / "installed").touch()
+    (root / "history").write_text("1\n")
+    monkeypatch.setenv("PATH", "/nonexistent")
+    monkeypatch.setattr(installer, "is_supported_python", lambda: False)
+    assert installer.better_python() == python
+
+
+def test_a_moved_unit_mounts_only_its_new_python(tmp_path: Path) -> None:
+    old = fake_environment(tmp_path / "old", "/home/ann/3.11")
+    new = fake_environment(tmp_path / "new", "/home/ann/100% new")
+    public = fake_environment(tmp_path / "public", "/opt/python")
+    settings = "BindReadOnlyPaths=/home/ann/3.11\nBindReadOnlyPaths=/home/ann/ca.pem\n"
+    command = [f"{old}/bin/python"]
+    text = unit_file(comment="", description="", command=command, user="a", settings=settings)
+    for source, target, mounts in (
+        (old, new, ['"/home/ann/100%% new"']),
+        (new, public, []),
+        (public, old, ["/home/ann/3.11"]),
+    ):
+        text = installer._moved_unit(tmp_path / "unit", text, source, target)
+        assert re.findall("BindReadOnlyPaths=(.*)", text) == [*mounts, "/home/ann/ca.pem"]
+
+
+def test_a_gateway_is_not_moved_to_a_python_that_it_cannot_see(
+    root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    unit = tmp_path / "smartgw.service"
+    unit.write_text(f'[Service]\nExecStart="{root}/versions/1-0123456789-gateway/bin/python"\n')
+    monkeypatch.setattr(installer, "UNITS", tmp_path)
+    monkeypatch.setattr(sys, "base_prefix", "/home/ann/python")
+    assert installer.main([]) == 1
+    assert "hides the Python in /home/ann/python" in capsys.readouterr().err
+    assert not root.exists()
+    unit.write_text(f"{unit.read_text()}BindReadOnlyPaths=/home/ann/python\n")
+    installer._require_visible_python(installer._Installation())
 
 
 @pytest.mark.slow
@@ -409,7 +477,7 @@ def test_an_upgrade_starts_a_hosts_new_process_before_it_stops_the_old_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, takes_over: bool
 ) -> None:
     old, new = tmp_path / "1-0123456789-host", tmp_path / "2-0123456789-host"
-    for path in ("bin/python", "lib/python3.11/site-packages/smartgw/cli/host/reload.py"):
+    for path in ("bin/python", "lib/python3.15/site-packages/smartgw/cli/host/reload.py"):
         (new / path).parent.mkdir(parents=True)
         (new / path).touch()
     (old / "bin").mkdir(parents=True)
@@ -506,9 +574,15 @@ def test_the_command_names_its_repair_after_python_is_removed(root: Path) -> Non
 def test_a_unit_repairs_its_environment(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run(release(root, "1"), "--role=host")
+    script = release(root, "1")
+    (tmp_path / "systemctl").symlink_to("/bin/true")
+    for program in ("chmod", "sync"):
+        (tmp_path / program).symlink_to(f"/bin/{program}")
+    # The repair runs in this process, where the default tier forbids uv. Hide other Pythons too.
+    monkeypatch.setenv("PATH", str(tmp_path))
+    run(script, "--role=host")
     (environment,) = root.glob("versions/*")
-    assert (environment / "bin/python").readlink().name == f"python3.{sys.version_info[1]}"
+    assert (environment / "bin/python").readlink().name == PYTHON
     subprocess.run([environment / installer.PRESTART], check=True)
     remove_python(root)
     (broken,) = root.glob("versions/*")
@@ -517,11 +591,6 @@ def test_a_unit_repairs_its_environment(
     unit.write_text(unit_file(comment="", description="", command=command, user="a", settings=""))
     # Anyone can write to a parent of the directory, so root must not run the script.
     assert f'ExecStartPre="{broken / installer.PRESTART}" %n' in unit.read_text()
-    (tmp_path / "systemctl").symlink_to("/bin/true")
-    for program in ("chmod", "sync"):
-        (tmp_path / program).symlink_to(f"/bin/{program}")
-    # The repair runs in this process, where the default tier forbids uv, so hide uv from it.
-    monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(installer, "UNITS", tmp_path)
     assert installer.main(["--repair", unit.name]) == 0
     assert installer._unit_command(unit) == [str(environment / "bin/python")]

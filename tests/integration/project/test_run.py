@@ -1,8 +1,10 @@
 """Tests for `./run` and the lock files that it installs from."""
 
+import ast
 import importlib.metadata
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -14,7 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from smartgw.base.build.installer import PYTHON_ADVICE
+from smartgw.base.build.installer import _OLDEST_PYTHON, DIRECTORY_VARIABLE, PYTHON_ADVICE
 from tests.support.paths import REPO
 from tests.support.project.lock_files import pins
 
@@ -252,33 +254,42 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["run", "install"])
-@pytest.mark.parametrize("old", ["3.9.2", "3.11.0rc1"])
-def test_an_older_python_starts_a_newer_one_or_says_how(
-    script: str, old: str, tmp_path: Path
-) -> None:
-    # The build details stay, because the platform module parses them.
-    version = f"{old} " + sys.version.partition(" ")[2]
+def test_an_older_python_starts_a_newer_one_or_says_how(script: str, tmp_path: Path) -> None:
     program = (
-        f"import runpy, sys\nsys.version = {version!r}\n"
+        "import runpy, sys\nsys.version_info = (3, 14, 8)\n"
         f"runpy.run_path('{script}', run_name='__main__')"
     )
+    shims, programs = tmp_path / "shims", tmp_path / "bin"
+    shims.mkdir()
+    programs.mkdir()
 
     def start() -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-c", program, "--help"]
-        env = {"PATH": str(tmp_path)}
+        env = {"PATH": f"{shims}:{programs}", DIRECTORY_VARIABLE: str(tmp_path / "installed")}
         return subprocess.run(
             command, cwd=REPO, env=env, capture_output=True, text=True, timeout=30
         )
 
-    (tmp_path / "python3.11").symlink_to("/bin/false")
+    (programs / "python3.14").symlink_to(sys.executable)
+    (shims / "python3.15").symlink_to("/bin/false")
     result = start()
     assert result.returncode == 1
-    assert "needs Python 3.11 or newer" in result.stderr
+    assert "needs Python 3.15 or newer" in result.stderr
     assert PYTHON_ADVICE in result.stderr
 
-    (tmp_path / "python3.12").write_text("#!/bin/sh\necho 3.11.0rc1\n")
-    (tmp_path / "python3.12").chmod(0o755)
-    assert PYTHON_ADVICE in start().stderr
-
-    (tmp_path / "python3.13").symlink_to(sys.executable)
+    (programs / "python3.15").symlink_to(sys.executable)
     assert start().stdout.startswith("usage: ")
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["run", "install", "smartgw/base/build/installer.py", "smartgw/base/build/download.py"],
+)
+def test_python_3_8_can_parse_the_scripts_that_start_a_newer_one(script: str) -> None:
+    ast.parse((REPO / script).read_text(), feature_version=(3, 8))
+
+
+def test_the_scripts_require_the_projects_python() -> None:
+    project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
+    for oldest in (runpy.run_path(str(REPO / "run"))["OLDEST_PYTHON"], _OLDEST_PYTHON):
+        assert project["requires-python"] == f">={oldest[0]}.{oldest[1]}"

@@ -12,7 +12,8 @@ WHEEL_MIB = 1
 FILES = {
     # The real installer needs a package index; see test_pasted_lines.py.
     installer.SCRIPT: (
-        "def is_supported_python(version): return True\n"
+        "def is_supported_python(): return True\n"
+        "def better_python(): return None\n"
         f"def main(argv, fetch): print(len(fetch({WHEEL!r})) >> 20, *argv)"
     ).encode(),
     WHEEL: bytes(WHEEL_MIB << 20),

@@ -117,7 +117,7 @@ function joinCommand(token, address) {
   };
   const picker = segmented({ label: "System", options: PROGRAMS, value: program, onChange });
   const requirements = installs
-    ? html`The command installs <code>smartgw</code> from the gateways, and needs Python 3.11 or newer with venv, and curl.`
+    ? html`The command installs <code>smartgw</code> from the gateways, and needs Python 3.15 or newer with venv, and curl.`
     : html`The machine needs the <code>smartgw</code> command.`;
   return html`${installer ? html`<div class="actions">${picker}</div>` : nothing}
     <div class="join-command">${cli(line)}</div>
