@@ -156,7 +156,8 @@ class Stage:
         return {
             "": "",
             "key": f"Bearer {self._api_key}",
-            "jwt": f"Bearer {jwt.encode(claims, apps.SIGNING_KEY, 'ES256', {'kid': 'k'})}",
+            "jwt": "Bearer "
+            + jwt.encode(claims, jwt.Key.load(apps.SIGNING_KEY, "ES256"), headers={"kid": "k"}),
             "password": apps.PASSWORD,
         }[credential]
 

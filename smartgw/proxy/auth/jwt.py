@@ -393,4 +393,5 @@ def mint(
         claims["tenants"] = sorted(permissions.tenants)
     if permissions.granted != ALL_PERMISSIONS:
         claims["permissions"] = sorted(permissions.granted)
-    return jwt.encode(claims, key, ED25519, headers={"kid": identity.public_key.key_id})
+    headers = {"kid": identity.public_key.key_id}
+    return jwt.encode(claims, jwt.Key.load(key, ED25519), headers=headers)

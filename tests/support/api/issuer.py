@@ -48,7 +48,7 @@ def token(role: str = "service", *, kid: str = "k1", **changes: Any) -> str:
     now = time.time()
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": now + 600, "role": role}
     claims = {name: value for name, value in {**claims, **changes}.items() if value is not None}
-    return jwt.encode(claims, signing_key(kid), "EdDSA", headers={"kid": kid})
+    return jwt.encode(claims, jwt.Key.load(signing_key(kid), "EdDSA"), headers={"kid": kid})
 
 
 def build_raw_token(
@@ -65,7 +65,9 @@ def forged_credentials() -> dict[str, list[str]]:
     claims = {"iss": NAME, "aud": AUDIENCE, "sub": "tests", "exp": 1 << 36, "role": "service"}
     public = signing_key("k1").public_key()
     pem = public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-    wrong_key_token = jwt.encode(claims, signing_key("unlisted"), "EdDSA", headers={"kid": "k1"})
+    wrong_key_token = jwt.encode(
+        claims, jwt.Key.load(signing_key("unlisted"), "EdDSA"), headers={"kid": "k1"}
+    )
     valid_token = token()
     head, payload, _ = valid_token.split(".")
     return {

@@ -50,7 +50,7 @@ def id_token(issuer: str, *, kid: str = "k1", **changes: Any) -> str:
         **changes,
     }
     claims = {name: value for name, value in claims.items() if value is not None}
-    return jwt.encode(claims, signing_key(kid), "EdDSA", headers={"kid": kid})
+    return jwt.encode(claims, jwt.Key.load(signing_key(kid), "EdDSA"), headers={"kid": kid})
 
 
 class NodeProvider(Server):

@@ -33,7 +33,8 @@ class CertificateProver:
         import jwt
 
         claims = {"sub": token_digest, "iat": int(now)}
-        return jwt.encode(claims, self._key, self._algorithm, self._jwt_header)
+        key = jwt.Key.load(self._key, self._algorithm)
+        return jwt.encode(claims, key, headers=self._jwt_header)
 
 
 def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: float) -> bool:
@@ -48,7 +49,9 @@ def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: fl
         if header["typ"] != _TYPE or sha256(der).hexdigest() != pinned:
             return False
         key: Any = x509.load_der_x509_certificate(der).public_key()
-        claims = jwt.decode(proof, key, [_algorithm(key)], options={"verify_iat": False})
+        claims = jwt.decode(
+            proof, jwt.Key.load(key, _algorithm(key)), options={"verify_iat": False}
+        )
         fresh = now - SKEW_SECONDS <= claims["iat"] <= now + SKEW_SECONDS
         return bool(fresh and claims["sub"] == token_digest)
     except jwt.PyJWTError, x509.InvalidVersion, UnsupportedAlgorithm:

@@ -96,13 +96,16 @@ def verify_id_token(
     import jwt
 
     try:
-        key = keys.find(jwt.get_unverified_header(token).get("kid"))
+        header = jwt.get_unverified_header(token)
+        key = keys.find(header.get("kid"))
         if key is None:
             raise InvalidSignIn("the ID token is signed with an unknown key")
+        algorithm = header.get("alg")
+        if not isinstance(algorithm, str) or algorithm not in key.algorithms:
+            raise jwt.InvalidAlgorithmError
         claims = jwt.decode(
             token,
-            key.public_key,
-            algorithms=sorted(key.algorithms),
+            jwt.Key.load(key.public_key, algorithm),
             audience=config.client_id,
             issuer=issuer,
             leeway=skew,

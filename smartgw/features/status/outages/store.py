@@ -101,20 +101,23 @@ class OutageStore:
     data while nothing happens.
     """
 
+    _database: sqlite3.Connection
+    """Set by `open`."""
+
     def __init__(self, path: Path | None) -> None:
         self._path = path
-        self._database = sqlite3.connect(":memory:", check_same_thread=False)
+        self._closing = contextlib.ExitStack()
         self._recorded_since = 0.0
 
     def open(self, gateway: str, now: float) -> Previous:
         """Open or create the history, and end the outages that the previous process left open."""
         last_alive = now
+        self.close()
         if self._path is not None:
-            self._database.close()
             os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, 0o600))
             last_alive = min(now, self._path.stat().st_mtime)
-            self._database = sqlite3.connect(self._path, timeout=1.0, check_same_thread=False)
-        database = self._database
+        database = sqlite3.connect(self._path or ":memory:", timeout=1.0, check_same_thread=False)
+        self._database = self._closing.enter_context(contextlib.closing(database))
         database.execute("PRAGMA cache_size = -512")
         if (verdict := database.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
             raise sqlite3.DatabaseError(verdict)
@@ -155,7 +158,7 @@ class OutageStore:
 
     def close(self) -> None:
         with contextlib.suppress(sqlite3.Error):
-            self._database.close()
+            self._closing.close()
 
     def mark_alive(self) -> None:
         if self._path is not None:

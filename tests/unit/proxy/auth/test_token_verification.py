@@ -47,7 +47,7 @@ def jwk(algorithm: str = "EdDSA", **fields: Any) -> dict[str, Any]:
 
 def sign(algorithm: str = "EdDSA", kid: str | None = None, **claims: Any) -> str:
     headers = None if kid is None else {"kid": kid}
-    return jwt.encode(CLAIMS | claims, key_for(algorithm), algorithm, headers)
+    return jwt.encode(CLAIMS | claims, jwt.Key.load(key_for(algorithm), algorithm), headers=headers)
 
 
 def verify(

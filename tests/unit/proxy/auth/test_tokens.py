@@ -66,7 +66,7 @@ def token(
 ) -> str:
     payload = {**(claims or CLAIMS), **changes}
     payload.pop(without, None)
-    return jwt.encode(payload, key, "EdDSA", headers={"kid": "k1", **(header or {})})
+    return jwt.encode(payload, jwt.Key.load(key, "EdDSA"), headers={"kid": "k1", **(header or {})})
 
 
 def raw_token(header: Mapping[str, Any], claims: Mapping[str, Any], signature: bytes = b"") -> str:
@@ -86,7 +86,7 @@ def test_valid_token_is_accepted() -> None:
     assert verdict(token()) == Caller(Role.SERVICE, ISSUER, "deploy", "deploy")
     assert verdict(token(aud=["other", AUDIENCE])) == verdict(token())
     # Without a key ID, the only key is used.
-    assert isinstance(verdict(jwt.encode(CLAIMS, KEY, "EdDSA")), Caller)
+    assert isinstance(verdict(jwt.encode(CLAIMS, jwt.Key.load(KEY, "EdDSA"))), Caller)
 
 
 def test_session_is_identified_by_issuer_and_sid_or_sub() -> None:
@@ -181,7 +181,9 @@ def test_other_algorithms_are_rejected() -> None:
             signed = raw_token({"alg": alg, "kid": "k1"}, claims).rstrip(".")
             mac = hmac.new(secret, signed.encode(), hashlib.sha256).digest()
             assert not isinstance(verdict(f"{signed}.{b64(mac)}"), Caller)
-    other = jwt.encode(claims, Ed448PrivateKey.generate(), "EdDSA", headers={"kid": "k1"})
+    other = jwt.encode(
+        claims, jwt.Key.load(Ed448PrivateKey.generate(), "EdDSA"), headers={"kid": "k1"}
+    )
     assert verdict(other) is CredentialRefusal.BAD_SIGNATURE
 
 
@@ -338,7 +340,7 @@ def test_both_keys_work_during_rotation() -> None:
         text = token(key=key, header={"kid": kid})
         assert isinstance(verify_token(text, known, now=NOW, skew=SKEW), Caller)
     # With two keys, a token must have a key ID.
-    without_kid = jwt.encode(CLAIMS, KEY, "EdDSA")
+    without_kid = jwt.encode(CLAIMS, jwt.Key.load(KEY, "EdDSA"))
     assert verify_token(without_kid, known, now=NOW, skew=SKEW) is CredentialRefusal.UNKNOWN_KEY
 
 
