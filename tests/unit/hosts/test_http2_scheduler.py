@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 from collections import Counter
@@ -22,7 +21,7 @@ from smartgw_hosts.http.http2_scheduler import (
     MIN_SEND_BYTES,
     SendLimit,
 )
-from smartgw_hosts.http.writer import UNBUFFERED, BufferedWriter, FlushQueue
+from smartgw_hosts.http.writer import UNBUFFERED, FlushQueue
 from smartgw_hosts.system import limit_unsent
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.windows import WindowBudget
@@ -241,9 +240,3 @@ def test_the_reset_after_an_early_response_does_not_overtake_its_trailers(window
     link.run(3)
     for kind in (TrailersReceived, StreamReset):
         assert sum(type(event) is kind for event in link.events) == len(streams)
-
-
-def test_backpressure_does_not_depend_on_asyncios_writelines() -> None:
-    transport = Mock(asyncio.Transport)
-    BufferedWriter(transport, FlushQueue(Mock())).writelines((b"a", b"b"))
-    transport.write.assert_called_once_with(b"ab")

@@ -27,7 +27,9 @@ BOUNDS = {
 }
 
 FUNCTOOLS_BOUNDS = {
+    "dns/smartgw_dns/doh_json.py:_cached_name": 128 * 1_500,
     "dns/smartgw_dns/doh_json.py:_cached_text": 128 * 1_700,
+    "dns/smartgw_dns/zones/records.py:read_question_type": 128 * 200,
     "dns/smartgw_dns/zones/zone.py:intern_ttl": 1_000 * 150,
     "dns/smartgw_dns/zones/zone.py:type_text": 128 * 200,
     "hosts/smartgw_hosts/containers/pool.py:_tls_context": 8 * 40 * KIB,
